@@ -36,6 +36,14 @@ GENERATORS_NAME: Final = "rng"
 """The prefix of the process-wide random generators."""
 
 
+def variable_name(key: str) -> str:
+    """How messages name the variable with this key, which is "scope:path". An object may be a scope too."""
+    scope, _, path = key.partition(":")
+    if scope and path[:1] in ".[":
+        return scope + path
+    return f"{path} in {scope}" if scope else path
+
+
 class Variable(NamedTuple):
     """One of the script's variables, or something that it holds."""
 

@@ -372,7 +372,7 @@ class Fetched(_message.Message):
     def __init__(self, kind: _Optional[str] = ..., nbytes: _Optional[int] = ..., pieces: _Optional[int] = ...) -> None: ...
 
 class Restored(_message.Message):
-    __slots__ = ("generation", "step", "sources", "note", "inexact_since", "restored_ns", "doubt", "choice", "unprotected", "compares")
+    __slots__ = ("generation", "step", "sources", "note", "inexact_since", "restored_ns", "doubt", "choice", "unprotected", "compares", "lost")
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     SOURCES_FIELD_NUMBER: _ClassVar[int]
@@ -383,6 +383,7 @@ class Restored(_message.Message):
     CHOICE_FIELD_NUMBER: _ClassVar[int]
     UNPROTECTED_FIELD_NUMBER: _ClassVar[int]
     COMPARES_FIELD_NUMBER: _ClassVar[int]
+    LOST_FIELD_NUMBER: _ClassVar[int]
     generation: int
     step: int
     sources: _containers.RepeatedCompositeFieldContainer[Fetched]
@@ -393,7 +394,8 @@ class Restored(_message.Message):
     choice: RebuildChoice
     unprotected: _containers.RepeatedScalarFieldContainer[str]
     compares: bool
-    def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., sources: _Optional[_Iterable[_Union[Fetched, _Mapping]]] = ..., note: _Optional[str] = ..., inexact_since: _Optional[int] = ..., restored_ns: _Optional[int] = ..., doubt: _Optional[str] = ..., choice: _Optional[_Union[RebuildChoice, _Mapping]] = ..., unprotected: _Optional[_Iterable[str]] = ..., compares: bool = ...) -> None: ...
+    lost: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., sources: _Optional[_Iterable[_Union[Fetched, _Mapping]]] = ..., note: _Optional[str] = ..., inexact_since: _Optional[int] = ..., restored_ns: _Optional[int] = ..., doubt: _Optional[str] = ..., choice: _Optional[_Union[RebuildChoice, _Mapping]] = ..., unprotected: _Optional[_Iterable[str]] = ..., compares: bool = ..., lost: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Committed(_message.Message):
     __slots__ = ("generation", "step", "loss", "first", "protected_placement", "protected_step", "replica_mismatch", "committed_ns", "sealed_step", "due_step", "snapshot_every", "obstacle")
@@ -597,7 +599,7 @@ class Goodbye(_message.Message):
     def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., ledger: _Optional[int] = ...) -> None: ...
 
 class Fingerprint(_message.Message):
-    __slots__ = ("generation", "step", "parts", "peers", "passive")
+    __slots__ = ("generation", "step", "parts", "peers", "passive", "sums")
     class PartsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -610,12 +612,14 @@ class Fingerprint(_message.Message):
     PARTS_FIELD_NUMBER: _ClassVar[int]
     PEERS_FIELD_NUMBER: _ClassVar[int]
     PASSIVE_FIELD_NUMBER: _ClassVar[int]
+    SUMS_FIELD_NUMBER: _ClassVar[int]
     generation: int
     step: int
     parts: _containers.ScalarMap[str, int]
     peers: _containers.RepeatedScalarFieldContainer[int]
     passive: bool
-    def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., parts: _Optional[_Mapping[str, int]] = ..., peers: _Optional[_Iterable[int]] = ..., passive: bool = ...) -> None: ...
+    sums: _containers.RepeatedScalarFieldContainer[float]
+    def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., parts: _Optional[_Mapping[str, int]] = ..., peers: _Optional[_Iterable[int]] = ..., passive: bool = ..., sums: _Optional[_Iterable[float]] = ...) -> None: ...
 
 class Compared(_message.Message):
     __slots__ = ("generation", "step", "equal", "different", "equal_state", "other_state", "data_sources")

@@ -45,6 +45,8 @@ class Fingerprint:
     """Its neighbours among the ranks that share a snapshot with it, and so must have the same state."""
     passive: bool = False
     """Whether the user has asked that no step is recomputed only to compare it."""
+    sums: tuple[float, ...] = ()
+    """With nondeterministic kernels: sums over interleaved samples of the state, which noise changes only slightly."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -250,6 +250,8 @@ class Restored:
     """The names of state that is in no snapshot. Each counts as a note unless a comparison shows that it is back."""
     compares: bool = False
     """Whether the rank will send a Compared, for which the report of the recovery should wait."""
+    lost: tuple[str, ...] = ()
+    """The names of plain values that the rank's new process lacks. Nothing shows whether training depends on them."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -34,10 +34,10 @@ from ..base.data.stream import END
 from ..base.device import rng
 from ..base.device.backend import device_of
 from ..base.drill.rehearsal import DrilledLoop, Rehearsal
+from ..base.inventory.coverage import Protection
 from ..base.repeat import setup
 from ..base.state.optimizer_wrappers import layers_of
-from ..base.trace.between_epochs import BetweenEpochs
-from ..base.trace.unprotected import Protection
+from ..base.trace.unprotected import Advice
 from ..base.trace.writer import Tracer
 from . import startup
 from .data.loader import Batches
@@ -64,10 +64,14 @@ from .uneven_inputs import JoinWatch
 
 Batch = TypeVar("Batch")
 AnyBatches = TypeVar("AnyBatches", bound=Batches)
-NOT_GIVEN: Final = "protect() was not given {}: this state resets after a failure, which changes the results"
-NOT_FOUND: Final = (
-    "no snapshot has {}: this state resets after a failure, which changes the results. Keep it in an attribute of a "
-    "callback or of the model, as plain values or as an object with state_dict() and load_state_dict()"
+NOT_GIVEN: Final = Advice(
+    unprotected="protect() was not given {}: this state resets after a failure, which changes the results",
+    values="keep it in run.memory",
+)
+NOT_FOUND: Final = Advice(
+    unprotected="no snapshot has {}: this state resets after a failure, which changes the results. Keep it in an "
+    "attribute of a callback or of the model, as plain values or as an object with state_dict() and load_state_dict()",
+    values="keep it as plain values in an attribute of a callback or of the model",
 )
 """For a framework's loop, whose script has neither protect() nor run.memory."""
 
@@ -104,7 +108,6 @@ class ProtectedLoop:
         self._loop: Iterator[tuple[int, Any]] | None = None
         self._open_epoch: int | None = None
         """The current epoch of a loop over epochs()."""
-        self._between: BetweenEpochs | None = None
         self._epoch_count = 0
         """The epoch count at which that loop ends."""
         self._updated = True
@@ -166,24 +169,22 @@ class ProtectedLoop:
     def look_for_unprotected(self, given: Iterable[Any]) -> None:
         """Declare that the script has chosen what to protect, and may have forgotten some of its state."""
         self._given = list(given)
+        self._state.outside.setup_ends()
 
     def _protection(self) -> Protection:
-        state = self._state
-        return Protection(
-            entries=state.entries(),
-            objects=[
-                *self._objects,
-                *self._given,
-                *self._turn.trained_with,
-                *state.others.values(),
-                *self.readers,
-                self,
-            ],
-            restores=state.restores,
+        protection = Protection(
+            objects=[*self._objects, *self._given, *self._turn.trained_with, *self.readers, self],
+            memory=self.progress.memory,
+            is_alone=self._session.managed,
             by_script=bool(self._given),
             reads=lambda dataset: self.progress.batches is not None and self.progress.batches.may_read(dataset),
             steps=self._loop,
         )
+        return self._state.protection(protection)
+
+    def first_step_begins(self) -> None:
+        """Note the script's values, and report those that a restart has lost. Only the first call has an effect."""
+        self._session.lost_values(self.step, self._state.outside.begin(self._protection))
 
     def _create_rehearsal(self) -> Rehearsal:
         loop = DrilledLoop(
@@ -267,8 +268,7 @@ class ProtectedLoop:
             rng.restore(self.progress.epoch_generators, self._device.devices)
         self._epoch_count = until
         self._rehearsal.epochs_begin()
-        if self._session.managed and not self._session.identity.rank and self.epoch + 1 < until:
-            self._between = BetweenEpochs(self._protection, self.progress.memory, self.notify)
+        self._state.outside.epochs_begin()
         self.other_loaders.loop_begins()
         for epoch in (one for one in range(until) if one >= self.epoch):
             self._open_epoch = epoch
@@ -276,8 +276,7 @@ class ProtectedLoop:
             self._joins.epoch_begins()
             self.progress.epoch_generators = rng.capture(self._device.devices)
             yield epoch
-            if self._between is not None:
-                self._between.epoch_ended()
+            self._state.outside.epoch_ended(epoch)
             if self._first and epoch < self.epoch:
                 self.restorer.undo_empty_epoch()
         self._state.outside.close()
@@ -329,8 +328,6 @@ class ProtectedLoop:
         if epoch + 1 < self._epoch_count:
             self._retention.flush()  # The code after the epoch may change the state.
             self._retention.epoch_end = self.step
-            if self._between is not None:
-                self._between.batches_ended(epoch)
         else:
             self._rehearsal.ending()
             self._guard.ends()
@@ -416,6 +413,7 @@ class ProtectedLoop:
         self.restorer.generators = None
         self.keeper.loop_begins()
         self._rehearsal.loop_begins()
+        self.first_step_begins()
 
     def _run_step(self) -> Iterator[int]:
         self._turn.may_train(has_memory=bool(self._given))

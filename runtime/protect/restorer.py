@@ -261,6 +261,7 @@ class Restorer:
             self._session.lease.renew(Phase.SCRIPT)
         self._state.gather()
         self.report_unprotected([*self._state.set_attributes(), *self._state.objects.unrestored()])
+        self._session.lost_values(self.step, self._state.objects.lost())
         for note in filter(None, (state.note for state in self._state.objects.implicit())):
             self._notify(note)
         if self.step:  # The script may have created its schedule after protect().

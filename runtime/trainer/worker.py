@@ -27,6 +27,7 @@ from holdfast.proto.recovery.durability import Holdings
 
 from ..base.device.determinism import is_repeatable
 from ..base.drill.rehearsal import DrilledLoop, Rehearsal
+from ..base.inventory.coverage import Protection
 from ..base.rank.step_timing import PaceWindow
 from ..base.recovery.disk import Checkpoints
 from ..base.recovery.memory import Memory
@@ -34,7 +35,7 @@ from ..base.snapshot.writer import Snapshots
 from ..base.state.optimizer_wrappers import layers_of
 from ..base.state.owner import Entry
 from ..base.state.skipped_updates import NEVER_UPDATED, collapse, skip_warning
-from ..base.trace.unprotected import Protection
+from ..base.trace.unprotected import Advice
 from ..base.trace.writer import Tracer
 from .comm.group import Group
 from .config import TrainerConfig
@@ -64,9 +65,11 @@ from .step import StepRunner
 from .weight_sync import recall, refresh_weights, spread, sync_initial_weights
 
 log = logging.getLogger(__name__)
-UNPROTECTED: Final = (
-    "{}: changed by training but not snapshotted, so a recovery would not be exact. In a layer, use a persistent "
-    "buffer or get_extra_state(); in an optimizer, its state[parameter]; elsewhere, use state= or trainer.memory"
+UNPROTECTED: Final = Advice(
+    unprotected="{}: changed by training but not snapshotted, so a recovery would not be exact. In a layer, use a "
+    "persistent buffer or get_extra_state(); in an optimizer, its state[parameter]; elsewhere, use state= or "
+    "trainer.memory",
+    values="keep it in trainer.memory",
 )
 
 
@@ -199,7 +202,11 @@ class Worker:
         objects += [engine.model.module] if engine.model is not None else []
         optimizers = [layer for member in members_of(engine.state.optimizer) for layer in layers_of(member)]
         return Protection(
-            entries=engine.entries(), objects=objects, variables=self.session.managed, optimizers=optimizers
+            entries=engine.entries(),
+            objects=objects,
+            variables=self.session.managed,
+            is_alone=self.session.managed,
+            optimizers=optimizers,
         )
 
     def _check_skips(self) -> None:
@@ -405,7 +412,8 @@ class Worker:
         compares = self._losses.resume(
             comparable=not starts_over and NOT_FINITE not in session.reason, replays=formed.replays
         )
-        return replace(restored, note=note, inexact_since=engine.lossy.since, compares=compares)
+        lost = tuple(engine.outside.begin(self._protection))
+        return replace(restored, note=note, inexact_since=engine.lossy.since, compares=compares, lost=lost)
 
     def _restore(self, formed: Form, group: Group | None) -> Restored:
         engine = self.engine

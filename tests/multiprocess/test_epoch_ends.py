@@ -50,5 +50,5 @@ def test_kills_during_validation_leave_the_weights_of_plain_pytorch(tmp_path, sa
     script.write_text(SCRIPT)
     ended = jobs.job(tmp_path / "killed", 1, script, sampler, options=("--snapshot-every", every))
     assert (ended.code, ended.started()) == (0, {0: 3}), ended.err
-    assert "the code after an epoch has changed best, which" in ended.err
+    assert ended.err.count("training has changed") == ended.err.count("training has changed best, which") == 1
     assert ended.out == jobs.reference(tmp_path / "unbroken", script, sampler).out != ""

@@ -18,7 +18,7 @@ from holdfast.proto.recovery.resume_step import Resume
 
 from ..placement.repartition import Division
 from ..script.evidence import LOADER, Evidence
-from ..script.verification import Difference
+from ..script.verification import Difference, Noise
 from ..state.exactness import Formation, InexactRank
 
 
@@ -53,6 +53,7 @@ class Recovery:
     recomputed: list[int] | None = None
     """Steps of a script that were recomputed with the same result; None where a Trainer owns the whole step."""
     difference: Difference | None = None
+    noise: Noise | None = None
     differed_at: int = 0
     """The step that differed in an earlier recovery of this script. Equal steps prove nothing after that."""
     kept_ranks: list[int] | None = None
@@ -60,14 +61,14 @@ class Recovery:
     why_not_kept: str = ""
     """Why all ranks restarted in spite of --keep-ranks."""
     lost: tuple[str, ...] = ()
-    """The variables that the drill has shown a new process to lose."""
+    """The values that a new process lacks, as the drill or the ranks have seen."""
 
     @property
     def outcome(self) -> str:
         """One of "exact" (only with a Trainer), "verified", "restored" and "differs"."""
         if self.why_not_exact:
             return "differs"
-        if self.lost:
+        if self.lost or self.noise is not None:
             return "restored"
         if self.recomputed is None:
             return "exact"
@@ -80,25 +81,29 @@ class Recovery:
         return "; ".join(filter(None, (self.inexact.description, str(self.difference or earlier))))
 
     def _verdict(self) -> str:
-        if not self.lost:
-            return self._comparison()
-        loss = f"a restart loses {listed(self.lost)}"
+        loss = f"a restart loses {listed(self.lost)}" if self.lost else ""
         if self.why_not_exact:
-            return f"{self._comparison()}; {loss}"
-        return f"restored: the protected state is back, but {loss}"
+            return "; ".join(filter(None, (f"NOT exact: {self.why_not_exact}", loss)))
+        if self.outcome == "exact":
+            return "exact"
+        compared = self._comparison()
+        if loss:
+            return f"restored: {compared or 'the protected state is back'}, but {loss}"
+        return f"{self.outcome}: {compared or 'the protected state is back, and no step could be compared'}"
 
     def _comparison(self) -> str:
-        if self.outcome == "restored" and not self.resume_step:
-            return "restored: there was no snapshot yet, so the script started again"
-        if self.outcome == "restored" and (equal := self.evidence.equal):
-            parts = ", ".join(f"{part} ({ranks} rank{'s' * (ranks > 1)})" for part, ranks in sorted(equal.items()))
-            return f"restored: step {self.resume_step + 1} began with the same {parts}; its result was not compared"
-        if self.outcome == "restored":
-            return "restored: the protected state is back, and no step could be compared"
-        if self.outcome == "verified" and (steps := self.recomputed):
+        """What has been compared, if no difference has shown."""
+        if self.noise is not None:
+            return str(self.noise)
+        if steps := self.recomputed:
             which = f"step {steps[0]} was" if len(steps) == 1 else f"steps {steps[0]} to {steps[-1]} were"
-            return f"verified: {which} recomputed with the same result"
-        return f"NOT exact: {self.why_not_exact}" if self.why_not_exact else "exact"
+            return f"{which} recomputed with the same result"
+        if not self.resume_step:
+            return "there was no snapshot yet, so the script started again"
+        if self.recomputed is not None and (equal := self.evidence.equal):
+            parts = ", ".join(f"{part} ({ranks} rank{'s' * (ranks > 1)})" for part, ranks in sorted(equal.items()))
+            return f"step {self.resume_step + 1} began with the same {parts}; its result was not compared"
+        return ""
 
     @property
     def planned(self) -> bool:
@@ -138,6 +143,7 @@ class Recovery:
             self.doubts[rank] = restored.doubt
         if restored.unprotected:
             self.unprotected.setdefault(rank, []).extend(restored.unprotected)
+        self.lost = tuple(dict.fromkeys((*self.lost, *restored.lost)))
         if restored.compares:
             self.evidence.awaited.add(rank)
         if not restored.note:
@@ -209,6 +215,8 @@ class Recovery:
             event["lost"] = list(self.lost)
         if self.evidence.equal:
             event["equal"] = dict(sorted(self.evidence.equal.items()))
+        if self.noise is not None:
+            event["unrepeatable"] = list(self.noise.parts)
         if self.difference is not None:
             event["differs"] = self.difference.fields()
         kept_fields, kept_words = self._kept()

@@ -5,11 +5,12 @@ failure ─▶ in progress ─ first step committed ─▶ resumed ─ recompute
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
 from holdfast.proto.messages.agent import Announce
-from holdfast.proto.messages.fingerprint import Compared, Fingerprint
+from holdfast.proto.messages.drill import listed
+from holdfast.proto.messages.fingerprint import BATCH, Compared, Fingerprint
 from holdfast.proto.messages.rank import Committed, Holds, Join, Keep, NonFinite, PlannedEnd, Restored
 from holdfast.proto.recovery.fallback import stages
 from holdfast.proto.recovery.resume_step import Reachable, Resume, decide_before
@@ -47,6 +48,7 @@ class RecoveryTracker:
         self._verifier = Verifier()
         self._retention: Retention | None = None
         self._keep: Keep | None = None  # the last one of this generation
+        self._announced: set[str] = set()
         self._every = 0  # the chosen interval between snapshots, which restarted ranks do not know
 
     @property
@@ -152,9 +154,16 @@ class RecoveryTracker:
             if restored.doubt and LOADER not in self.exactness.doubts:  # No recovery's line gives the reason.
                 lines.append(Announce(f"NOT exact until a comparison agrees: {restored.doubt}"))
             self.exactness.doubt([LOADER] if restored.doubt else restored.unprotected, restored.step + 1)
+            lines += self._announce_lost(restored.lost)
         since = self.exactness.since  # a checkpoint or a data loader may change it outside any recovery
         events = [Record({"event": "inexact", "since": since})] if since != before else []
         return [*events, *lines]
+
+    def _announce_lost(self, names: Sequence[str]) -> list[Announce]:
+        """Name once what a new launch lacks, because no recovery's line does."""
+        new = [name for name in names if name not in self._announced and name not in self._membership.drill.lost]
+        self._announced.update(new)
+        return [Announce(f"warning: the checkpoint lacks {listed(new)}, which training had changed")] if new else []
 
     def on_resumed(self, step: int | None, committed_ns: int) -> list[Action]:
         """End the recovery in progress. `step` is its first committed step, or None if no step was left."""
@@ -263,7 +272,7 @@ class RecoveryTracker:
         recovery = resumed.recovery
         is_drills = [cause["reason"] for cause in recovery.causes] == [DRILL]
         if recovery.resume_step and not is_drills:
-            recovery.lost = self._membership.drill.lost
+            recovery.lost = tuple(dict.fromkeys((*self._membership.drill.lost, *recovery.lost)))
         cleared = self._weigh(recovery)
         self.count += not recovery.planned
         self.exactness.recovered(recovery.inexact, recovery.outcome, recovery.why_not_exact)
@@ -283,10 +292,13 @@ class RecoveryTracker:
         recovery.difference = self._verifier.difference or evidence.difference
         if not self._membership.policy.owns_step:
             recovery.recomputed = list(self._verifier.verified)
+            recovery.noise = self._verifier.noise
         if recovery.difference is not None:
             exactness.record(recovery.difference.step)
             exactness.differed = True
         settled = set() if exactness.differed else evidence.settled(verified=bool(recovery.recomputed))
+        if recovery.noise is not None and not exactness.differed and BATCH in recovery.noise.equal:
+            settled.add(LOADER)
         # An earlier recovery from the same step has lost the same state, so agreeing with it shows nothing.
         settled -= {subject for subject, since in exactness.doubts.items() if since == first}
         upheld = recovery.uphold_doubts(settled)

@@ -6,18 +6,25 @@ again. If the newest snapshot would leave no such step, the job resumes from the
 A rank sends the fingerprint of step s+1 in the message that allows the snapshot before s to be overwritten, so the
 record normally reaches one step further than the oldest snapshot. The record is lost if the coordinator dies; the
 recovery is then reported as restored, not as verified.
+
+Nondeterministic kernels change a step's result, but not its batch, settings or random numbers. As in the drill, those
+must be equal, and the result close. Later steps start from other weights, so they are not compared.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Final
 
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages.fingerprint import (
+    BATCH,
     COMPARED_STEPS,
     DIVERGED,
+    GENERATORS,
+    OPTIMIZER_SETTINGS,
     OPTIMIZER_STATE,
     REPLICATED,
     WEIGHTS,
@@ -26,6 +33,9 @@ from holdfast.proto.messages.fingerprint import (
 )
 
 RECORDED_STEPS: Final = 32
+UPDATE_TOLERANCE: Final = 0.1
+"""The fraction of an update that the order of a kernel's sums may change. That is mostly below 1%, even in bfloat16."""
+_REPEATABLE: Final = (BATCH, OPTIMIZER_SETTINGS, GENERATORS)
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,16 +46,64 @@ class Difference:
     rank: int
     parts: tuple[str, ...]
     cause: str
+    advice: str = "Run `holdfast check` to identify it"
 
     def __str__(self) -> str:
         return (
             f"step {self.step} differs from its first computation (rank {self.rank}: {', '.join(self.parts)}); "
-            f"likely cause: {self.cause}. Run `holdfast check` to identify it"
+            f"likely cause: {self.cause}. {self.advice}"
         )
 
     def fields(self) -> dict[str, object]:
         """The difference as fields for the event log."""
         return {"step": self.step, "rank": self.rank, "parts": list(self.parts), "cause": self.cause}
+
+
+@dataclass(frozen=True, slots=True)
+class Noise:
+    """A recomputed step whose result differs no more than nondeterministic kernels explain."""
+
+    step: int
+    parts: tuple[str, ...]
+    equal: tuple[str, ...]
+    is_close: bool
+    """False if the size of the difference is unknown."""
+
+    def __str__(self) -> str:
+        if self.is_close:
+            result = f"its update differs by less than {UPDATE_TOLERANCE:.0%}, as nondeterministic kernels explain"
+        else:
+            result = "its update was not compared, because the kernels are not deterministic"
+        return f"step {self.step} had the same {', '.join(self.equal)}; {result}"
+
+
+def update_error(before: Fingerprint | None, old: Fingerprint, new: Fingerprint) -> float | None:
+    """The distance between two results of a step, as a fraction of the first one's update. None if that is unknown."""
+    if before is None or not len(before.sums) == len(old.sums) == len(new.sums):
+        return None
+    update = math.dist(before.sums, old.sums)
+    error = math.dist(old.sums, new.sums) / update if update else math.nan
+    return error if math.isfinite(error) else None
+
+
+def judge(rank: int, before: Fingerprint | None, old: Fingerprint, new: Fingerprint) -> Difference | Noise | None:
+    """Compare two computations of a step. `before` is the fingerprint of the update before it."""
+    parts = tuple(sorted(_different_parts(old, new) - {REPLICATED}))
+    if not parts:
+        return None
+    if not new.sums:
+        return Difference(new.step, rank, parts, likely_cause(parts))
+    advice = "Run the job with --drill to identify it"
+    if certain := tuple(part for part in parts if part in _REPEATABLE):
+        return Difference(new.step, rank, certain, likely_cause(certain), advice)
+    if WEIGHTS not in parts and OPTIMIZER_STATE not in parts:
+        return Difference(new.step, rank, parts, "state that is not protected, because the update was the same", advice)
+    error = update_error(before, old, new)
+    if error is not None and error > UPDATE_TOLERANCE:
+        cause = f"state that is not protected, because kernels do not change an update by {error:.0%}"
+        return Difference(new.step, rank, parts, cause, advice)
+    equal = tuple(part for part in _REPEATABLE if part in old.parts and part in new.parts)
+    return Noise(new.step, parts, equal, is_close=error is not None)
 
 
 def _different_parts(old: Fingerprint, new: Fingerprint) -> set[str]:
@@ -58,6 +116,8 @@ class Verifier:
     def __init__(self) -> None:
         self.difference: Difference | None = None
         """The first difference in this generation."""
+        self.noise: Noise | None = None
+        """The first step of this generation that nondeterministic kernels have changed."""
         self.verified: list[int] = []
         """Steps that every rank has recomputed with the same result in this generation."""
         self.safe_step = NO_STEP
@@ -93,7 +153,10 @@ class Verifier:
         self._invalid = 0
         if len(ranks) != self._ranks or not step:
             self._record, self._mixed = {}, self._mixed & {step}
-        self._ranks, self.verified, self.difference = len(ranks), [], None
+        self._ranks = len(ranks)
+        self.verified = []
+        self.difference = None
+        self.noise = None
         self._redone = newest if step < newest else self._redone
         self._awaited = dict.fromkeys(self._comparable(step)[:COMPARED_STEPS], len(ranks))
         if step in self._mixed:
@@ -124,18 +187,28 @@ class Verifier:
         self._compare_replicas(new, recorded)
         if old is None or old.generation == new.generation or self.difference is not None:
             return None
-        if parts := sorted(_different_parts(old, new) - {REPLICATED}):
-            self.difference = Difference(new.step, rank, tuple(parts), likely_cause(parts))
+        finding = judge(rank, self._before(new.step).get(rank), old, new)
+        if isinstance(finding, Difference):
+            self.difference = finding
             self._forget_before(new.generation)
-            return self.difference
+            return finding
+        if finding is not None and (self.noise is None or finding.step < self.noise.step):
+            self.noise = finding
+            self._awaited = {step: ranks for step, ranks in self._awaited.items() if step <= new.step}
+            self._forget_before(new.generation, after=new.step)
         if REPLICATED in old.parts or REPLICATED in new.parts:  # Its result cannot be compared.
             self._awaited.pop(new.step, None)
         if new.step in self._awaited:
             self._awaited[new.step] -= 1
             if not self._awaited[new.step]:
                 del self._awaited[new.step]
-                self.verified += [new.step] if self._shows_update(new.step) else []
+                is_equal = self.noise is None or new.step < self.noise.step
+                self.verified += [new.step] if is_equal and self._shows_update(new.step) else []
         return None
+
+    def _before(self, step: int) -> dict[int, Fingerprint]:
+        """The ranks' fingerprints of the last recorded step before this one."""
+        return self._record.get(max((earlier for earlier in self._record if earlier < step), default=NO_STEP), {})
 
     def _follows_snapshot(self, step: int) -> bool:
         """Whether a recovery from a retained snapshot would compare `step`, however long ago that snapshot was."""
@@ -152,15 +225,15 @@ class Verifier:
 
     def _shows_update(self, step: int) -> bool:
         """Equal fingerprints prove nothing if the samples missed the update, as they may for a sparse embedding."""
-        before = self._record.get(max((one for one in self._record if one < step), default=NO_STEP), {})
+        before = self._before(step)
         return any(
             rank not in before or before[rank].parts.get(WEIGHTS) != now.parts.get(WEIGHTS)
             for rank, now in self._record.get(step, {}).items()
         )
 
-    def _forget_before(self, generation: int) -> None:
+    def _forget_before(self, generation: int, after: int = NO_STEP) -> None:
         """Drop older fingerprints, because the job now follows a different history and cannot be compared to them."""
-        for recorded in self._record.values():
+        for recorded in [recorded for step, recorded in self._record.items() if step > after]:
             for rank in [rank for rank, one in recorded.items() if one.generation < generation]:
                 del recorded[rank]
 

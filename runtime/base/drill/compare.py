@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from holdfast.proto.messages.drill import REPEATED_UPDATES, DrillReport
-from holdfast.proto.trace import GENERATORS_NAME, KIND_NAMES, MEMORY_NAME, TraceRecord, Variable
+from holdfast.proto.trace import GENERATORS_NAME, KIND_NAMES, MEMORY_NAME, TraceRecord, Variable, variable_name
 
 BATCH: Final = "batch"
 LOSS: Final = "loss"
@@ -296,12 +296,6 @@ def _by_holder(keys: Sequence[str]) -> tuple[str, ...]:
 def _is_inside(key: str, others: Collection[str]) -> bool:
     holder = _holder(key)
     return bool(holder) and (holder in others or _is_inside(holder, others))
-
-
-def variable_name(key: str) -> str:
-    """How messages name the variable with this key."""
-    scope, _, name = key.partition(":")
-    return f"{name} in {scope}" if scope else name
 
 
 def _described(key: str, history: _History) -> str:

@@ -19,13 +19,13 @@ from safetensors.torch import save_file
 from torch.utils import _pytree as pytree
 
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.trace import variable_name
 
 from ..device import rng
+from ..inventory.digests import combined, magnitude, simple_digest
+from ..inventory.walk import Place
 from ..state.owner import MODEL_STATES, StateOwner
-from ..trace.search import Found
-from ..trace.values import combined, magnitude, simple_digest
 from . import script_draws
-from .compare import variable_name
 
 STORED_BYTES: Final = 128 << 20
 """Enough for the random part of most fine-tunes, such as a new head or an adapter."""
@@ -55,7 +55,7 @@ class LaunchStart:
         path: Path,
         owner: StateOwner,
         device: torch.device,
-        search: Callable[[], list[Found]],
+        search: Callable[[], list[Place]],
         *,
         is_writable: bool,
     ) -> None:
@@ -106,12 +106,12 @@ class LaunchStart:
         with contextlib.suppress(OSError, SafetensorError, KeyError):  # The comparisons show if it is missed.
             save_file(tensors, self._next_file(), {"draws": json.dumps(draws), "seed": str(torch.initial_seed())})
 
-    def _generators(self, variables: list[Found]) -> dict[str, Any]:
+    def _generators(self, variables: list[Place]) -> dict[str, Any]:
         leaves = pytree.tree_leaves(rng.capture(self._device))
         states = [leaf.tolist() if torch.is_tensor(leaf) else leaf for leaf in leaves]
         return {"global": states, "own": script_draws.generator_states(variables)}
 
-    def _set_generators(self, variables: list[Found], states: dict[str, Any]) -> None:
+    def _set_generators(self, variables: list[Place], states: dict[str, Any]) -> None:
         script_draws.set_generators(variables, states["own"])
         current, structure = pytree.tree_flatten(rng.capture(self._device))
         if len(current) == len(states["global"]):

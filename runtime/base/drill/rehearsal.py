@@ -33,14 +33,15 @@ from holdfast.proto.trace import TraceRecord
 
 from ..compat.own_code import is_own
 from ..device.determinism import is_repeatable
+from ..inventory.coverage import Protection
+from ..inventory.places import Inventory
+from ..inventory.walk import Place
 from ..rank.session import Session
 from ..repeat import setup
 from ..repeat.files.rehearsed import RehearsedFiles
 from ..snapshot.writer import Snapshots
 from ..state.model_inputs import ModelInputs
-from ..trace.coverage import Coverage
-from ..trace.search import Found, Search, script_roots
-from ..trace.unprotected import Protection, UnprotectedState
+from ..trace.unprotected import UnprotectedState
 from ..trace.variables import script_variables
 from ..trace.writer import entry_digests, leaf_digests, object_tensors, split_metadata
 from .compare import BATCH, LOSS, Pass, is_deterministic, judge, loses_only_values
@@ -120,6 +121,7 @@ class Rehearsal:
     def restored(self) -> None:
         """Call when the state is complete."""
         if self._passed is not None and not self._has_stepped:
+            self._loop.outside().values_on_trial = True
             with contextlib.suppress(FileNotFoundError):  # The rank may have moved to another host.
                 passes = self._read(1), self._read(2)
                 self._loop.outside().on_trial = loses_only_values(*passes)
@@ -211,6 +213,7 @@ class Rehearsal:
                 self._session.inexact(0, f"the first update after the drill differs from the one before it. {REMEDY}")
         if self._loop.outside().updates >= WARM_UP_UPDATES:
             self._loop.outside().on_trial = False
+            self._loop.outside().values_on_trial = False
             self._passed = None
 
     def _record_pass(self, lost: Sequence[str]) -> None:
@@ -236,14 +239,11 @@ class Rehearsal:
     # ---- recording ----------------------------------------------------------------------------------
 
     def _variables(self) -> TraceRecord:
-        protection = self._loop.protection()
-        variables = script_variables(protection.entries, protection.objects, libraries=protection.by_script)
-        return replace(self._record(), variables=variables)
+        return replace(self._record(), variables=script_variables(self._loop.protection()))
 
-    def _search(self) -> list[Found]:
-        protection = self._loop.protection()
-        roots = script_roots(libraries=protection.by_script, modules=True)
-        return list(Search(Coverage(protection.entries, protection.objects)).walk(roots))
+    def _search(self) -> list[Place]:
+        places = Inventory(replace(self._loop.protection(), variables=True, is_alone=True)).places()
+        return [place for place in places if place.same_as is None]
 
     def _record(self) -> TraceRecord:
         identity = self._session.identity

@@ -10,31 +10,32 @@ from typing import Any
 import numpy as np
 import torch
 
-from ..trace.search import ITEMS_MAX, Found
-from ..trace.values import combined, container_items, generator_digest, simple_digest
+from ..inventory.digests import combined, generator_digest, simple_digest
+from ..inventory.parts import ITEMS_MAX, container_items
+from ..inventory.walk import Place
 
 
-def generator_states(variables: Iterable[Found]) -> dict[str, Any]:
+def generator_states(variables: Iterable[Place]) -> dict[str, Any]:
     """The state of each generator by its name, as JSON values."""
-    return {found.name: _state(found.value) for found in variables if generator_digest(found.value)}
+    return {place.name: _state(place.value) for place in variables if generator_digest(place.value)}
 
 
-def set_generators(variables: Iterable[Found], states: Mapping[str, Any]) -> None:
+def set_generators(variables: Iterable[Place], states: Mapping[str, Any]) -> None:
     """Restore the result of generator_states()."""
-    for found in variables:
-        if found.name in states and generator_digest(found.value):
+    for place in variables:
+        if place.name in states and generator_digest(place.value):
             with contextlib.suppress(TypeError, ValueError, LookupError, RuntimeError):  # It is of another kind now.
-                _set_state(found.value, states[found.name])
+                _set_state(place.value, states[place.name])
 
 
-def data_digests(variables: Iterable[Found]) -> dict[str, str]:
+def data_digests(variables: Iterable[Place]) -> dict[str, str]:
     """A digest of each tensor, array and sequence of numbers, such as the indices of a split."""
     digests = {}
-    for found in variables:
-        _, items = container_items(found.value, ITEMS_MAX) or (0, [])
+    for place in variables:
+        _, items = container_items(place.value, ITEMS_MAX) or (0, [])
         numbers = [item for _, item in items if type(item) is int]
-        if parts := found.tensors or numbers:
-            digests[found.name] = combined(simple_digest(part, sampled=True) or "" for part in parts)
+        if parts := place.tensors or numbers:
+            digests[place.name] = combined(simple_digest(part, sampled=True) or "" for part in parts)
     return digests
 
 

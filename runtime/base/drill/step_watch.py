@@ -9,10 +9,10 @@ from typing import Any, ClassVar
 
 import torch
 
+from ..inventory.digests import combined, plain_tensor
 from ..state.digest import digest
 from ..state.inspection import all_items, instances_in
 from ..state.model_inputs import ModelInputs
-from ..trace.values import combined, plain_tensor
 from .compare import BATCH, LOSS
 
 

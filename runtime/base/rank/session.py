@@ -19,7 +19,7 @@ import mmap
 import os
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any, ClassVar, Final, NoReturn, Protocol, Self, TypeVar
 
@@ -30,7 +30,7 @@ from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import PAGE_BYTES, LeasePage, Phase, Word
 from holdfast.proto.log import apply_level, terminal
 from holdfast.proto.messages.bad_steps import StepRedone
-from holdfast.proto.messages.drill import DrillReport, DrillState
+from holdfast.proto.messages.drill import DrillReport, DrillState, listed
 from holdfast.proto.messages.rank import (
     Committed,
     Form,
@@ -417,6 +417,15 @@ class Session:
         else:
             log.warning("%s", note)
             self._member.restored(Restored(self.generation, step, unprotected=tuple(names)))
+
+    def lost_values(self, step: int, names: Sequence[str]) -> None:
+        """Report plain values that training had changed by `step`, and that this process has not got back."""
+        if not names or not step or self.withheld_notes is not None:
+            return
+        if self._member is not None:
+            self._member.restored(Restored(self.generation, step, lost=tuple(names)))
+        elif not self.identity.rank:
+            log.warning("a restart loses %s", listed(names))
 
     def done(self, over: bool = True) -> None:
         """Report that all steps are done, so the script may now take any time. `over=False` means more follow."""

@@ -14,7 +14,7 @@ import ctypes
 from collections import UserDict, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
-from functools import cache
+from functools import cache, partial
 from itertools import islice
 from operator import attrgetter, methodcaller
 from typing import Any, Final
@@ -37,6 +37,7 @@ copies contiguous views with one kernel, but strided ones one by one.
 SMALL_BYTES: Final = 8192
 """Other tensors up to this size are read completely. The state of a random generator is smaller."""
 BATCH_TENSORS: Final = 8
+SUMS: Final = 16
 _TOPICS: Final = {"rng": GENERATORS, "extra": "extra state of modules", "gradients": "accumulated gradients"}
 _UNCOMPARED: Final = ("user.trainer.", "user.callback values.", "user.run.data", "user.run.turn")
 """A framework's logged metrics may be timings, and a loader may describe the same position in several ways."""
@@ -96,6 +97,20 @@ class StateSampler:
         rest = _digests(elsewhere, self._device, self._look)
         return cache(lambda: known | rest())
 
+    def sums(self, state: Sequence[Entry]) -> Callable[[], tuple[float, ...]]:
+        """Sum the samples in SUMS interleaved classes, so that the distance of two states can be estimated.
+
+        The optimizer's state serves if there is any. It follows the gradients, whereas Adam enlarges the noise of a
+        vanishing gradient to a full update of the weights.
+        """
+        self.prepare(state)
+        for part in (OPTIMIZER_STATE, WEIGHTS):
+            groups = [[view for view in group if view.numel() > 1] for group in self._views.get(part, ())]
+            if groups := [group for group in groups if group and group[0].is_floating_point()]:
+                samples = _gather(groups)
+                return partial(_sums, samples, self._device, self._device.mark())
+        return lambda: (0.0,) * SUMS
+
     def _look(self, tensors: list[torch.Tensor]) -> None:
         self.saw_nan |= self._finds_nans and not all(map(torch.equal, tensors, tensors))
 
@@ -116,6 +131,10 @@ class Fingerprinter:
     def skip(self) -> None:
         """Discard the noted batches, because this step gets no fingerprint."""
         self._batches = []
+
+    def sums(self, state: Sequence[Entry]) -> Callable[[], tuple[float, ...]]:
+        """See StateSampler.sums()."""
+        return self._sampler.sums(state)
 
     def take(
         self, state: Sequence[Entry] | Digests, others: Iterable[Entry], groups: Iterable[Mapping[str, Any]]
@@ -165,14 +184,25 @@ def _digests(
     mark = device.mark()
 
     def digest(tensors: list[torch.Tensor]) -> int:
-        if mark is not None:
-            sources, tensors = tensors, [torch.empty(one.shape, dtype=one.dtype, device="cpu") for one in tensors]
-            device.copy_to_host(tensors, sources, mark)
+        tensors = _on_host(tensors, device, mark)
         if inspect is not None:
             inspect(tensors)
         return hash_of(bytes_of(tensor.cpu()) for tensor in tensors)
 
     return lambda: {part: digest(tensors) for part, tensors in gathered.items()}
+
+
+def _on_host(tensors: list[torch.Tensor], device: Device, mark: Any) -> list[torch.Tensor]:
+    if mark is None:
+        return tensors
+    copies = [torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu") for tensor in tensors]
+    device.copy_to_host(copies, tensors, mark)
+    return copies
+
+
+def _sums(samples: list[torch.Tensor], device: Device, mark: Any) -> tuple[float, ...]:
+    values = np.concatenate([tensor.cpu().double().numpy() for tensor in _on_host(samples, device, mark)])
+    return tuple(np.bincount(np.arange(len(values)) % SUMS, values, SUMS).tolist())
 
 
 def _memory_of(groups: list[list[torch.Tensor]]) -> list[list[Any]]:

@@ -8,10 +8,10 @@ from weakref import WeakKeyDictionary
 
 import torch
 
+from ..inventory.coverage import Coverage
+from ..inventory.walk import Place
 from ..state.inspection import few_items, instances_in
 from ..state.model_inputs import ModelInputs
-from .coverage import Coverage
-from .search import Found
 
 CARRIED: Final = " (use run.memory)"
 """The end of the name of such a variable."""
@@ -25,17 +25,17 @@ class CarriedTensors:
         self._carried: set[str] = set()
         self._inputs: ModelInputs | None = None
 
-    def look(self, update: int, everything: Iterable[Found], coverage: Coverage, models: Iterable[Any]) -> list[str]:
+    def look(self, update: int, places: Iterable[Place], coverage: Coverage, models: Iterable[Any]) -> list[str]:
         """Call after each of the first updates with the result of the search. Returns the carried variables."""
         if update > 2:
             self.close()
             return [f"the variable {name}{CARRIED}" for name in sorted(self._carried)]
         old = self._variables
         self._variables = WeakKeyDictionary()
-        for found in everything:
-            for tensor in _tensors(found.value) if found.own and not found.covered else ():
+        for place in places:
+            for tensor in _tensors(place.value) if place.own and not place.covered else ():
                 if tensor.untyped_storage() not in old and not coverage.has(tensor):
-                    self._variables.setdefault(tensor.untyped_storage(), found.name.partition(":")[2])
+                    self._variables.setdefault(tensor.untyped_storage(), place.name.partition(":")[2])
         if update == 2 and self._variables:
             self._inputs = ModelInputs(models, self._on_inputs)
         return []

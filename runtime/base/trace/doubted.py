@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import itertools
 import types
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from enum import Enum
 from functools import partial
 from typing import Any, Final
 
@@ -17,12 +18,12 @@ import numpy as np
 import torch
 from torch.optim.lr_scheduler import LRScheduler
 
-from ..compat.own_code import is_own
+from ..inventory.digests import generator_digest, plain_tensor, simple_digest
+from ..inventory.ownership import Program
+from ..inventory.parts import container_items, parts_of
+from ..inventory.walk import Place, reachable
 from ..state.digest import digest
 from ..state.inspection import is_of
-from .objects import parts_of
-from .search import Found
-from .values import container_items, generator_digest, plain_tensor, simple_digest
 
 VALUES_MAX: Final = 256
 ELEMENTS_MAX: Final = 4096
@@ -37,13 +38,14 @@ class DoubtedState:
     """The names of the state that shows in the model's inputs."""
     protected: frozenset[int] = frozenset()
     """The ids of the protected objects."""
+    program: Program = field(default_factory=Program)
     _readers: dict[str, list[Callable[[], Any]]] = field(default_factory=dict)
 
-    def watch(self, places: Mapping[str, Sequence[Found]]) -> None:
+    def watch(self, located: Mapping[str, Sequence[Place]]) -> None:
         """Add the state that has a digest, by its name. Its objects are kept alive."""
-        for name, found in places.items():
-            readers = [reader for place in found if (reader := _reader(place)) is not None]
-            if found and len(readers) == len(found) and self._digest(readers) is not None:
+        for name, places in located.items():
+            readers = [reader for place in places if (reader := _reader(place)) is not None]
+            if places and len(readers) == len(places) and self._digest(readers) is not None:
                 self._readers[name] = readers
 
     def digests(self) -> dict[str, int]:
@@ -52,41 +54,55 @@ class DoubtedState:
 
     def _digest(self, readers: Sequence[Callable[[], Any]]) -> int | None:
         try:
-            parts = list(itertools.islice(self._parts([read() for read in readers]), VALUES_MAX))
+            values = list(itertools.islice(reachable([read() for read in readers], self._parts), VALUES_MAX))
+            texts = [self._text(value) for value in values]
         except RuntimeError:  # Another thread is changing it.
             return None
-        return None if None in parts or len(parts) == VALUES_MAX else digest(parts)
+        return None if None in texts or len(texts) == VALUES_MAX else digest(texts)
 
-    def _parts(self, value: Any) -> Iterator[str | None]:
-        """Texts that describe the value, with None for each part that cannot be read cheaply."""
+    def _parts(self, value: object) -> list[Any]:
+        return list(itertools.chain.from_iterable(self._items(value) or ()))
+
+    def _text(self, value: object) -> str | None:
+        """Describe one value without its parts. None means that it cannot be read cheaply and completely."""
         if id(value) in self.protected:
-            return
+            return ""
         if is_of(value, (torch.Tensor, np.ndarray)):
-            yield simple_digest(value) if _is_small_on_host(value) else None
-        elif simple := simple_digest(value) or generator_digest(value):
-            yield simple
-        elif type(value) is itertools.count:
-            yield repr(value)
-        elif (items := _items(value)) is not None:
-            yield str(len(items))
-            for part in itertools.chain.from_iterable(items):
-                yield from self._parts(part)
-        else:
-            yield None
+            return simple_digest(value) if _is_small_on_host(value) else None
+        if simple := simple_digest(value) or generator_digest(value):
+            return simple
+        if type(value) is itertools.count:
+            return repr(value)
+        items = self._items(value)
+        return None if items is None else str(len(items))
+
+    def _items(self, value: Any) -> list[tuple[Any, Any]] | None:
+        """The contents of a container, or the attributes of an object whose entire state they are."""
+        if id(value) in self.protected or is_of(value, (torch.nn.Module, torch.optim.Optimizer, Enum)):
+            return None
+        if (listed := container_items(value, VALUES_MAX)) is not None:
+            length, items = listed
+            if is_of(value, (set, frozenset)):  # The order of strings differs between processes.
+                items = list(enumerate(sorted(simple_digest(member) or "" for _, member in items)))
+            return items if length == len(items) else None
+        if type(value) is types.FunctionType:
+            return sorted(parts_of(value).items()) if self.program.defines(value) else []
+        if is_of(value, (LRScheduler, partial)) or self.program.defines(type(value)):
+            return sorted(parts_of(value).items())
+        return None
 
 
-def may_yield_data(found: Found) -> bool:
+def may_yield_data(place: Place) -> bool:
     """Whether this is an iterator other than a counter."""
-    return found.kind == "iterator" and not is_of(found.value, _COUNTERS)
+    return place.kind == "iterator" and not is_of(place.value, _COUNTERS)
 
 
-def _reader(found: Found) -> Callable[[], Any] | None:
+def _reader(place: Place) -> Callable[[], Any] | None:
     """Numbers and tensors are replaced as they change, so they can be followed only through their holder."""
-    value = found.value
-    attribute = found.name.rpartition(".")[2]
-    if found.holder is not None and attribute in parts_of(found.holder):
-        return partial(_attribute, found.holder, attribute)
-    if found.kind in ("scheduler", "stateful", "generator", "iterator"):
+    value = place.value
+    if place.holder is not None and not place.name.endswith("]"):
+        return partial(_attribute, place.holder, place.key)
+    if place.kind in ("scheduler", "stateful", "generator", "iterator"):
         return lambda: value
     return None
 
@@ -100,17 +116,3 @@ def _is_small_on_host(array: Any) -> bool:
         return bool(array.size <= ELEMENTS_MAX and not array.dtype.hasobject)
     tensor = plain_tensor(array)
     return tensor is not None and tensor.device.type == "cpu" and tensor.numel() <= ELEMENTS_MAX
-
-
-def _items(value: Any) -> list[tuple[Any, Any]] | None:
-    """The contents of a container, or the attributes of an object whose entire state they are."""
-    if (listed := container_items(value, VALUES_MAX)) is not None:
-        length, items = listed
-        return items if length == len(items) else None
-    if type(value) is partial:
-        return list(enumerate((value.func, value.args, value.keywords)))
-    if is_of(value, (torch.nn.Module, torch.optim.Optimizer)):
-        return None
-    if is_of(value, (LRScheduler, types.FunctionType)) or is_own(type(value).__module__):
-        return sorted(parts_of(value).items())
-    return None

@@ -1,11 +1,11 @@
 """Finds state that training changes although no snapshot includes it, so that a failure would silently reset it.
 
-    after updates 1, 2, 3, 4, 64, 256, ...    search the script's variables ──▶ compare with the previous search
+    before the first step, after updates 1 to 4, then at growing intervals    search ──▶ compare with the last search
 
-Whatever has changed often enough in a row is reported once, by name. Changes are found from samples of the values,
-because torch does not count writes through `.data`. Plain numbers outside modules are not reported, because most are
-statistics; `--drill` shows which of them matter. Invariant: between two searches, none of the script's values is kept
-alive.
+A module, tensor, generator or iterator that has changed often enough in a row is reported once, and puts recoveries in
+doubt. Any other change is mostly a statistic, so it is only named (changed_values.py). Changes are found from samples
+of the values, because torch does not count writes through `.data`. Invariant: between two searches, none of the
+script's values is kept alive.
 """
 
 from __future__ import annotations
@@ -13,8 +13,9 @@ from __future__ import annotations
 import contextlib
 import gc
 import itertools
+import os
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from types import GeneratorType
 from typing import Any, Final
@@ -26,26 +27,30 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import dataloader
 
+from holdfast.proto import env
 from holdfast.proto.lease import Word
+from holdfast.proto.messages.drill import listed
 
-from ..compat.own_code import is_own
+from ..inventory.coverage import Coverage, Protection
+from ..inventory.ownership import names_of_framework
+from ..inventory.parts import declares_state, parts_of
+from ..inventory.places import Inventory, root, variable_names
+from ..inventory.walk import Place
 from ..rank.session import Session
 from ..state.inspection import attributes_of, is_of, living
-from ..state.owner import Entry
 from .carried import CARRIED, CarriedTensors
-from .coverage import Coverage
+from .changed_values import Change, ChangedValues
 from .doubted import DoubtedState, may_yield_data
-from .objects import parts_of
-from .search import VARIABLES_MAX, Found, Search, script_roots
-from .variables import digest_of
 
 FIRST_UPDATES: Final = 4
-LATER_UPDATES: Final = frozenset(4**power for power in range(3, 16))
 STATISTIC_ELEMENTS: Final = 8
 """A tensor variable up to this size is taken for a sum of losses and counts."""
+CHANGED: Final = "training has changed {}, which a restart loses. If later steps depend on that, {}"
 _HEAP: Final = "heap"
 _ANY_LOADER: Final = "the position of a DataLoader (use run.batches)"
 _CLEARED: Final = "cleared: "
+_CHANGED: Final = "changed: "
+_JUDGED: Final = "judged: "
 _NOUNS: Final = {
     "weights": "the copy of the weights",
     "tensor": "the tensor",
@@ -54,24 +59,24 @@ _NOUNS: Final = {
 }
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Protection:
-    """What a loop protects, and where its other state may be."""
+def next_search(step: int) -> int:
+    """The step of the search after that of `step`: 8, 16, 32, 64, 128, 192, ..., and then eight in each doubling.
 
-    entries: Sequence[Entry] = ()
-    objects: Sequence[Any] = ()
-    restores: Callable[[Any, str], bool] = lambda module, attribute: False
-    """Whether snapshots include this attribute of a protected module."""
-    variables: bool = True
-    """Whether to search the script's variables, in addition to the protected modules."""
-    by_script: bool = False
-    """Whether the script runs the optimizers and chooses what to protect. Otherwise a framework or a Trainer does."""
-    reads: Callable[[Any], bool] = lambda dataset: False
-    """Whether the loop's protected batches may come from a DataLoader over this dataset."""
-    steps: Any = None
-    """The iterator that run.batches() has returned."""
-    optimizers: Sequence[Optimizer] = ()
-    """Those whose state_dict() is not called, so that no snapshot has the tensors in their attributes."""
+    It depends only on the step, so that all ranks pause together.
+    """
+    power = 1 << max(step, FIRST_UPDATES).bit_length() - 1
+    interval = max(min(power, 64), power // 8)
+    return max((step // interval + 1) * interval, 2 * FIRST_UPDATES)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Advice:
+    """What an API tells its user."""
+
+    unprotected: str
+    """A warning, in which the names of the state replace `{}`."""
+    values: str
+    """Where to keep plain values."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,7 +90,7 @@ class _Seen:
 
 
 class UnprotectedState:
-    """The search in one process. Main thread only."""
+    """The searches of one process. Main thread only."""
 
     def __init__(self, modules: Mapping[Any, nn.Module]) -> None:
         """`modules` are the protected ones, by layer number or by name."""
@@ -93,148 +98,254 @@ class UnprotectedState:
         """What has been found in this process or an earlier one, such as "layer 3: calls of gate (Gate)"."""
         self.on_trial = False
         """Whether a drill decides if what is found now is lost. It is then recorded as cleared, and not reported."""
+        self.values_on_trial = False
+        """The same for plain values alone."""
         self.updates = 0
+        self.late_values: list[str] = []
+        """The values whose first change the last search has seen, if that came after the first updates."""
         self._modules = {f"layer {key}" if isinstance(key, int) else key: module for key, module in modules.items()}
         self._cleared: set[str] = set()
         self._seen: dict[str, _Seen] = {}
+        self._values = ChangedValues()
+        self._stored_values: list[str] = []
+        self._lost: list[str] = []
+        self._has_begun = False
+        self._is_announced = False
+        self._older_variables: set[str] = set()
+        self._next_search = 0
+        self._follows_epoch = False
         self._carried = CarriedTensors()
         self._searches_heap = True  # That is too slow to repeat in every recovery.
 
     def stored(self) -> list[str]:
         """The findings, for a snapshot."""
-        return [*self.names, *(_CLEARED + name for name in sorted(self._cleared))]
+        return [*self.names, *(_CLEARED + name for name in sorted(self._cleared)), *self._stored_values]
 
     def load(self, stored: Iterable[str]) -> None:
         """Add the result of stored()."""
-        for name in stored:
-            if self.on_trial or name.startswith(_CLEARED):
-                self._cleared.add(name.removeprefix(_CLEARED))
-            elif name not in self.names:
-                self.names.append(name)
+        for text in stored:
+            if text.startswith(_CHANGED):
+                change = Change.decode(text.removeprefix(_CHANGED))
+                self._values.changes.setdefault(change.place, change)
+            elif text.startswith(_JUDGED):
+                if env.DRILL in os.environ:  # Otherwise no verdict repeats what the drill has found.
+                    self._values.cleared.add(text.removeprefix(_JUDGED))
+            elif self.on_trial or text.startswith(_CLEARED):
+                self._cleared.add(text.removeprefix(_CLEARED))
+            elif text not in self.names:
+                self.names.append(text)
+        self._store_values()
 
-    def look(self, protection: Callable[[], Protection]) -> list[str]:
+    def _store_values(self) -> None:
+        values = self._values
+        if self.on_trial or self.values_on_trial:
+            values.clear()
+        self._stored_values = [_CHANGED + change.encode() for change in values.changes.values()]
+        self._stored_values += [_JUDGED + name for name in sorted(values.cleared)]
+
+    # ---- the moments of a loop ------------------------------------------------------------------------
+
+    def setup_ends(self) -> None:
+        """Call from a script's protect(). If its loop announces no start, these variables are known to precede it."""
+        self._older_variables = variable_names(libraries=True)
+
+    def epochs_begin(self) -> None:
+        """Call before a loop over epochs."""
+        self._values.outer = variable_names(libraries=True)
+
+    def epoch_ended(self, epoch: int) -> None:
+        """Search after the next update, if this is the first, second, fourth, ... epoch."""
+        self._follows_epoch |= (epoch + 1).bit_count() == 1
+
+    def begin(self, protection: Callable[[], Protection]) -> list[str]:
+        """Call before the first step. The first call returns the names of the plain values that a restart has lost."""
+        if self._has_begun:
+            return []
+        self._is_announced = True
+        inventory = Inventory(protection(), self._modules)
+        self._begin(inventory, inventory.places())
+        return self.take_lost()
+
+    def _begin(self, inventory: Inventory, places: Sequence[Place]) -> None:
+        self._has_begun = True
+        self._store_values()
+        self._lost = self._values.begin(inventory, places)
+        self._store_values()
+
+    def take_lost(self) -> list[str]:
+        """The result of begin(), for a loop that has not called it before its first search."""
+        lost = self._lost
+        self._lost = []
+        return lost
+
+    def look(self, protection: Callable[[], Protection], step: int = 0) -> list[str]:
         """Call after each update. Returns what is newly found."""
         self.updates += 1
-        if self.updates > FIRST_UPDATES and self.updates not in LATER_UPDATES:
+        self.late_values = []
+        step = step or self.updates
+        if self.updates > FIRST_UPDATES and step < self._next_search and not self._follows_epoch:
             return []
+        self._next_search = next_search(step)
+        inventory = Inventory(protection(), self._modules)
+        places = self._places(inventory)
         known = {*self.names, *self._cleared}
-        new = [name for name in dict.fromkeys(self._search(protection())) if name not in known]
+        new = [name for name in dict.fromkeys(self._search(inventory, places)) if name not in known]
         self.load(new)
+        self._follow_values(inventory, places)
+        self._follows_epoch = False
         return [] if self.on_trial else new
 
-    def report(self, session: Session, step: int, protection: Callable[[], Protection], message: str) -> None:
-        """Call look() after the update of `step`, and warn with `message`, in which the new names replace `{}`."""
+    def report(self, session: Session, step: int, protection: Callable[[], Protection], advice: Advice) -> None:
+        """Call look() after the update of `step`, and warn of what it finds."""
         self._searches_heap = not session.identity.incarnation or step <= FIRST_UPDATES
-        if found := self.look(protection):
+        if found := self.look(protection, step):
             # State that changes in every step has also changed before a recovery, even if no process had found it.
             has_recovered = session.identity.incarnation and self.updates <= FIRST_UPDATES
             resumed_from = step - self.updates if has_recovered else 0
-            session.unprotected(message.format(", ".join(found)), resumed_from=resumed_from)
+            session.unprotected(advice.unprotected.format(", ".join(found)), resumed_from=resumed_from)
+        if self.late_values:
+            session.unprotected(CHANGED.format(listed(self.late_values), advice.values), resumed_from=0)
+        if self._lost:
+            session.lost_values(step - 1, self.take_lost())
         if self.names:
             session.lease.page.set(Word.UNPROTECTED, 1)
 
     def locate(self, protection: Protection) -> DoubtedState:
         """Find the state in `names` among the variables of this process."""
-        search = Search(Coverage(protection.entries, [*self._modules.values(), *protection.objects]))
-        places: dict[str, list[Found]] = {name: [] for name in self.names}
-        for found in self._walk(search, protection):
-            name = type(found.value).__name__ if found.kind == "scheduler" else self._described(found)
-            if name in places and not found.covered:
-                places[name].append(found)
-        sources = [name for name in places if name.endswith(CARRIED)]
-        iterators = [name for name in places if name == _ANY_LOADER or any(map(may_yield_data, places[name]))]
+        inventory = Inventory(protection, self._modules)
+        located: dict[str, list[Place]] = {name: [] for name in self.names}
+        for place in self._places(inventory):
+            name = self._described(place)
+            if name in located and not place.covered and place.same_as is None:
+                located[name].append(place)
+        sources = [name for name in located if name.endswith(CARRIED)]
+        iterators = [name for name in located if name == _ANY_LOADER or any(map(may_yield_data, located[name]))]
         # Beside another source of data, an iterator may have had no part in the compared step.
         if len(iterators) == 1 and protection.by_script and protection.steps is None:
             sources += iterators
-        doubted = DoubtedState(tuple(sources), frozenset(map(id, protection.objects)))
-        doubted.watch(places)
+        doubted = DoubtedState(tuple(sources), frozenset(map(id, protection.objects)), protection.program)
+        doubted.watch(located)
         return doubted
 
     def close(self) -> None:
         """Remove the search's hooks, because training has ended."""
         self._carried.close()
 
-    def _walk(self, search: Search, protection: Protection) -> Iterator[Found]:
-        yield from search.walk([Found(f"{label}:", module) for label, module in self._modules.items()], VARIABLES_MAX)
-        if protection.optimizers:
-            yield from _tensors_of_optimizers(protection)
-        if protection.variables:
-            yield from search.walk(script_roots(libraries=protection.by_script, modules=False))
+    # ---- one search -----------------------------------------------------------------------------------
 
-    def _search(self, protection: Protection) -> Iterator[str]:
-        coverage = Coverage(protection.entries, [*self._modules.values(), *protection.objects])
-        search = Search(coverage)
+    def _places(self, inventory: Inventory) -> list[Place]:
+        places = inventory.places(self._values.roots)
+        if inventory.protection.optimizers:
+            places += _tensors_of_optimizers(inventory.protection)
+        return places
+
+    def _follow_values(self, inventory: Inventory, places: Sequence[Place]) -> None:
+        if not self._has_begun:
+            self._begin(inventory, places)
+        if not self._is_announced and self.updates <= FIRST_UPDATES:
+            self._values.drop_temporaries(places, self._older_variables)
+        known = {*self.names, *self._cleared}
+        reported = [place.name for place in places if self._is_among(place, known)] if known else []
+        changes = self._values.look(inventory, places, reported)
+        is_late = self.updates > FIRST_UPDATES or self._follows_epoch
+        if is_late and not (self.on_trial or self.values_on_trial):
+            self.late_values = [change.name for change in changes]
+        self._store_values()
+
+    def _is_among(self, place: Place, names: Collection[str]) -> bool:
+        return self._described(place) in names or f"the variable {place.name.partition(':')[2]}{CARRIED}" in names
+
+    def _search(self, inventory: Inventory, places: Sequence[Place]) -> Iterator[str]:
+        protection = inventory.protection
+        coverage = inventory.coverage
         before = self._seen
         self._seen = {}
-        everything = list(self._walk(search, protection))
+        places = [place for place in places if place.same_as is None]
         if protection.by_script and self._searches_heap and self.updates <= 2:
-            everything += search.walk(_loader_iterators(protection))
+            places += inventory.below(_loader_iterators(protection))
         if protection.by_script:
             yield from _not_given(coverage, protection.steps) if self.updates == 1 and self._searches_heap else ()
-            yield from self._carried.look(self.updates, everything, coverage, self._modules.values())
+            yield from self._carried.look(self.updates, places, coverage, self._modules.values())
         reported: tuple[str, ...] = ()
-        for found in everything:
-            if found.name.startswith(reported) or not (needed := self._changes_needed(found, protection)):
+        for place in places:
+            if place.name.startswith(reported) or not (needed := self._changes_needed(place, inventory)):
                 continue
-            seen = _compared(before.get(found.name), digest_of(found, coverage), _identities(found))
-            self._seen[found.name] = seen
-            if seen.changes >= needed:
-                reported += (f"{found.name}.", f"{found.name}[")
-                reported += (f"{_HEAP}:",) if found.kind == "iterator" else ()  # It probably reads that loader.
-                yield self._described(found)
+            seen = _compared(before.get(place.name), inventory.digest(place), _identities(place))
+            self._seen[place.name] = seen
+            if seen.changes >= needed and not _is_frameworks(place, inventory):
+                reported += (f"{place.name}.", f"{place.name}[")
+                reported += (f"{_HEAP}:",) if place.kind == "iterator" else ()  # It probably reads that loader.
+                yield self._described(place)
 
-    def _changes_needed(self, found: Found, protection: Protection) -> int:
+    def _changes_needed(self, place: Place, inventory: Inventory) -> int:
         """How many searches in a row must see a change before this is reported; 0 if it never is."""
-        in_module = is_of(found.holder, nn.Module)
-        if found.covered or (found.holder is not None and _is_saved_attribute(found, protection)):
+        if place.covered or type(place.value) is itertools.count:  # That is a plain number in another form.
             return 0
-        if type(found.value) is itertools.count:  # It is a plain number in another form.
+        in_module = is_of(place.holder, nn.Module)
+        if place.kind in ("stateful", "generator", "iterator"):
+            is_users = place.own or inventory.protection.program.defines(type(place.value))
+            is_users |= in_module and place.kind == "generator"
+            if not is_users or is_of(place.value, GradScaler) or declares_state(place.holder):
+                return 0
+            return 1 if self._is_comparable(place) else 0
+        if place.kind == "weights" and is_of(place.value, nn.Module):
+            return 0 if declares_state(place.holder) else 2
+        if inventory.is_restored(place):
             return 0
-        is_users = found.own or is_own(type(found.value).__module__) or (in_module and found.kind == "generator")
-        if found.kind == "weights":
-            return 2 if is_users or is_of(found.value, nn.Module) else 0
-        if found.kind in ("stateful", "generator", "iterator"):
-            return 1 if is_users and not is_of(found.value, GradScaler) and self._is_comparable(found) else 0
-        if self.updates > FIRST_UPDATES:
-            return 0
-        if in_module and not found.name.endswith("]") and type(found.value) in (int, float, torch.Tensor):
+        if place.kind == "weights":
+            return 2 if place.own else 0
+        return self._changes_of_value(place) if self.updates <= FIRST_UPDATES else 0
+
+    @staticmethod
+    def _changes_of_value(place: Place) -> int:
+        is_attribute = is_of(place.holder, nn.Module) and not place.name.endswith("]")
+        if is_attribute and type(place.value) in (int, float, torch.Tensor):
             return FIRST_UPDATES - 1  # A cache may grow in the first steps.
-        if found.kind == "tensor" and found.own:
-            is_small = sum(tensor.reshape(-1).shape[0] for tensor in found.tensors) <= STATISTIC_ELEMENTS
-            return 0 if is_small and found.holder is None else 2
+        if place.kind == "tensor" and place.own:
+            is_small = sum(tensor.reshape(-1).shape[0] for tensor in place.tensors) <= STATISTIC_ELEMENTS
+            return 0 if is_small and place.holder is None else 2
         return 0
 
-    def _is_comparable(self, found: Found) -> bool:
+    def _is_comparable(self, place: Place) -> bool:
         """Over many steps, an evaluation moves its own loaders and generators."""
-        is_data = found.kind != "stateful" or hasattr(type(found.value), "__iter__")
+        is_data = place.kind != "stateful" or hasattr(type(place.value), "__iter__")
         return self.updates <= FIRST_UPDATES or not is_data
 
-    def _described(self, found: Found) -> str:
-        scope, _, path = found.name.partition(":")
+    def _described(self, place: Place) -> str:
+        scope, _, path = place.name.partition(":")
         if scope == _HEAP:
             return _ANY_LOADER
+        if place.kind == "scheduler":
+            return type(place.value).__name__
         if scope in self._modules:
             inner, _, attribute = path.removeprefix(".").rpartition(".")
-            place = f" of {inner}" if inner else ""
-            return f"{scope}: {attribute}{place} ({type(found.holder).__name__})"
-        if is_of(found.value, nn.Module):
-            return f"the module {path} ({type(found.value).__name__})"
-        if found.kind == "stateful":
-            return f"the object {path} ({type(found.value).__name__})"
-        return f"{_NOUNS.get(found.kind, 'the variable')} {path}"
+            where = f" of {inner}" if inner else ""
+            return f"{scope}: {attribute}{where} ({type(place.holder).__name__})"
+        if path.startswith("."):
+            path = scope + path
+        if is_of(place.value, nn.Module):
+            return f"the module {path} ({type(place.value).__name__})"
+        if place.kind == "stateful":
+            return f"the object {path} ({type(place.value).__name__})"
+        return f"{_NOUNS.get(place.kind, 'the variable')} {path}"
 
 
-def _tensors_of_optimizers(protection: Protection) -> Iterator[Found]:
+def _is_frameworks(place: Place, inventory: Inventory) -> bool:
+    """Whether a framework has assigned this attribute of its trainer or model, so that its integration restores it."""
+    return id(place.holder) in inventory.protection.holders and place.key in names_of_framework(type(place.holder))
+
+
+def _tensors_of_optimizers(protection: Protection) -> list[Place]:
     """The tensors in their attributes, unless another protected object holds them."""
     others = [thing for thing in protection.objects if not is_of(thing, Optimizer)]
     roots = [
-        Found(f"optimizer:{type(optimizer).__name__}.{name}", value, holder=optimizer, depth=1)
+        Place(f"optimizer:{type(optimizer).__name__}.{name}", value, depth=1, holder=optimizer, key=name)
         for optimizer in protection.optimizers
         for name, value in parts_of(optimizer).items()
         if is_of(value, (torch.Tensor, list, tuple, dict))
     ]
-    walked = Search(Coverage(protection.entries, others)).walk(roots)
-    return (found for found in walked if found.kind in ("tensor", "weights"))
+    places = Inventory(Protection(entries=protection.entries, objects=others)).below(roots)
+    return [place for place in places if place.kind in ("tensor", "weights")]
 
 
 def _not_given(coverage: Coverage, steps: Any) -> list[str]:
@@ -256,34 +367,27 @@ def _is_enumerated(steps: Any) -> bool:
     return any(type(reader) is enumerate for reader in gc.get_referrers(steps, *loops))
 
 
-def _loader_iterators(protection: Protection) -> Iterator[Found]:
+def _loader_iterators(protection: Protection) -> Iterator[Place]:
     """The iterator of a `for` loop is in no variable."""
     for iterator in living(dataloader._BaseDataLoaderIter):
         if "_num_yielded" in vars(iterator) and not protection.reads(iterator._dataset):  # It is fully constructed.
-            yield Found(f"{_HEAP}:{id(iterator)}", iterator)
+            yield root(f"{_HEAP}:{id(iterator)}", iterator)
 
 
-def _is_saved_attribute(found: Found, protection: Protection) -> bool:
-    declares_state = (
-        is_of(found.holder, nn.Module) and type(found.holder).get_extra_state is not nn.Module.get_extra_state
-    )
-    return declares_state or protection.restores(found.holder, found.name.rpartition(".")[2].partition("[")[0])
-
-
-def _identities(found: Found) -> tuple[Any, ...]:
+def _identities(place: Place) -> tuple[Any, ...]:
     """A module's tensor that is replaced in each step is taken for an output, unless it is a buffer."""
-    value = found.value
-    objects = [value, *found.tensors[-1:]]
-    if is_of(found.holder, nn.Module) and is_of(value, torch.Tensor):
-        if any(buffer is value for buffer in attributes_of(found.holder)["_buffers"].values()):
+    value = place.value
+    objects = [value, *place.tensors[-1:]]
+    if is_of(place.holder, nn.Module) and is_of(value, torch.Tensor):
+        if any(buffer is value for buffer in attributes_of(place.holder)["_buffers"].values()):
             return (tuple(value.shape),)
-    elif found.kind in ("value", "weights") or (found.kind == "tensor" and not is_of(found.holder, nn.Module)):
-        objects.append(found.holder)
+    elif place.kind in ("value", "weights") or (place.kind == "tensor" and not is_of(place.holder, nn.Module)):
+        objects.append(place.holder)
     references: list[Any] = []
     for thing in objects:
         with contextlib.suppress(TypeError):
             references.append(weakref.ref(thing))
-    if found.kind not in ("value", "tensor") and not type(value).__weakrefoffset__:
+    if place.kind not in ("value", "tensor") and not type(value).__weakrefoffset__:
         references.append(id(value))
     return tuple(references)
 

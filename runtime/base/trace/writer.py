@@ -10,7 +10,7 @@ import contextlib
 import os
 import sys
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, Literal, NoReturn
 
@@ -20,12 +20,13 @@ from torch.utils.hooks import RemovableHandle
 
 from holdfast.ckpt.memory.history import expanded
 from holdfast.proto import env
-from holdfast.proto.trace import GENERATORS_NAME, MEMORY_NAME, TraceRecord
+from holdfast.proto.trace import GENERATORS_NAME, MEMORY_NAME, TraceRecord, Variable
 
+from ..inventory.coverage import Protection
+from ..inventory.digests import combined, simple_digest, tensor_digest
 from ..snapshot.writer import Snapshots
 from ..state.inspection import all_items, instances_in
 from ..state.owner import MODEL_STATES, Entry, StateOwner
-from .values import combined, simple_digest, tensor_digest
 from .variables import script_variables
 
 BOOKKEEPING: Final = frozenset(
@@ -82,7 +83,7 @@ class Tracer:
         """Record the variables before the loop's first step. If this is called several times, the last call counts."""
         self._remove_hook()
         if self._resuming:
-            self._write("resume", variables=script_variables(self._owner.entries()))
+            self._write("resume", variables=self._variables(self._owner.entries()))
 
     def committed(self, loss: float, finish: Callable[[], None] | None = None) -> None:
         """Record a committed step. After the last step to trace, call `finish` and exit the process."""
@@ -92,7 +93,7 @@ class Tracer:
         tensors = entry_digests(entries)
         state, logged = map(leaf_digests, split_metadata(self._owner.metadata()))
         logged["loss"] = repr(float(loss))
-        self._write("commit", tensors=tensors, state=state, logged=logged, variables=script_variables(entries))
+        self._write("commit", tensors=tensors, state=state, logged=logged, variables=self._variables(entries))
         if finish is not None and self._owner.step >= self.last_step:
             finish()
             self.exit()
@@ -103,6 +104,10 @@ class Tracer:
             with contextlib.suppress(OSError, ValueError):
                 stream.flush()
         os._exit(0)
+
+    @staticmethod
+    def _variables(entries: Sequence[Entry]) -> dict[str, Variable]:
+        return script_variables(Protection(entries=entries))
 
     def _remove_hook(self) -> None:
         if self._hook is not None:

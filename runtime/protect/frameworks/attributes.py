@@ -17,18 +17,21 @@ import weakref
 from collections import deque
 from collections.abc import Collection, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any, Final
 
 import numpy as np
 import torch
 
+from ...base.inventory.coverage import Protection
+from ...base.inventory.ownership import assign, of_framework
 from ...base.repeat import launch
 from ...base.state.inspection import is_of, slots_of
 from ..state.adapters import Implicit, trained_bytes
 from .flags import ProgramFlags, Training
-from .ownership import assign, of_framework
 from .plain_values import CannotRebuild, PlainValue, rebuilt
 from .program_objects import Holder, ProgramObjects
+from .save_hooks import HookVariables
 
 GROWTH_BYTES: Final = 512 << 10
 """The attributes of all objects may together grow by this much. Larger values are mostly outputs or data."""
@@ -89,7 +92,6 @@ class ProgramAttributes(Implicit):
         self._flags = ProgramFlags(objects, holders, training)
         self._room = GROWTH_BYTES
         self._searches = 0  # consecutive complete ones
-        self._unstored: set[tuple[int, str]] = set()
         self._stopper = training.stopper if training else str
         self._of_setup: dict[tuple[str, str], float] = {}  # The floats that hooks have set before the first step.
         self._loaded: set[tuple[str, str]] = set()
@@ -101,9 +103,39 @@ class ProgramAttributes(Implicit):
                 if type(value.tree) is float and (name, key) not in self._loaded:
                     self._of_setup[name, key] = value.tree
 
-    def restores(self, thing: Any, attribute: str) -> bool:
-        """See Implicit."""
-        return self._objects.has_found(thing) and (id(thing), attribute) not in self._unstored
+    def extend(self, protection: Protection) -> Protection:
+        """See Implicit. This asks what a snapshot would store now."""
+        self._room = GROWTH_BYTES
+        objects = list(protection.objects)
+        holders = set(protection.holders)
+        attributes = set(protection.attributes)
+        for name, holder in self._objects.search().items():
+            keys = self._restored_keys(name, holder)
+            if type(holder.thing) is HookVariables:
+                attributes.update((id(None), key.rstrip("'")) for key in keys)
+            elif _saves_itself(holder.thing):
+                objects.append(holder.thing)
+            else:
+                holders.add(id(holder.thing))
+                attributes.update((id(holder.thing), key) for key in keys)
+        return replace(
+            protection,
+            objects=objects,
+            holders=holders,
+            attributes=attributes,
+            owners=self._objects.owners(),
+            program=self._objects.program,
+        )
+
+    def _restored_keys(self, name: str, holder: Holder) -> list[str]:
+        """An unchanged value is restored by the new process's setup. A write to an array may go unnoticed here."""
+        changed = self._changed(name, holder)
+        stored = self._stored(name, holder, changed)
+        keys = [key for key, record in stored.items() if "tree" in record]
+        for key, value in holder.values.items():
+            if value.is_output or (key not in changed and value.is_complete and not value.arrays):
+                keys.append(key)
+        return keys
 
     def growth_bytes(self) -> int:
         """See Implicit. The tensors of callbacks are mostly moving averages, which are stored once they change."""
@@ -123,7 +155,6 @@ class ProgramAttributes(Implicit):
     def state_dict(self) -> dict[str, Any]:
         """The changes of each object. It is never empty if there are objects, so that a restore undoes later ones."""
         self._room = GROWTH_BYTES
-        self._unstored = set()
         active = self._objects.search_active()
         holders = self._objects.search() if active is None else active
         changes = {name: found for name, holder in holders.items() if (found := self._changed(name, holder))}
@@ -164,7 +195,6 @@ class ProgramAttributes(Implicit):
                     stored[key]["setup"] = True
             elif not value.is_output:
                 large[key] = value
-        self._unstored.update((id(holder.thing), key) for key in large)
         compared = [key for key, value in large.items() if stored or is_of(value.value, (list, dict, set, deque))]
         return stored | {key: {"outline": large[key].outline()} for key in compared}
 
@@ -202,6 +232,7 @@ class ProgramAttributes(Implicit):
         }
         self.left_alone |= {(id(holders[name].thing), key) for name, key in state.get("reset", ()) if name in holders}
         self.missing = flags.missing
+        self.lost = flags.lost
         done: set[str] = set()
         while waiting := {name: holder for name, holder in holders.items() if name not in done}:
             self._restore(waiting, stored, flags.untouched | own)
@@ -243,20 +274,24 @@ class ProgramAttributes(Implicit):
         broken = set()
         for name, found in values.items():
             records = stored.get(name, {})
-            lost = [records[key] for key in records.keys() - found.keys() if "output" not in records[key]]
+            lost = {key: record for key, record in records.items() if key not in found and "output" not in record}
             if lost and any(_is_data(records[key]) for key in found):
                 broken.add(name)
             if holders[name].in_model and all(key.startswith("_") for key in records):
                 continue  # A layer's private cache starts empty, as it did in the first process.
-            if name in broken or any(record.get("outline", [-1])[0] >= 0 for record in lost):
+            if name in broken or any(record.get("outline", [-1])[0] >= 0 for record in lost.values()):
                 self.missing = [*self.missing, f"{', '.join(records)} of {name}"]
+            else:
+                self.lost = [*self.lost, *(f"{name}.{key}" for key in lost)]
         withheld = connected(broken, {name: holder.parts for name, holder in holders.items()})
         for name, holder in holders.items():
-            if name not in withheld:
-                left = [key for key in holder.values if f"{name} {key}" in untouched]
-                self._undo(name, holder, [*stored.get(name, {}), *left])
-                for key, value in values[name].items():
-                    self._put(name, holder, key, value, stored[name][key].get("same", [False, False]))
+            if name in withheld:
+                self.lost = [*self.lost, *(f"{name}.{key}" for key in values[name] if name not in broken)]
+                continue
+            left = [key for key in holder.values if f"{name} {key}" in untouched]
+            self._undo(name, holder, [*stored.get(name, {}), *left])
+            for key, value in values[name].items():
+                self._put(name, holder, key, value, stored[name][key].get("same", [False, False]))
 
     def _undo(self, name: str, holder: Holder, stored: Collection[str]) -> None:
         """Reset the attributes that only this process has changed, as in a hook that it has run again."""
@@ -284,7 +319,10 @@ class ProgramAttributes(Implicit):
                 return
             if same_container and initial.identity == id(there.value) and _refilled(there.value, value):
                 return
-        assign(holder.thing, key, value)
+        if type(holder.thing) is HookVariables:
+            holder.thing.assign(key, value)
+        else:
+            assign(holder.thing, key, value)
 
 
 def connected(names: Collection[str], parts: Mapping[str, Collection[str]]) -> set[str]:

@@ -166,6 +166,7 @@ class Driver:
             self._has_stepped = True
             self._committed = self._integration.completed_steps()  # The framework may have loaded its own checkpoint.
             self._attributes.first_step_begins()
+            self._run.first_step_begins()
         self._commit()
 
     def _commit(self) -> None:

@@ -20,13 +20,13 @@ from torch.optim import Optimizer
 from torch.utils import _pytree as pytree
 
 from ...base.device import rng
+from ...base.inventory.ownership import Program, of_framework, settings_of
 from ...base.state.digest import sample
 from ...base.state.dtensor import local_of
 from ...base.state.inspection import all_items, attributes_of, is_of, slots_of
 from ..state.deepspeed_layout import stored
 from ..state.module_flags import is_restored
 from ..state.values import is_storable
-from .ownership import of_framework, of_program, settings_of
 from .plain_values import CONTAINERS, SCALARS, kind_of
 from .program_objects import ProgramObjects, attributes_to_store, hooks_of
 
@@ -118,7 +118,7 @@ class Surroundings:
         namespace = thing if type(thing) is dict else vars(thing)
         self._namespaces[name] = namespace
         for key, value in _public(namespace) if depth else ():
-            if type(value) is dict or of_program(type(value), ("__main__",)) or depth == _DEPTH:
+            if type(value) is dict or Program().owns(value) or depth == _DEPTH:
                 self._add(f"{name} {key}", value, depth - 1)
 
     def _namespace(self, name: str) -> dict[str, Any]:

@@ -25,10 +25,10 @@ import torch
 from torch import nn
 from torch.utils.data import Dataset
 
+from ...base.inventory.ownership import packages_of
 from ...base.state.inspection import is_of
 from .flag_blocks import Block, block_after, booleans_set_by, is_predicate
 from .flag_effects import Place, Surroundings, Survey, functions_of
-from .ownership import packages_of
 from .program_objects import Holder
 
 log = logging.getLogger(__name__)

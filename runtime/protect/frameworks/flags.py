@@ -143,6 +143,7 @@ class ProgramFlags:
         return Decision(
             skipped=self._with_handles(unset | done),
             untouched=self._with_handles(done),
+            lost=sorted(map(_shown, unset - self._guards.keys())),
             note=_note(unset.difference(harms), mixed),
             missing=[f"the flag {_shown(name)}, whose code must run again but {why}" for name, why in harms.items()],
         )
@@ -159,6 +160,8 @@ class Decision:
     """These do not get their stored values."""
     untouched: set[str]
     """These are not reset either, because this process has run their blocks."""
+    lost: list[str]
+    """The skipped flags that no observed block will set again."""
     note: str
     missing: list[str]
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
+from dataclasses import replace
 from typing import Any, Final
 
 import torch
@@ -21,6 +22,7 @@ from holdfast.ckpt.memory.history import Histories
 from holdfast.proto.errors import ConfigError
 
 from ...base import torch_compat
+from ...base.inventory.coverage import Protection
 from ...base.state.digest import MIN_SAMPLES, sample
 from ...base.state.dtensor import local_of
 from ...base.state.inspection import CONTAINERS, attributes_of, few_items
@@ -113,15 +115,17 @@ class HeldObjects(Implicit):
         self._modules: dict[str, _HeldModule] = {}
         self._histories = Histories()
 
-    def _found(self) -> dict[str, Any]:
-        owners, found = self._owners(), dict[str, Any]()
+    def _found(self, *, aliases: bool = False) -> dict[str, Any]:
+        """The objects by name. With `aliases`, an object is listed under each attribute that holds it."""
+        owners = self._owners()
+        found = {}
         seen = {id(owner) for owner in owners.values()}
         direct = [pair for label, owner in owners.items() for pair in _attributes(label, owner)]
         for name, thing in (*direct, *self._objects.stateful.items()):
             inner = bare(thing) if isinstance(thing, Optimizer) else getattr(thing, "__dict__", {}).get("scheduler")
             ids = [id(thing)] if inner is None else [id(thing), id(inner)]
             if seen.isdisjoint(ids) and self._known.isdisjoint(ids):
-                seen.add(id(thing))
+                seen.update(() if aliases else [id(thing)])
                 found[name] = self._module(name, thing) if isinstance(thing, nn.Module) else thing
         return found
 
@@ -129,6 +133,11 @@ class HeldObjects(Implicit):
         if name not in self._modules or self._modules[name].module is not module:
             self._modules[name] = _HeldModule(module, self._known, replaces=name in self._modules)
         return self._modules[name]
+
+    def extend(self, protection: Protection) -> Protection:
+        """See Implicit."""
+        held = [thing.module if isinstance(thing, _HeldModule) else thing for thing in self._found().values()]
+        return replace(protection, objects=[*protection.objects, *held])
 
     def growth_bytes(self) -> int:
         """Estimate the future optimizer state, plus the large modules of callbacks, mostly moving averages."""
@@ -145,7 +154,10 @@ class HeldObjects(Implicit):
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restore the objects. One that a callback creates later is restored when the loop resumes."""
-        unpacker, found = Unpacker(), self._found()
+        unpacker = Unpacker()
+        found = self._found()
+        if not found.keys() >= state.keys():
+            found = self._found(aliases=True)
         for name, packed in state.items():
             try:
                 unpacker.unpack(packed, found.get(name), name)

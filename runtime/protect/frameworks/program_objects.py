@@ -1,20 +1,24 @@
-"""Finds the objects of the user's program that a framework's trainer, model and callbacks hold."""
+"""Chooses the objects of the inventory whose attributes a framework's snapshots include.
+
+Invariant: checkpoints store the holders' names, which follow from the depth-first order of the search.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, Final
 
 import torch
 from torch import nn
 from torch.utils.data import Dataset
 
+from ...base.inventory.ownership import Program, of_framework, own_attributes, packages_of, settings_of
+from ...base.inventory.walk import Place, Walk
 from ...base.state.inspection import WIDE, is_of, slots_of
 from ..state.values import GENERATORS, defines_state
 from .attribute_histories import AttributeHistories
-from .ownership import of_framework, of_program, own_attributes, packages_of, settings_of
 from .plain_values import PlainValue, kind_of
 from .quiet_objects import QuietObjects, can_watch
 from .save_hooks import HookVariables
@@ -59,6 +63,11 @@ def _is_callback(thing: Any) -> bool:
     return bool(_bases_named(kind, "Callback", "TrainerCallback"))
 
 
+def _has_state(owner: Any) -> bool:
+    """The integrations restore the frameworks' own callbacks."""
+    return not _is_callback(owner) or bool(packages_of(type(owner)))
+
+
 def _is_model_card(thing: Any) -> bool:
     """Hugging Face's class for the data of a README. A framework's own resume does not restore it either."""
     return any(kind.__name__ == "CardData" and "huggingface_hub" in kind.__module__ for kind in type(thing).__mro__)
@@ -71,13 +80,16 @@ def _is_arguments(thing: Any) -> bool:
 
 def attributes_to_store(thing: Any) -> dict[str, Any]:
     """The attributes of a holder whose changes are state."""
+    if type(thing) is HookVariables:
+        return thing.values()
     return settings_of(thing) if _is_arguments(thing) else own_attributes(thing)
 
 
-def _packages_of_program(owners: Collection[Any]) -> set[str]:
+def _program_of(owners: Collection[Any]) -> Program:
     """Callbacks do not count, because a tracker's package may have supplied one."""
     bound = [owner.values().get("self") for owner in owners if type(owner) is HookVariables]
-    return {"__main__"}.union(*(packages_of(type(owner)) for owner in (*owners, *bound) if not _is_callback(owner)))
+    packages = [packages_of(type(owner)) for owner in (*owners, *bound) if not _is_callback(owner)]
+    return Program(frozenset[str]().union(*packages))
 
 
 def hooks_of(module: nn.Module) -> list[tuple[dict[int, Any], int, Any]]:
@@ -93,18 +105,17 @@ class ProgramObjects:
 
     def __init__(self, owners: Owners, protected: Iterable[Any], models: Iterable[nn.Module]) -> None:
         """`protected` are snapshotted otherwise. So are the tensors of `models`, but not their other attributes."""
-        self._owners = owners
+        self.owners = owners
         self.models = list(models)
         self.protected = list(protected)
         given = [*self.protected, *self.models]
         modules = [part for thing in given if isinstance(thing, nn.Module) for part in thing.modules()]
         self._elsewhere = {id(thing): thing for thing in (*given, *modules)}
         self._tensor_ids = {id(thing) for thing in given if isinstance(thing, torch.Tensor)}
-        self._packages = _packages_of_program(owners().values())
+        self.program = _program_of(owners().values())
         parts = {id(part): part for model in self.models for part in model.modules()}.values()
-        own = [part for part in parts if of_program(type(part), self._packages)]
+        own = [part for part in parts if self.program.owns(part)]
         self._model_parts = {f"module {number} ({type(part).__name__})": part for number, part in enumerate(own)}
-        self._holders: dict[str, Holder] = {}
         self.stateful: dict[str, Any] = {}
         """The modules, generators and objects with a state_dict() that the holders refer to."""
         self._names: dict[int, str] = {}
@@ -143,45 +154,43 @@ class ProgramObjects:
         self._active_parts = {name: part for name, part in self._model_parts.items() if name not in quiet}
 
     def _search(self, parts: Mapping[str, Any], skipped: Collection[int]) -> dict[str, Holder]:
-        holders = self._holders
         self.stateful = {}
         self._names = {}
-        roots = {id(thing): (name, thing) for name, thing in (*parts.items(), *self._owners().items())}
+        roots = {id(thing): Place(name, thing, DEPTH) for name, thing in (*parts.items(), *self.owners().items())}
         self._roots = set(roots)
-        for name, thing in roots.values():
-            if id(thing) in skipped:
-                continue
-            if not _is_callback(thing) or packages_of(type(thing)):
-                self._visit(name, thing, 0, in_callback=_is_callback(thing))
-        self._holders = {}
+        searched = [place for place in roots.values() if id(place.value) not in skipped and _has_state(place.value)]
+        holders: dict[str, Holder] = {}
+        for place in Walk(partial(self._visit, holders), depth_first=True).through(searched):
+            if place.parent is not None:
+                holders[place.parent.name].parts.append((place.same_as or place).name)
+                holders[place.parent.name].leads_on |= place.same_as is None
         self._histories.end_search()
         return holders
 
-    def has_found(self, thing: Any) -> bool:
-        """Whether it was a holder in the last search."""
-        return id(thing) in self._names or (self._quiet is not None and id(thing) in self._quiet.ids)
-
-    def _visit(self, name: str, thing: Any, depth: int, *, in_callback: bool) -> None:
-        attributes = attributes_to_store(thing)
+    def _visit(self, holders: dict[str, Holder], place: Place) -> list[Place]:
+        """Add the holder at this place, and return the places of those that it refers to."""
+        name = place.name
+        attributes = attributes_to_store(place.value)
         values = {key: self._histories.described((name, key), value) for key, value in attributes.items()}
-        holder = Holder(thing, values, in_callback=in_callback, in_model=name in self._model_parts)
-        self._holders[name] = holder
-        self._names[id(thing)] = name
-        for key, value in values.items() if depth < DEPTH else ():
-            for place, part in value.objects.items() if len(value.objects) <= WIDE else ():
-                self._follow(f"{name} {key}{place}", part, holder, depth + 1)
+        in_callback = holders[place.parent.name].in_callback if place.parent else _is_callback(place.value)
+        holder = Holder(place.value, values, in_callback=in_callback, in_model=name in self._model_parts)
+        holders[name] = holder
+        place.kind = "object"
+        self._names[id(place.value)] = name
+        below = []
+        for key, value in values.items() if place.depth else ():
+            for subscript, thing in value.objects.items() if len(value.objects) <= WIDE else ():
+                below += self._follow(place, f"{name} {key}{subscript}", thing, holder)
+        return below
 
-    def _follow(self, name: str, thing: Any, holder: Holder, depth: int) -> None:
+    def _follow(self, parent: Place, name: str, thing: Any, holder: Holder) -> list[Place]:
         if id(thing) in self._elsewhere or id(thing) in self._roots:
-            return
+            return []
         if is_stateful(thing):
             self.stateful[name] = thing
             holder.leads_on = True
-        for path, part in self._parts_of(thing, holder):
-            if id(part) not in self._names:
-                holder.leads_on = True
-                self._visit(f"{name}.{path}" if path else name, part, depth, in_callback=holder.in_callback)
-            holder.parts.append(self._names[id(part)])
+        parts = self._parts_of(thing, holder)
+        return [Place(f"{name}.{path}" if path else name, part, parent.depth - 1, parent) for path, part in parts]
 
     def _parts_of(self, thing: Any, holder: Holder) -> list[tuple[str, Any]]:
         """The objects in `thing` whose attributes are state. In a whole network, those are only the program's own."""
@@ -192,12 +201,12 @@ class ProgramObjects:
             return []
         if is_of(thing, Dataset) and not holder.in_callback:  # Reading changes it, and reads are repeated.
             return []
-        return [("", thing)] if of_program(type(thing), self._packages) and not _is_model_card(thing) else []
+        return [("", thing)] if self.program.owns(thing) and not _is_model_card(thing) else []
 
     def _has_values(self, module: nn.Module, *, is_small: bool) -> bool:
         kind = type(module)
         is_plain = kind.__module__.startswith("torch.nn.modules.") or not of_framework(kind)
-        return of_program(kind, self._packages) or (is_small and is_plain)
+        return self.program.owns(module) or (is_small and is_plain)
 
     def setup(self, holders: Mapping[str, Holder]) -> set[str]:
         """Describe what the program has set up and no snapshot holds: objects, layers, their switches, and hooks."""

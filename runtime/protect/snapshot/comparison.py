@@ -24,11 +24,12 @@ from holdfast.proto.messages.fingerprint import BATCH, INPUTS, OPTIMIZER_SETTING
 from holdfast.proto.messages.rank import Form
 
 from ...base.device.backend import Device
+from ...base.device.determinism import is_repeatable
+from ...base.inventory.coverage import Protection
 from ...base.rank.session import Session
 from ...base.snapshot.fingerprints import sample_data, settings_digest
 from ...base.snapshot.step_notes import StepNotes
 from ...base.trace.doubted import DoubtedState
-from ...base.trace.unprotected import Protection
 from ..state.script_state import ScriptState
 from .input_hooks import watch_inputs
 
@@ -135,8 +136,13 @@ class StepComparison:
         self._note_state("end")
         sources = self._doubted.data_sources
 
+        # Nondeterministic kernels change the weights in the first step, and a later one's inputs may depend on those.
+        is_comparable = is_awaited or is_repeatable(self._device.device)
+
         def report() -> None:
             compared = self._notes.finish(generation, step)
+            if not is_comparable:
+                return
             compared = _with_state_apart(compared) if is_awaited or compared.different else compared
             if is_awaited or compared.different:
                 self._session.send(replace(compared, data_sources=sources))

@@ -18,6 +18,7 @@ from holdfast.proto.messages.fingerprint import COMPARED_STEPS, REPLICATED, Fing
 from holdfast.proto.messages.rank import Holds
 
 from ...base.device.backend import Device
+from ...base.device.determinism import is_repeatable
 from ...base.rank.session import Session
 from ...base.snapshot.fingerprints import Digests, Fingerprinter
 from ...base.snapshot.state_samples import Sample
@@ -44,6 +45,7 @@ class Reporter:
         mode = verification_mode()
         self._passive = passive or mode == "passive"
         self.verifies = mode != "off" and session.managed and session.identity.snapshots
+        self._device = device.device
         self._fingerprinter = Fingerprinter(device)
         self.comparison = StepComparison(state, session, device, enabled=self.verifies, passive=self._passive)
         self._updates = 0  # Since the last snapshot.
@@ -103,7 +105,10 @@ class Reporter:
         parts, peers = self._fingerprinter.take(sampled or state.listed, entries, state.param_groups), state.peers()
         place = peers.index(self._session.identity.rank)
         neighbours = (*peers[max(0, place - 1) : place], *peers[place + 1 : place + 2])
-        return lambda: Fingerprint(generation, step, parts(), neighbours, passive=self._passive)
+        sums: Callable[[], tuple[float, ...]] = tuple
+        if sampled is None and not is_repeatable(self._device):
+            sums = self._fingerprinter.sums(state.listed)
+        return lambda: Fingerprint(generation, step, parts(), neighbours, passive=self._passive, sums=sums())
 
     def _in_order(self, send: Callable[[], None]) -> None:
         if self._thread is None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -18,6 +19,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from ...base import torch_compat
+from ...base.inventory.coverage import Protection
 from ...base.state.dtensor import local_of
 from ...base.state.optimizer import local_optimizer
 from ...base.state.optimizer_wrappers import layers_of
@@ -31,6 +33,8 @@ class Implicit:
 
     missing: Sequence[str] = ()
     """Descriptions of the state that the last load_state_dict() could not restore."""
+    lost: Sequence[str] = ()
+    """The names of further attributes that it could not restore, which mostly describe the process."""
     left_alone: Collection[tuple[int, str]] = ()
     """The attributes that it has chosen not to restore, each with the id() of its owner."""
     note: str = ""
@@ -40,9 +44,9 @@ class Implicit:
         """An estimate of the tensors that state_dict() will gain in training. Parity needs room for them in advance."""
         return 0
 
-    def restores(self, thing: Any, attribute: str) -> bool:
-        """Whether it includes this plain attribute of an object."""
-        return False
+    def extend(self, protection: Protection) -> Protection:
+        """Add what it includes. By default, that is everything that it refers to."""
+        return replace(protection, objects=[*protection.objects, self])
 
 
 class FrameworkRecord(Implicit):

@@ -8,6 +8,7 @@ from __future__ import annotations
 import functools
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import Any, Final
 
 import torch
@@ -17,6 +18,7 @@ from holdfast.proto.errors import ConfigError
 
 from ...base.compat.features import FRAMEWORK_LOOP
 from ...base.compat.framework_tables import DEEPSPEED
+from ...base.inventory.coverage import Protection
 from ...base.recovery.restorable import SavedProgress
 from ...base.requirements import require
 from .adapters import Implicit
@@ -139,9 +141,10 @@ class EngineProgress(Implicit):
             "rate": (engine.lr_scheduler, ("_last_lr",)),  # DeepSpeed's schedulers leave it out of their state_dict().
         }
 
-    def restores(self, thing: Any, attribute: str) -> bool:
+    def extend(self, protection: Protection) -> Protection:
         """See Implicit."""
-        return any(thing is owner and attribute in names for owner, names in self._attributes().values())
+        attributes = {(id(owner), name) for owner, names in self._attributes().values() for name in names}
+        return replace(super().extend(protection), attributes={*protection.attributes, *attributes})
 
     def _objects(self) -> dict[str, Any]:
         engine = self._engine

@@ -14,10 +14,10 @@ from typing import Any, Final
 import numpy as np
 import torch
 
+from ...base.inventory.parts import ZERO_COUNTERS
 from ...base.state.dtensor import like, local_of
 from ...base.state.optimizer import MASTER_MARK, OptimizerState
 from ...base.state.subclasses import plain_like
-from ...base.trace.objects import ZERO_COUNTERS
 from .adapters import parameters_of
 
 Tensors = Mapping[str, torch.Tensor]
@@ -70,7 +70,6 @@ class Attributes:
             for key, value in vars(module).items()
             if type(value) in _NUMBERS and key not in ("training", *ZERO_COUNTERS) and not key.startswith("_")
         }
-        self._places = {(id(module), key) for module, key, _ in self._first.values()}
         self._ordered = list(self._first.items())
 
     def are_as(self, captured: Mapping[str, Any], turn: int) -> bool:
@@ -83,9 +82,10 @@ class Attributes:
                 return False
         return True
 
-    def restores(self, module: torch.nn.Module, key: str) -> bool:
-        """Whether restore() would set this attribute to the value that it has now."""
-        return (id(module), key) in self._places and is_restored(module, vars(module).get(key))
+    def restored(self) -> set[tuple[int, str]]:
+        """The attributes that restore() would set to the values that they have now, each with its module's id."""
+        numbers = [(module, key) for module, key, _ in self._first.values() if type(vars(module).get(key)) in _NUMBERS]
+        return {(id(module), key) for module, key in numbers if is_restored(module, vars(module)[key])}
 
     def capture(self) -> dict[str, Any]:
         """The attributes that have changed."""

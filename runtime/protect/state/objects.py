@@ -54,6 +54,10 @@ class ScriptObjects:
         """Return the names of snapshotted state that had no object in this process to be restored into."""
         return [name for value in self.implicit() for name in value.missing]
 
+    def lost(self) -> list[str]:
+        """Return the names of the attributes that a restore has left out without putting the recovery in doubt."""
+        return [name for value in self.implicit() for name in value.lost]
+
     def state_of(self, name: str) -> Any:
         """The state of one of the other objects, with histories in place of its long lists."""
         state = self.others[name].state_dict()

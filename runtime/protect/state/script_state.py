@@ -37,6 +37,7 @@ from ...base import torch_compat
 from ...base.device import rng
 from ...base.device.backend import Devices, numerics_identity
 from ...base.device.placement import on_devices, with_devices
+from ...base.inventory.coverage import Protection
 from ...base.repeat import launch
 from ...base.repeat.setup import remember
 from ...base.snapshot.mutation_check import Watch
@@ -480,11 +481,16 @@ class ScriptState:
         left_alone = {place for other in self.objects.implicit() for place in other.left_alone}
         return self._attributes.restore(self._kept_attributes, left_alone)
 
-    def restores(self, holder: Any, attribute: str) -> bool:
-        """Whether snapshots include this plain attribute of a module, or of a framework's trainer or callback."""
-        if self._attributes.restores(holder, attribute):
-            return True
-        return any(other.restores(holder, attribute) for other in self.objects.implicit())
+    def protection(self, protection: Protection) -> Protection:
+        """Add the state that snapshots include to a loop's description of itself."""
+        implicit = self.objects.implicit()
+        objects = [thing for thing in (*protection.objects, *self.others.values()) if not isinstance(thing, Implicit)]
+        protection = replace(
+            protection, entries=self.entries(), objects=objects, attributes=self._attributes.restored()
+        )
+        for other in implicit:
+            protection = other.extend(protection)
+        return protection
 
     def extra_states(self) -> dict[str, Any]:
         """Return get_extra_state() of each module that defines it, by name."""

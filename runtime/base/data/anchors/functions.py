@@ -10,17 +10,17 @@ import itertools
 import random
 from collections import deque
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
 from functools import lru_cache
-from types import CodeType, FunctionType, MethodType, ModuleType
+from types import CodeType, FunctionType
 from typing import Any, Final
 
 import numpy as np
 import torch
 
+from ...inventory.parts import parts_of
+from ...inventory.walk import reachable
 from ...state.digest import digest
 from ..generators import KINDS, Generators, of_process
-from ..loaders import parts_of
 
 OBJECTS_MAX: Final = 1000
 _LIBRARIES: Final = ("datasets", "holdfast", "logging", "numpy", "pathlib", "torch", "tqdm", "transformers", "trl")
@@ -38,25 +38,28 @@ def state_of(functions: Iterable[Any], without: Any) -> list[Any]:
 
     A container contributes its length and its first items.
     """
-    summary: list[Any] = []
-    seen = {id(generator): generator for generator in of_process(torch.device("cpu")).values()}
-    seen[id(without)] = without
-    queue = deque(functions)
-    while queue and len(seen) < OBJECTS_MAX:
-        value = queue.popleft()
+    ignored = {id(without), *map(id, of_process(torch.device("cpu")).values())}
+
+    def parts(value: object) -> list[Any]:
+        try:
+            return [] if id(value) in ignored else list(_contents(value))
+        except RuntimeError:  # A thread that reads ahead is changing it, so the summary differs.
+            return []
+
+    summary = []
+    objects = 0
+    for value in reachable(functions, parts):
         if value is None or isinstance(value, (int, str, bytes)):
             summary.append(value)
         elif isinstance(value, (float, np.generic, itertools.count)):
             summary.append(repr(value))
-        elif id(value) not in seen:
-            seen[id(value)] = value
-            with suppress(RuntimeError):  # A thread that reads ahead is changing it, so the summary differs.
-                queue += _contents(value)
+        elif (objects := objects + 1) == OBJECTS_MAX:
+            break
     return summary
 
 
 def _contents(value: Any) -> Iterator[Any]:
-    if isinstance(value, (ModuleType, random.SystemRandom)):
+    if isinstance(value, random.SystemRandom):
         return
     if isinstance(value, KINDS):
         yield from Generators({"": value}).get().values()
@@ -66,15 +69,15 @@ def _contents(value: Any) -> Iterator[Any]:
     elif isinstance(value, (dict, list, tuple, set, deque, bytearray)):
         yield len(value)
         yield from itertools.islice(value.values() if isinstance(value, dict) else value, 64)
-    elif isinstance(value, MethodType):
-        yield from (value.__self__, value.__func__)
     elif isinstance(value, FunctionType):
-        yield from _variables(value)
+        yield from parts_of(value).values()
+        if not _is_librarys(value):
+            yield from (value.__globals__.get(name) for name in _global_names(value.__code__))
     elif isinstance(value, type):
         if not _is_librarys(value):
             yield from (part for name, part in vars(value).items() if name == "__call__" or not name.startswith("__"))
     elif not is_opaque(value):
-        yield from (part for _, part in parts_of(value))
+        yield from parts_of(value).values()
         yield type(value)
 
 
@@ -85,15 +88,6 @@ def is_opaque(value: Any) -> bool:
 
 def _is_librarys(definition: Any) -> bool:
     return str(definition.__module__).partition(".")[0] in (*_LIBRARIES, "builtins")
-
-
-def _variables(function: FunctionType) -> Iterator[Any]:
-    yield from (function.__defaults__, function.__kwdefaults__, vars(function))
-    for cell in function.__closure__ or ():
-        with suppress(ValueError):  # The variable has no value yet.
-            yield cell.cell_contents
-    if not _is_librarys(function):
-        yield from (function.__globals__.get(name) for name in _global_names(function.__code__))
 
 
 @lru_cache(maxsize=OBJECTS_MAX)

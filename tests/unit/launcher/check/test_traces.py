@@ -18,9 +18,10 @@ from holdfast.launcher.check.kills import plan_kills, steps_needed, unfired
 from holdfast.launcher.check.verdict import CheckVerdict
 from holdfast.launcher.cli.check import split_command
 from holdfast.proto.trace import TraceRecord, Variable
+from holdfast.runtime.base.inventory.coverage import Protection
+from holdfast.runtime.base.inventory.digests import tensor_digest
+from holdfast.runtime.base.inventory.places import PLACES_MAX
 from holdfast.runtime.base.state.owner import Entry
-from holdfast.runtime.base.trace.search import VARIABLES_MAX
-from holdfast.runtime.base.trace.values import tensor_digest
 from holdfast.runtime.base.trace.variables import script_variables
 from holdfast.runtime.base.trace.writer import leaf_digests, split_metadata
 
@@ -203,7 +204,7 @@ def script(monkeypatch):
     monkeypatch.setitem(sys.modules, "__main__", main)
     monkeypatch.setattr("holdfast.runtime.base.compat.own_code._is_own_module", lambda name: name == "__main__")
     vars(main).update(np=np, torch=torch, nn=nn, random=random, collections=collections, itertools=itertools)
-    vars(main).update(Entry=Entry, look=lambda entries=(): script_variables(entries))
+    vars(main).update(Entry=Entry, look=lambda entries=(): script_variables(Protection(entries=entries)))
 
     def run(text):
         exec(text, vars(main))
@@ -226,7 +227,7 @@ def script(monkeypatch):
         ("class A: n = 0", "A.n += 1", ":A.n"),
         ("class A: pass\nenvs = [A(), A()]\nenvs[1].t = 0", "envs[1].t = 1", ":envs[1].t"),
         ("def f():\n for i in range(9): yield i\nit = f(); next(it)", "next(it)", ":it"),
-        ("def f(n=[0]):\n return lambda: n.append(1)\nhook = f()", "hook()", ":hook.n"),
+        ("def f():\n n = [0]\n return lambda: n.append(1)\nhook = f()", "hook()", ":hook.n"),
         ("m = nn.Sequential(nn.ReLU()); m[0].register_buffer('c', torch.ones(1), False)", "m[0].c += 1", ":m.0.c"),
         ("m = nn.Linear(2, 2)", "m.bias.data += 1", ":m"),
     ],
@@ -266,5 +267,5 @@ def test_the_search_runs_no_user_code_and_is_bounded(script):
     )
     assert names["calls"] == []
     assert names["found"]["train():local"].digest == "3"
-    assert len(names["found"]) < VARIABLES_MAX
+    assert len(names["found"]) < PLACES_MAX
     assert "hunter2" not in repr(names["found"])

@@ -4,8 +4,8 @@ import random
 
 import torch
 
-from holdfast.runtime.base.trace.coverage import Coverage
-from holdfast.runtime.base.trace.unprotected import Protection, UnprotectedState
+from holdfast.runtime.base.inventory.coverage import Coverage, Protection
+from holdfast.runtime.base.trace.unprotected import UnprotectedState
 
 
 class Model(torch.nn.Module): ...
@@ -22,7 +22,7 @@ class Sampler:
 def test_the_iterator_in_a_protected_zip_is_not_in_doubt():
     batches, other = (iter(range(8)) for _ in range(2))
     steps = zip(batches, batches, strict=False)
-    coverage = Coverage(objects=[steps])
+    coverage = Coverage(Protection(objects=[steps]))
     assert coverage.has(batches)
     assert not coverage.has(other)
 

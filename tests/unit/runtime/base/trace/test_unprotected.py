@@ -17,7 +17,8 @@ from torch.optim.lr_scheduler import ConstantLR, SequentialLR, StepLR
 from torch.utils.data import DataLoader
 from holdfast.runtime.protect.data.loader import Batches
 from holdfast.runtime.base.state.owner import Entry
-from holdfast.runtime.base.trace.unprotected import Protection, UnprotectedState
+from holdfast.runtime.base.inventory.coverage import Protection
+from holdfast.runtime.base.trace.unprotected import UnprotectedState
 
 class Holder:
     def __init__(self, **parts): vars(self).update(parts)
@@ -67,7 +68,7 @@ FORGOTTEN = [
     ("batches = forever(DataLoader(data))", "next(batches)", POSITION),
     ("batches = itertools.cycle(zip(list(data), list(data)))", "next(batches)", POSITION),
     ("batches = (data[at] for at in itertools.count())", "next(batches)", POSITION),
-    ("read = iter(DataLoader(data)).__next__", "read()", "the position of a DataLoader (use run.batches)"),
+    ("read = [iter(DataLoader(data))].__getitem__", "next(read(0))", "the position of a DataLoader (use run.batches)"),
     ("hidden = None", RECURRENT, "the variable hidden (use run.memory)"),
     ("x = [data[:1]]", "model(x[0]); x = [torch.ones(1, 2)]", "the variable x (use run.memory)"),
     ("steps = (n for n in ()); counted = enumerate(steps)", "pass", "the count of enumerate() (use run.batch)"),
@@ -105,7 +106,7 @@ def train(monkeypatch):
     main = types.ModuleType("__main__")
     monkeypatch.setitem(sys.modules, "__main__", main)
     monkeypatch.setattr("holdfast.runtime.base.compat.own_code._is_own_module", lambda name: name == "__main__")
-    monkeypatch.setattr("holdfast.runtime.base.trace.search.script_frames", tuple)
+    monkeypatch.setattr("holdfast.runtime.base.inventory.places.script_frames", tuple)
 
     def run(setup, body, updates=64):
         exec(PRELUDE, vars(main))

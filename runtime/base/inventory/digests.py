@@ -9,8 +9,14 @@ from __future__ import annotations
 import contextlib
 import math
 import random
-from collections import deque
-from collections.abc import Iterable
+from array import array as typed_array
+from collections.abc import Callable, Iterable, Iterator
+from datetime import date, datetime, timedelta
+from decimal import Decimal
+from enum import Enum
+from fractions import Fraction
+from pathlib import PosixPath, PurePosixPath
+from types import BuiltinFunctionType, FunctionType
 from typing import Any, Final
 
 import numpy as np
@@ -18,11 +24,13 @@ import torch
 
 from ..state.digest import hash_of, host_bytes, sample_by_index, sample_with_ends
 from ..state.dtensor import local_of
-from ..state.inspection import all_items, is_of
+from ..state.inspection import attributes_of, is_of
+from .parts import ITEMS_MAX, NESTING_MAX, container_items
 
 SAMPLE_ELEMENTS: Final = 4096
 _NUMBERS: Final = (type(None), bool, int, float, complex)
-_SEQUENCES: Final[tuple[Any, ...]] = (list, tuple, deque, set, frozenset)
+_PRINTABLE: Final = (PosixPath, PurePosixPath, date, datetime, timedelta, Decimal, Fraction, range, torch.dtype)
+"""The text of such a value is all that it holds."""
 _BIT_GENERATORS: Final = (np.random.PCG64, np.random.PCG64DXSM, np.random.MT19937, np.random.Philox, np.random.SFC64)
 
 
@@ -76,7 +84,7 @@ def _array_digest(value: Any) -> str:
 
 
 def simple_digest(value: Any, *, sampled: bool = False) -> str | None:
-    """Digest of a number, string, tensor or array; None for any other value."""
+    """Digest of a number, string, tensor, array or similar value; None for a container or another object."""
     kind = type(value)
     if kind is int and value.bit_length() > 64:
         return combined([hex(value)])
@@ -84,6 +92,12 @@ def simple_digest(value: Any, *, sampled: bool = False) -> str | None:
         return repr(value)
     if kind in (str, bytes):
         return combined([value])
+    if kind in _PRINTABLE:
+        return combined([str(value)])
+    if kind in (bytearray, typed_array):
+        return _array_digest(np.frombuffer(value, np.uint8))
+    if issubclass(kind, Enum):
+        return combined([str(attributes_of(value).get("_name_"))])
     if kind.__module__ == "numpy" and issubclass(kind, (np.number, np.bool_)):
         return str(value)
     if issubclass(kind, np.ndarray):
@@ -110,23 +124,33 @@ def generator_digest(value: Any) -> str | None:
     return combined(simple_digest(part) or "" for part in (*state.values(), *state["state"].values()))
 
 
-def container_items(value: Any, limit: int) -> tuple[int, list[tuple[Any, Any]]] | None:
-    """The length of a built-in container and its (key, item) pairs: the first and last ones if there are over `limit`.
+def identity_digest(value: Any) -> str:
+    """Digest of which function or class this is, or else of the object's class."""
+    if type(value) is FunctionType:
+        return combined([value.__code__.co_qualname, str(value.__code__.co_firstlineno)])
+    if type(value) is BuiltinFunctionType:
+        return combined([value.__name__])
+    return combined([type.__getattribute__(value if is_of(value, type) else type(value), "__qualname__")])
 
-    Returns None for any other value.
-    """
-    base: Any = next((kind for kind in (dict, *_SEQUENCES) if is_of(value, kind)), None)
-    if base is None:
-        return None
-    length, half = base.__len__(value), limit // 2
-    if base in (set, frozenset):  # the order of strings differs between processes
-        members = list(base.__iter__(value)) if length <= limit else []
-        return length, list(enumerate(sorted(simple_digest(member) or "" for member in members)))
-    if length > limit and base in (list, tuple):
-        ends = (base.__getitem__(value, part) for part in (slice(half), slice(-half, None)))
-        return length, list(enumerate(item for end in ends for item in end))
-    if length > limit and base is dict:
-        pairs = dict.items(value)
-        return length, [pair for end in (pairs, reversed(pairs)) for _, pair in zip(range(half), end, strict=False)]
-    items = list(all_items(value, kinds=(base,)))
-    return length, items if length <= limit else items[:half] + items[-half:]
+
+def plain_digests(value: object, skips: Callable[[Any], bool], nesting: int = NESTING_MAX) -> Iterator[str]:
+    """Digests of a value and of the containers in it, in order. What it `skips` has none."""
+    if skips(value):
+        return
+    if (digest := simple_digest(value, sampled=True) or generator_digest(value)) is not None:
+        yield digest
+        return
+    if (listed := container_items(value, ITEMS_MAX if nesting == NESTING_MAX else ITEMS_MAX // 8)) is None:
+        yield identity_digest(value)
+        return
+    length, items = listed
+    yield str(length)
+    if not nesting:
+        return
+    if is_of(value, (set, frozenset)):  # The order of strings differs between processes.
+        yield from sorted("".join(plain_digests(member, skips, nesting - 1)) for _, member in items)
+        return
+    for key, item in items:
+        if is_of(value, dict) and not is_of(key, torch.Tensor):
+            yield from plain_digests(key, skips, nesting - 1)
+        yield from plain_digests(item, skips, nesting - 1)

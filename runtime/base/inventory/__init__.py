@@ -1,0 +1,11 @@
+"""The inventory of the user's state. Snapshots, warnings, the drill, `holdfast check` and verdicts all read it.
+
+    parts.py       what an object holds
+    ownership.py   which classes and attributes are the user's
+    walk.py        the traversal
+    coverage.py    what the protected objects include
+    places.py      the script's variables and everything that they lead to, classified
+    digests.py     whether a value has changed; iterators.py does that for iterators
+
+Invariant: nothing here runs the user's code.
+"""

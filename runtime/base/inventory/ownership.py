@@ -1,0 +1,130 @@
+"""Decides which classes and attributes belong to the user's program, as opposed to a framework or another library.
+
+A framework's own attributes are restored by its integration. Those of other libraries, such as a tracker's client,
+describe the process that they are in, and must not be carried into another.
+"""
+
+from __future__ import annotations
+
+import dis
+import sys
+from argparse import Namespace
+from collections.abc import Iterable
+from dataclasses import dataclass
+from functools import cache, lru_cache
+from itertools import pairwise
+from types import CodeType, FunctionType, SimpleNamespace
+from typing import Any, Final
+
+from torch import nn
+
+from ..compat.library import methods_of
+from ..compat.own_code import is_own
+from ..state.inspection import attributes_of, is_of, set_attribute
+from .parts import MODULE_INTERNALS, is_plain, transient_buffers
+
+NAMESPACES: Final = (SimpleNamespace, Namespace)
+"""Their attributes belong to whoever holds them."""
+_FRAMEWORKS: Final = (
+    *("builtins.", "torch.", "torchmetrics.", "transformers.", "accelerate.", "peft.", "trl.trainer.", "deepspeed."),
+    *("lightning.", "lightning_fabric.", "pytorch_lightning.", "holdfast.runtime.", "holdfast.lightning."),
+)
+_SET_BY_HOLDFAST: Final = frozenset({"eval_on_start", "ignore_data_skip"})
+
+
+@dataclass(frozen=True, slots=True)
+class Program:
+    """The user's code: the modules that are not installed, and `packages`, which define the trainer or its model."""
+
+    packages: frozenset[str] = frozenset()
+
+    def defines(self, definition: Any) -> bool:
+        """Whether this function, or this class or one of its bases, is the program's."""
+        if is_of(definition, type):
+            return any(map(self._has_module, _other_modules(definition)))
+        return not of_framework(definition) and self._has_module(str(definition.__module__))
+
+    def owns(self, value: object) -> bool:
+        """Whether the attributes of an object that the program holds are its state."""
+        return type(value) in NAMESPACES or self.defines(type(value))
+
+    def classes_of(self, value: object) -> list[type]:
+        """Those among the value's class and its bases that are the program's."""
+        return [base for base in type(value).__mro__ if not of_framework(base) and self._has_module(base.__module__)]
+
+    def _has_module(self, name: str) -> bool:
+        return is_own(name) or name.partition(".")[0] in self.packages
+
+
+def of_framework(definition: object) -> bool:
+    """Whether one of the frameworks defines this class or function."""
+    return f"{getattr(definition, '__module__', 'builtins')}.".startswith(_FRAMEWORKS)
+
+
+@lru_cache(4096)
+def _other_modules(kind: type) -> tuple[str, ...]:
+    """The modules of those classes of `kind` that no framework defines. FSDP2 puts its own class before the user's."""
+    return tuple(str(base.__module__) for base in kind.__mro__ if not of_framework(base))
+
+
+def packages_of(kind: type) -> set[str]:
+    """The packages other than the frameworks that define this class and its bases."""
+    return {name.partition(".")[0] for name in _other_modules(kind)} - sys.stdlib_module_names
+
+
+def assigned_by(kinds: Iterable[type]) -> frozenset[str]:
+    """The names X for which a method of these classes has `self.X = ...`."""
+    return frozenset[str]().union(*(_assigned_in(code) for kind in kinds for code in methods_of(kind)))
+
+
+@cache
+def _assigned_in(code: CodeType) -> frozenset[str]:
+    instructions = (instruction for instruction in dis.get_instructions(code) if instruction.opname != "EXTENDED_ARG")
+    names = set()
+    for load, store in pairwise(instructions):
+        # Python 3.13 may load two variables with one instruction.
+        target = load.argval[-1] if type(load.argval) is tuple and load.argval else load.argval
+        if store.opname == "STORE_ATTR" and target == "self":
+            names.add(store.argval)
+    return frozenset(names)
+
+
+@lru_cache(4096)
+def names_of_framework(kind: type) -> frozenset[str]:
+    """The attributes that the base classes from a framework assign, and the methods, which frameworks replace."""
+    bases = [base for base in kind.__mro__ if not packages_of(base)]
+    names = {name for base in kind.__mro__ for name, member in vars(base).items() if type(member) is FunctionType}
+    if issubclass(kind, nn.Module):  # The settings of a layer are the user's to change.
+        bases = [base for base in bases if not base.__module__.startswith("torch.nn.")]
+        names |= MODULE_INTERNALS
+    return assigned_by(bases).union(names)
+
+
+@lru_cache(4096)
+def names_of_class(kind: type) -> frozenset[str]:
+    """The attributes that a class assigns or defines. Any other one has been added from outside."""
+    return assigned_by([kind]).union(*map(vars, kind.__mro__))
+
+
+def own_attributes(thing: object) -> dict[str, Any]:
+    """The attributes that the program has added to an object, including a module's non-persistent buffers."""
+    found = attributes_of(thing)
+    found |= dict(sorted(transient_buffers(found).items()))
+    kind: type = type(thing)
+    theirs = names_of_framework(kind)
+    return {name: value for name, value in found.items() if name not in theirs}
+
+
+def settings_of(thing: object) -> dict[str, Any]:
+    """The public scalars of a framework's object, such as the arguments of a Trainer."""
+    ignored = _SET_BY_HOLDFAST | MODULE_INTERNALS
+    found = {name: value for name, value in vars(thing).items() if is_plain(value) and name[0] != "_"}
+    return {name: value for name, value in found.items() if name not in ignored}
+
+
+def assign(thing: Any, name: str, value: object) -> None:
+    """Set one of own_attributes(), without running the object's code."""
+    if is_of(thing, nn.Module) and name in thing._buffers:
+        thing._buffers[name] = value
+    else:
+        set_attribute(thing, name, value)

@@ -1,0 +1,322 @@
+"""Follows every value of the user's that no snapshot includes, so that a recovery can name those that have changed.
+
+    before the first step    note a digest of each value
+    at each later search     a value that differs is *changed*; snapshots list it, with its first and last digest
+    in a new process         it is *lost*, unless the script has evidently set it itself
+
+A variable that the loop's body creates is not followed, because the body must assign it before it can read it.
+Invariant: between two searches, none of the script's values is kept alive.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import time
+from collections import defaultdict, deque
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from dataclasses import astuple, dataclass, replace
+from enum import Enum
+from typing import Final
+
+import numpy as np
+import torch
+
+from holdfast.proto.trace import variable_name
+
+from ..inventory.digests import combined, identity_digest, simple_digest
+from ..inventory.parts import CONTAINERS, contents, parts_of
+from ..inventory.places import ARRAYS, Inventory
+from ..inventory.walk import SCALARS, Place
+from ..state.inspection import is_of
+
+CHANGES_MAX: Final = 256
+"""More names would make no verdict clearer, and each is in every snapshot."""
+ABSENT: Final = ""
+"""The digest of an attribute that does not exist."""
+_CLOCKS: Final = (time.time, time.monotonic, time.perf_counter)
+_INTEGER: Final = re.compile(r"-?\d+")
+
+
+@dataclass(frozen=True, slots=True)
+class Change:
+    """A value that training has changed."""
+
+    place: str
+    root: str
+    """The variable that leads to it."""
+    first: str
+    last: str
+    """Its digests before training and at the last search."""
+
+    @property
+    def name(self) -> str:
+        """How messages call it."""
+        return variable_name(self.place)
+
+    def encode(self) -> str:
+        """The text for a snapshot."""
+        return json.dumps(astuple(self))
+
+    @staticmethod
+    def decode(text: str) -> Change:
+        """Inverse of encode()."""
+        return Change(*json.loads(text))
+
+
+def is_lost(change: Change, now: str, *, is_per_epoch: bool, remembered: Collection[str]) -> bool:
+    """Decide from the digest `now`, with which a new process begins its first step.
+
+    Args:
+        change: What the earlier processes have seen.
+        now: The new process's digest.
+        is_per_epoch: Whether the loop over epochs creates the variable.
+        remembered: The digests of the values in run.memory.
+    """
+    if now == change.first:
+        return True
+    is_derived = is_per_epoch or _INTEGER.fullmatch(now) is not None  # as the number of the epoch or the step is
+    return not (is_derived or now == change.last or now in remembered)
+
+
+@dataclass(slots=True)
+class _Followed:
+    first: str
+    last: str
+    identity: int
+    keys: frozenset[str]
+    """The names of an object's attributes."""
+
+
+class ChangedValues:
+    """The values of one process."""
+
+    def __init__(self) -> None:
+        self.changes: dict[str, Change] = {}
+        self.cleared: set[str] = set()
+        """The places that a drill has judged."""
+        self.outer: set[str] | None = None
+        """The variables from before the outermost loop, unless they are those of the first step."""
+        self.roots: set[str] = set()
+        """The variables that are followed."""
+        self._followed: dict[str, _Followed] = {}
+        self._readings = [clock() for clock in _CLOCKS]
+
+    def begin(self, inventory: Inventory, places: Sequence[Place]) -> list[str]:
+        """Note the values before training. Returns the names of those that an earlier process had, and this lacks."""
+        self.roots = {place.name for place in places if place.parent is None}
+        self._followed = {place.name: _first_sight(inventory, place) for place in self._watched(places)}
+        remembered = _remembered(inventory)
+        protected = {place.name for place in places if place.covered or _is_restored(inventory, place)}
+        lost = []
+        for change in list(self.changes.values()):
+            followed = self._followed.get(change.place)
+            now = followed.first if followed else ABSENT
+            is_per_epoch = self._is_per_epoch(change.root)
+            if change.root not in self.roots or (followed is None and change.place in protected):
+                del self.changes[change.place]  # The script has been changed, or creates the variable in its loop.
+            elif is_lost(change, now, is_per_epoch=is_per_epoch, remembered=remembered):
+                lost.append(change.name)
+        return lost
+
+    def drop_temporaries(self, places: Iterable[Place], older: Collection[str]) -> None:
+        """If begin() came after the first step, stop following the variables that steps assign, except `older` ones."""
+        for place in places:
+            if place.parent is not None or place.name in older:
+                continue
+            followed = self._followed.get(place.name)
+            is_scalar = is_of(place.value, SCALARS)
+            if followed is None or (not is_scalar and id(place.value) == followed.identity):
+                continue
+            if not is_scalar or simple_digest(place.value) != followed.first:
+                self.roots.discard(place.name)
+
+    def look(self, inventory: Inventory, places: Sequence[Place], reported: Collection[str]) -> list[Change]:
+        """Compare with the last search. The places in `reported`, and their parts, are named elsewhere.
+
+        Returns:
+            The new changes, without those that a script evidently handles itself.
+        """
+        watched = list(self._watched(places))
+        is_lost_place = _Restoration(inventory, watched, self._followed).loses
+        named = {*reported, *self.cleared}
+        found = []
+        for place in watched:
+            if any(outer.name in named for outer in _with_parents(place)):
+                self.changes.pop(place.name, None)
+                continue
+            for change in self._changes_of(inventory, place, is_lost_place):
+                if change.place in self.changes:
+                    self.changes[change.place] = replace(self.changes[change.place], last=change.last)
+                elif len(self.changes) < CHANGES_MAX and change.place not in named:
+                    self.changes[change.place] = change
+                    found.append(change)
+        self._readings = [clock() for clock in _CLOCKS]
+        remembered = _remembered(inventory)
+        return [change for change in found if not self._is_per_epoch(change.root) and change.last not in remembered]
+
+    def clear(self) -> None:
+        """Leave the changes so far to the drill, which has compared these values in two processes."""
+        self.cleared |= self.changes.keys()
+        self.changes.clear()
+
+    def _watched(self, places: Iterable[Place]) -> Iterator[Place]:
+        for place in places:
+            is_candidate = place.own or is_of(place.holder, torch.nn.Module)
+            if not is_candidate or _root_of(place).name not in self.roots:
+                continue
+            # The attributes of a covered module or callback are not covered, so one may be added or deleted.
+            if not place.covered or place.kind in ("object", "stateful"):
+                yield place
+
+    def _changes_of(
+        self, inventory: Inventory, place: Place, is_lost_place: Callable[[Place], bool]
+    ) -> Iterator[Change]:
+        """The change of the place itself, and those of the attributes that have been deleted from it."""
+        followed = self._followed.get(place.name)
+        if followed is None:
+            followed = self._followed[place.name] = _first_sight(inventory, place)
+            owner = self._followed.get(place.parent.name) if place.parent else None
+            if owner is None or not _is_slot(place) or place.key in owner.keys:
+                return
+            followed.first = followed.last = ABSENT
+        digest = _digest(inventory, place)
+        has_changed = digest != followed.last and not self._is_clock_reading(place.value)
+        followed.last = digest
+        if has_changed and is_lost_place(place) and not self._is_inside_change(place):
+            yield _change(place, followed.first, digest)
+        for key in sorted(followed.keys - _keys(place)) if place.same_as is None else ():
+            deleted = Place(f"{place.name}.{key}", None, parent=place, holder=place.value, key=key)
+            is_covered = place.covered and inventory.coverage.includes(place.value, key)
+            if (was := self._followed.get(deleted.name)) and not is_covered and not self._is_inside_change(deleted):
+                deleted.own = inventory.protection.program.owns(place.value)
+                if inventory.is_users(deleted):
+                    yield _change(deleted, was.first, ABSENT)
+
+    def _is_inside_change(self, place: Place) -> bool:
+        return any(outer.name in self.changes for outer in _with_parents(place) if outer is not place)
+
+    def _is_per_epoch(self, root: str) -> bool:
+        is_variable = not root.endswith(":") and not root.startswith("module ")
+        return self.outer is not None and is_variable and root not in self.outer
+
+    def _is_clock_reading(self, value: object) -> bool:
+        pairs = zip(self._readings, _CLOCKS, strict=True)
+        return type(value) is float and any(before <= value <= clock() for before, clock in pairs)
+
+
+class _Restoration:
+    """Decides whether a recovery would bring back the value that a place has now."""
+
+    def __init__(self, inventory: Inventory, places: Sequence[Place], followed: dict[str, _Followed]) -> None:
+        self._inventory = inventory
+        self._followed = followed
+        self._sharing: dict[int, dict[tuple[int, str], Place]] = defaultdict(dict)
+        """For each mutable value, the attributes and variables that have it."""
+        for place in places if inventory.protection.attributes else ():
+            if _is_slot(place):
+                for mutable in _mutables(place.value):
+                    self._sharing[id(mutable)][id(place.holder), place.key] = place
+
+    def loses(self, place: Place) -> bool:
+        """See the class."""
+        if place.covered or place.kind in ("optimizer", "scheduler") or _is_activation(place.value):
+            return False
+        if place.same_as is not None and place.same_as.covered and _is_plain(place.value):
+            return False
+        if not self._inventory.is_users(place):
+            return False
+        if not _is_plain(place.value):
+            return not _is_restored(self._inventory, place)
+        slot = next(outer for outer in _with_parents(place) if _is_slot(outer))
+        is_restored = self._inventory.is_restored(place)
+        for mutable in _mutables(slot.value):
+            places = list(self._sharing.get(id(mutable), {}).values())
+            if len(places) > 1 and not self._stays_shared(mutable, places):
+                return True
+            is_restored |= len(places) > 1
+        return not is_restored
+
+    def _stays_shared(self, mutable: object, places: Sequence[Place]) -> bool:
+        """A restore writes in place only into the value that an attribute has had from the start."""
+        for place in places:
+            followed = self._followed.get(place.name)
+            if place.value is not mutable or followed is None or followed.identity != id(mutable):
+                return False
+            if followed.first == ABSENT:
+                return False
+        return any(self._inventory.is_restored(place) for place in places)
+
+
+def _change(place: Place, first: str, last: str) -> Change:
+    return Change(place.name, _root_of(place).name, first, last)
+
+
+def _is_plain(value: object) -> bool:
+    """Any other value is an object to a snapshot, which leaves that of the new process in its place."""
+    return is_of(value, (*SCALARS, *CONTAINERS, *ARRAYS, Enum))
+
+
+def _is_restored(inventory: Inventory, place: Place) -> bool:
+    return _is_plain(place.value) and inventory.is_restored(place)
+
+
+def _is_slot(place: Place) -> bool:
+    """Whether it is a variable or an attribute, and not an item of one."""
+    return place.parent is None or place.parent.value is place.holder
+
+
+def _first_sight(inventory: Inventory, place: Place) -> _Followed:
+    digest = _digest(inventory, place)
+    return _Followed(digest, digest, id(place.value), _keys(place))
+
+
+def _digest(inventory: Inventory, place: Place) -> str:
+    """An object's digest shows which object it is. Its parts are places of their own."""
+    is_programs = inventory.protection.program.owns(place.value)
+    if place.same_as is not None and place.same_as.own and is_programs:
+        return combined([place.same_as.name])
+    place = place.same_as or place
+    has_parts = place.kind == "stateful" and (place.covered or is_programs)
+    if place.kind in ("object", "code") or has_parts:
+        return identity_digest(place.value)
+    return inventory.digest(place)
+
+
+def _keys(place: Place) -> frozenset[str]:
+    has_attributes = place.kind in ("object", "stateful", "weights", "code") and not is_of(place.value, CONTAINERS)
+    return frozenset(parts_of(place.value)) if has_attributes else frozenset()
+
+
+def _mutables(value: object) -> list[object]:
+    """The value and those in it, as far as they can be changed in place."""
+    items = [item for _, item in contents(value)] if is_of(value, CONTAINERS) else []
+    return list(filter(_is_mutable, (value, *items)))
+
+
+def _is_mutable(value: object) -> bool:
+    """A tensor counts once it has been written."""
+    if type(value) is torch.Tensor:
+        return not value.is_inference() and value._version > 0
+    return is_of(value, (dict, list, set, deque, np.ndarray))
+
+
+def _is_activation(value: object) -> bool:
+    return type(value) is torch.Tensor and value.grad_fn is not None and value.numel() > 1
+
+
+def _remembered(inventory: Inventory) -> set[str]:
+    values = inventory.protection.memory.values()
+    return {digest for value in values if is_of(value, SCALARS) and (digest := simple_digest(value))}
+
+
+def _with_parents(place: Place | None) -> Iterator[Place]:
+    while place is not None:
+        yield place
+        place = place.parent
+
+
+def _root_of(place: Place) -> Place:
+    while place.parent is not None:
+        place = place.parent
+    return place
