@@ -57,3 +57,31 @@ def test_a_nan_on_a_gpu_is_found_before_its_snapshot_and_the_step_is_redone(tmp_
     broken = jobs.job(tmp_path / "broken", 1, SCRIPT, "cuda:2", "cuda:1", faults=["rank=0,step=4,at=exchange,kind=nan"])
     assert printed(broken) == {"state": printed(plain)["state"], "contexts": [1, 2], "current": 0, "source": "memory"}
     assert "so the fault was transient" in broken.out + broken.err
+
+
+NOISY = """
+import os, sys, torch, holdfast
+torch.manual_seed(0)
+model = torch.nn.Linear(16, 16).cuda()
+model.weight.register_hook(lambda gradient: gradient * (1 + int.from_bytes(os.urandom(2)) * 1e-7))
+optimizer = torch.optim.AdamW(model.parameters())
+for step in holdfast.protect(model, optimizer).steps(until=24):
+    forgets = os.environ["HOLDFAST_INCARNATION"] == "2"
+    loss = model(torch.randn(4, 16, device="cuda")).square().mean() * (0.5 if forgets else 1)
+    loss.backward()
+    optimizer.step()
+    optimizer.zero_grad()
+    loss.item()
+"""
+
+
+def test_with_nondeterministic_kernels_a_right_recovery_and_a_wrong_one_get_different_verdicts(tmp_path):
+    (tmp_path / "noisy.py").write_text(NOISY)
+    ended = jobs.job(tmp_path, 1, tmp_path / "noisy.py", faults=["rank=0,step=10", "rank=0,step=20"])
+    assert ended.code == 0, ended.err
+    right, wrong = [event for event in ended.events if event["event"] == "recovery"]
+    assert (right["outcome"], right["unrepeatable"]) == ("restored", ["optimizer state", "weights"]), ended.err
+    assert ended.err.count("as nondeterministic kernels explain") == 1
+    assert wrong["outcome"] == "differs"
+    assert "because kernels do not change an update by" in wrong["differs"]["cause"]
+    assert "holdfast check" not in ended.err

@@ -126,6 +126,7 @@ class Rehearsal:
                 passes = self._read(1), self._read(2)
                 self._loop.outside().on_trial = loses_only_values(*passes)
                 self._checks_update = is_deterministic(*passes)
+                self._loop.outside().is_noisy = not self._checks_update
         self._before_step_one(is_final=self._loop.models is None)
         if not self._number or self._has_stepped:
             return

@@ -84,6 +84,7 @@ class _Followed:
     first: str
     last: str
     identity: int
+    own: bool
     keys: frozenset[str]
     """The names of an object's attributes."""
 
@@ -189,7 +190,7 @@ class ChangedValues:
             deleted = Place(f"{place.name}.{key}", None, parent=place, holder=place.value, key=key)
             is_covered = place.covered and inventory.coverage.includes(place.value, key)
             if (was := self._followed.get(deleted.name)) and not is_covered and not self._is_inside_change(deleted):
-                deleted.own = inventory.protection.program.owns(place.value)
+                deleted.own = was.own
                 if inventory.is_users(deleted):
                     yield _change(deleted, was.first, ABSENT)
 
@@ -268,7 +269,7 @@ def _is_slot(place: Place) -> bool:
 
 def _first_sight(inventory: Inventory, place: Place) -> _Followed:
     digest = _digest(inventory, place)
-    return _Followed(digest, digest, id(place.value), _keys(place))
+    return _Followed(digest, digest, id(place.value), place.own, _keys(place))
 
 
 def _digest(inventory: Inventory, place: Place) -> str:

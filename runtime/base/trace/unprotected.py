@@ -51,6 +51,7 @@ _ANY_LOADER: Final = "the position of a DataLoader (use run.batches)"
 _CLEARED: Final = "cleared: "
 _CHANGED: Final = "changed: "
 _JUDGED: Final = "judged: "
+_NOISY: Final = "judged noisy"
 _NOUNS: Final = {
     "weights": "the copy of the weights",
     "tensor": "the tensor",
@@ -100,6 +101,8 @@ class UnprotectedState:
         """Whether a drill decides if what is found now is lost. It is then recorded as cleared, and not reported."""
         self.values_on_trial = False
         """The same for plain values alone."""
+        self.is_noisy = False
+        """Whether a drill has shown that the updates are not deterministic, whatever torch's settings promise."""
         self.updates = 0
         self.late_values: list[str] = []
         """The values whose first change the last search has seen, if that came after the first updates."""
@@ -127,6 +130,8 @@ class UnprotectedState:
             if text.startswith(_CHANGED):
                 change = Change.decode(text.removeprefix(_CHANGED))
                 self._values.changes.setdefault(change.place, change)
+            elif text == _NOISY:
+                self.is_noisy = True
             elif text.startswith(_JUDGED):
                 if env.DRILL in os.environ:  # Otherwise no verdict repeats what the drill has found.
                     self._values.cleared.add(text.removeprefix(_JUDGED))
@@ -142,6 +147,8 @@ class UnprotectedState:
             values.clear()
         self._stored_values = [_CHANGED + change.encode() for change in values.changes.values()]
         self._stored_values += [_JUDGED + name for name in sorted(values.cleared)]
+        if self.is_noisy:
+            self._stored_values.append(_NOISY)
 
     # ---- the moments of a loop ------------------------------------------------------------------------
 

@@ -63,6 +63,11 @@ class StepComparison:
         )
         self._awaited = 0  # The report of the recovery waits for this step.
 
+    @property
+    def has_noise(self) -> bool:
+        """Whether a recomputed step may have other bits although nothing is lost."""
+        return self._state.outside.is_noisy or not is_repeatable(self._device.device)
+
     def attach(self, models: Iterable[nn.Module], protection: Callable[[], Protection]) -> None:
         """Begin to observe the inputs of these models, and the state outside the `protection`."""
         self._protection = protection
@@ -137,7 +142,7 @@ class StepComparison:
         sources = self._doubted.data_sources
 
         # Nondeterministic kernels change the weights in the first step, and a later one's inputs may depend on those.
-        is_comparable = is_awaited or is_repeatable(self._device.device)
+        is_comparable = is_awaited or not self.has_noise
 
         def report() -> None:
             compared = self._notes.finish(generation, step)

@@ -18,7 +18,6 @@ from holdfast.proto.messages.fingerprint import COMPARED_STEPS, REPLICATED, Fing
 from holdfast.proto.messages.rank import Holds
 
 from ...base.device.backend import Device
-from ...base.device.determinism import is_repeatable
 from ...base.rank.session import Session
 from ...base.snapshot.fingerprints import Digests, Fingerprinter
 from ...base.snapshot.state_samples import Sample
@@ -45,7 +44,6 @@ class Reporter:
         mode = verification_mode()
         self._passive = passive or mode == "passive"
         self.verifies = mode != "off" and session.managed and session.identity.snapshots
-        self._device = device.device
         self._fingerprinter = Fingerprinter(device)
         self.comparison = StepComparison(state, session, device, enabled=self.verifies, passive=self._passive)
         self._updates = 0  # Since the last snapshot.
@@ -106,7 +104,7 @@ class Reporter:
         place = peers.index(self._session.identity.rank)
         neighbours = (*peers[max(0, place - 1) : place], *peers[place + 1 : place + 2])
         sums: Callable[[], tuple[float, ...]] = tuple
-        if sampled is None and not is_repeatable(self._device):
+        if sampled is None and self.comparison.has_noise:
             sums = self._fingerprinter.sums(state.listed)
         return lambda: Fingerprint(generation, step, parts(), neighbours, passive=self._passive, sums=sums())
 

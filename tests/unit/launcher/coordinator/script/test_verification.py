@@ -66,7 +66,7 @@ class Script:
         self.actions += rank_events.on_rank_exited(self.coordinator, 1, lost)
         return self.join(steps, disk=disk)
 
-    def step(self, step, ranks=RANKS, peers=False, **parts):
+    def step(self, step, ranks=RANKS, peers=False, sums=(), **parts):
         job = self.coordinator
         for rank in ranks:
             self.actions += rank_events.on_committed(
@@ -76,7 +76,7 @@ class Script:
             digests = {"weights": step, "batch": step, **parts}
             neighbours = (1 - rank,) if peers else ()
             self.actions += job.recoveries.on_fingerprint(
-                1, rank, Fingerprint(job.membership.generation, step, digests, neighbours, self.passive)
+                1, rank, Fingerprint(job.membership.generation, step, digests, neighbours, self.passive, sums)
             )
 
     def recover(self, step, unprotected=(), compared=({}, {}), carried=0):
@@ -122,6 +122,56 @@ def test_the_job_resumes_one_snapshot_earlier_and_reports_when_every_rank_has_re
     assert (event["outcome"], event["exact"], event["verified_steps"]) == ("verified", True, [6])
     assert job.line.endswith("verified: step 6 was recomputed with the same result")
     assert dispatch.status(job.coordinator)["exactness"]["verified_recoveries"] == 1
+
+
+def noisy_job():
+    """Each update moves the sums by 1, and the job has been restarted from step 5."""
+    job = Script()
+    for step in (4, 5, 6, 7):
+        job.step(step, sums=(step, 0))
+    assert job.restart(5) == 5
+    return job
+
+
+def test_an_update_that_differs_by_noise_is_restored_and_later_steps_are_not_compared():
+    job = noisy_job()
+    job.step(6, ranks=[0], sums=(6, 0))
+    job.step(6, ranks=[1], weights=-1, sums=(6, 0.01))
+    job.step(7, weights=-2, batch=-2, sums=(9, 0))
+    (event,) = job.events()
+    assert (event["outcome"], event["verified_steps"], event["unrepeatable"]) == ("restored", [], ["weights"])
+    assert "restored: step 6 had the same batch; its update differs by less than 10%" in job.line
+    assert job.events("inexact") == []
+
+
+@pytest.mark.parametrize(
+    ("second", "cause"),
+    [
+        ({"weights": -1, "sums": (6, 0.3)}, "kernels do not change an update by 30%"),
+        ({"weights": -1, "batch": -1, "sums": (6, 0)}, "the loader returned different data"),
+    ],
+)
+def test_nondeterministic_kernels_excuse_neither_a_large_difference_nor_another_batch(second, cause):
+    job = noisy_job()
+    job.step(6, ranks=[0], weights=-1, sums=(6, 0.01))
+    job.step(6, ranks=[1], **second)
+    assert job.events()[-1]["outcome"] == "differs"
+    assert cause in job.line
+    assert job.line.endswith("Run the job with --drill to identify it")
+
+
+def test_a_lost_value_is_named_beside_the_comparison_and_once_after_a_launch():
+    job = Script()
+    for rank in RANKS:
+        job.send(rank, Restored(job.coordinator.membership.generation, 3, lost=("best",)))
+    lines = [action.line for action in job.actions if isinstance(action, Announce)]
+    assert lines == ["warning: the checkpoint lacks best, which training had changed"]
+    job.train(4, 5, 6)
+    job.restart(5, 6)
+    job.send(1, Restored(job.coordinator.membership.generation, 5, lost=("best",)))
+    job.train(6)
+    assert (job.events()[-1]["outcome"], job.events()[-1]["lost"]) == ("restored", ["best"])
+    assert job.line.endswith("restored: step 6 was recomputed with the same result, but a restart loses best")
 
 
 def test_a_step_that_a_survivor_finds_non_finite_after_the_failure_is_not_compared():

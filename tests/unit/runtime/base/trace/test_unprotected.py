@@ -1,12 +1,13 @@
 """State that training changes and no snapshot includes is reported once, by name, and nothing else is."""
 
+import itertools
 import sys
 import types
 
 import pytest
 
 from holdfast.runtime.base.trace import unprotected
-from holdfast.runtime.base.trace.unprotected import UnprotectedState
+from holdfast.runtime.base.trace.unprotected import UnprotectedState, next_search
 
 PRELUDE = """
 import copy, itertools, random, weakref
@@ -31,16 +32,19 @@ def forever(loader):
 
 def protection():
     entries = [Entry(name, "weight", parameter.detach()) for name, parameter in model.named_parameters()]
-    return Protection(entries=entries, objects=[*given, memory], by_script=True, steps=steps)
+    return Protection(entries=entries, objects=[*given, memory, found, late], by_script=True, steps=steps, memory=memory)
 
 model, given, memory, steps, found = nn.GRUCell(2, 2), [], {}, None, []
+announced, late = True, []
 data, search = torch.randn(300, 2), UnprotectedState({"model": model})
 """
 LOOP = """
+lost = search.begin(protection) if announced else None
 for step in range({updates}):
     model.weight_hh.data += 1
     {body}
     found += search.look(protection)
+    late += search.late_values
 """
 AVERAGE = "ema = SimpleNamespace(shadow=copy.deepcopy(model))"
 AVERAGES = "ema.shadow.weight_hh.data.lerp_(model.weight_hh.data, 0.1)"
@@ -109,6 +113,8 @@ def train(monkeypatch):
     monkeypatch.setattr("holdfast.runtime.base.inventory.places.script_frames", tuple)
 
     def run(setup, body, updates=64):
+        vars(main).clear()
+        vars(main)["__name__"] = "__main__"
         exec(PRELUDE, vars(main))
         kinds = (unprotected.Optimizer, unprotected.LRScheduler, unprotected.GradScaler)
         main.memory["of other tests"] = holder = main.Holder()
@@ -147,3 +153,41 @@ def test_what_a_drill_has_cleared_is_not_reported_by_a_later_process(train):
     later = train(f"{AVERAGE}; search.load({drilled.stored()})", AVERAGES)
     assert drilled.stored()
     assert drilled.names == later.search.names == []
+
+
+def test_the_searches_grow_rare_and_never_leave_out_more_than_an_eighth_of_a_long_job():
+    steps = [4]
+    while steps[-1] < 10**7:
+        steps.append(next_search(steps[-1]))
+    assert steps[:8] == [4, 8, 16, 32, 64, 128, 192, 256]
+    assert len(steps) < 130
+    assert all(later - step <= max(64, step // 8) for step, later in itertools.pairwise(steps))
+
+
+@pytest.mark.parametrize(
+    ("setup", "body", "again", "names"),
+    [
+        ("best = 9.0", "best = min(best, 30.5 - step)", "", ["best"]),
+        ("best = 9.0", "best = min(best, 30.5 - step)", "best = 8.0", ["best"]),
+        ("done = {}", "step == 20 and done.update(warmup=1)", "", ["done"]),
+        ("done = {}", "step == 20 and done.update(warmup=1)", "done = {'warmup': 1}", []),
+        ("epoch = 0", "epoch = step // 10", "epoch = 7", []),
+        ("import time; began = 0.0", "began = time.time()", "", []),
+        ("pass", "loss = step / 3", "", []),
+        ("log = memory['log'] = []", "log.append(step)", "", []),
+    ],
+)
+def test_a_changed_value_is_lost_unless_the_new_process_has_set_it(train, setup, body, again, names):
+    stored = train(setup, body).search.stored()
+    assert train(f"{setup}\n{again}\nsearch.load({stored})", "pass", updates=0).lost == names
+
+
+def test_only_a_value_that_first_changes_late_gets_a_warning(train):
+    assert train("total, best = 0, None", "total += 1; best = step if step > 40 else None", 200).late == ["best"]
+
+
+def test_a_loop_that_announces_no_start_tells_its_temporaries_by_their_first_changes(train):
+    setup = "announced = False; tokens = 0; search.setup_ends(); best = None; log = []"
+    body = "x = [step]; loss = step / 3; tokens += 8; log.append(x); best = step if step > 9 else None"
+    stored = train(setup, body).search.stored()
+    assert train(f"{setup}; search.load({stored})", body, updates=1).search.take_lost() == ["tokens", "log", "best"]
