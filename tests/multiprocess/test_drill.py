@@ -199,7 +199,7 @@ def test_a_drill_survives_real_failures_and_changes_no_bit(tmp_path, torchruns_w
     assert len(re.findall(r"drill passed: a recovery took [\d.]+ s", ended.err)) == 1
     assert [event["exact"] for event in ended.events if event["event"] == "recovery"] == [True, True]
     assert [event["outcome"] for event in ended.events if event["event"] == "recovery"][-1] == "restored"
-    assert "restored: the protected state is back, but a restart loses printed_loss in main()" in ended.err
+    assert re.search(r"restored: .*, but a restart loses printed_loss in main\(\)", ended.err)
 
 
 def test_a_kill_just_after_the_verdict_repeats_the_drills_steps_without_a_false_alarm(tmp_path, torchruns_weights):

@@ -140,7 +140,8 @@ class ChangedValues:
         """
         watched = list(self._watched(places))
         is_lost_place = _Restoration(inventory, watched, self._followed).loses
-        named = {*reported, *self.cleared}
+        # An average is often a plain copy in its first steps, so it comes back in a drill.
+        named = {*reported, *self.cleared.difference(place.name for place in watched if place.kind == "weights")}
         found = []
         for place in watched:
             if any(outer.name in named for outer in _with_parents(place)):

@@ -251,8 +251,8 @@ class UnprotectedState:
             self._begin(inventory, places)
         if not self._is_announced and self.updates <= FIRST_UPDATES:
             self._values.drop_temporaries(places, self._older_variables)
-        known = {*self.names, *self._cleared}
-        reported = [place.name for place in places if self._is_among(place, known)] if known else []
+        reported = {place.name for place in places if self._is_among(place, self.names)}
+        self._values.cleared |= {place.name for place in places if self._is_among(place, self._cleared)}
         changes = self._values.look(inventory, places, reported)
         is_late = self.updates > FIRST_UPDATES or self._follows_epoch
         if is_late and not (self.on_trial or self.values_on_trial):
@@ -260,6 +260,8 @@ class UnprotectedState:
         self._store_values()
 
     def _is_among(self, place: Place, names: Collection[str]) -> bool:
+        if not names:
+            return False
         return self._described(place) in names or f"the variable {place.name.partition(':')[2]}{CARRIED}" in names
 
     def _search(self, inventory: Inventory, places: Sequence[Place]) -> Iterator[str]:
@@ -279,7 +281,7 @@ class UnprotectedState:
                 continue
             seen = _compared(before.get(place.name), inventory.digest(place), _identities(place))
             self._seen[place.name] = seen
-            if seen.changes >= needed and not _is_frameworks(place, inventory):
+            if seen.changes >= (1 if self.on_trial else needed) and not _is_frameworks(place, inventory):
                 reported += (f"{place.name}.", f"{place.name}[")
                 reported += (f"{_HEAP}:",) if place.kind == "iterator" else ()  # It probably reads that loader.
                 yield self._described(place)

@@ -191,3 +191,9 @@ def test_a_loop_that_announces_no_start_tells_its_temporaries_by_their_first_cha
     body = "x = [step]; loss = step / 3; tokens += 8; log.append(x); best = step if step > 9 else None"
     stored = train(setup, body).search.stored()
     assert train(f"{setup}; search.load({stored})", body, updates=1).search.take_lost() == ["tokens", "log", "best"]
+
+
+def test_an_average_that_is_a_plain_copy_during_the_drill_is_named_later(train):
+    body = f"search.on_trial = step < 4; {AVERAGES}"
+    script = train(AVERAGE, body, updates=8)
+    assert (script.found, script.late) == ([], ["ema.shadow"])
