@@ -10,6 +10,9 @@ from dataclasses import dataclass
 from typing import Final
 
 BATCH: Final = "batch"
+INDICES: Final = "indices from "
+SAMPLES: Final = "samples of "
+"""The name of a sampler or of a dataset follows these."""
 INPUTS: Final = "model inputs"
 LOSS: Final = "loss"
 WEIGHTS: Final = "weights"
@@ -67,6 +70,9 @@ class Compared:
 
 def likely_cause(parts: Collection[str]) -> str:
     """Why a recomputed step may differ in these parts of its fingerprint."""
+    for prefix, what in ((INDICES, "other indices"), (SAMPLES, "different data for the same indices")):
+        if names := [part.removeprefix(prefix) for part in parts if part.startswith(prefix)]:
+            return f"{names[0]} returned {what}, so it depends on state that is not protected"
     for part, cause in _CAUSES.items():
         if part in parts:
             return cause

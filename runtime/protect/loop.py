@@ -344,6 +344,7 @@ class ProtectedLoop:
             )
         batches: AnyBatches = self._session.guarded(make)
         self.progress.batches = batches
+        batches.on_batch = self._retention.reporter.note_read
         self.restorer.move(batches, batches_per_step)
         return batches
 

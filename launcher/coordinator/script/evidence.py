@@ -10,7 +10,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import Final
 
-from holdfast.proto.messages.fingerprint import BATCH, INPUTS, Compared, likely_cause
+from holdfast.proto.messages.fingerprint import BATCH, INPUTS, SAMPLES, Compared, likely_cause
 
 from .verification import Difference
 
@@ -54,7 +54,8 @@ class Evidence:
         settled = self._equal_state - self._other_state
         if verified or INPUTS in self.equal:
             return settled | self._data_sources | {LOADER}
-        return settled | {LOADER} if BATCH in self.equal else settled
+        has_batch = any(part == BATCH or part.startswith(SAMPLES) for part in self.equal)
+        return settled | {LOADER} if has_batch else settled
 
     def refuted(self) -> set[str]:
         """The subjects that are known to be lost. A source of data may express the same position in another way."""

@@ -121,6 +121,7 @@ class Fingerprinter:
     def __init__(self, device: Device) -> None:
         self._device = device
         self._batches: list[torch.Tensor] = []
+        self._parts: Digests | None = None
         self._sampler = StateSampler(device)
 
     def note_batch(self, batch: Any) -> None:
@@ -128,9 +129,15 @@ class Fingerprinter:
         views = _data_views(batch, BATCH_TENSORS - len(self._batches))
         self._batches += [view.clone(memory_format=torch.contiguous_format) for view in views]
 
+    def note_parts(self, digests: Digests) -> None:
+        """Include these parts in the next fingerprint, unless it has those of an earlier batch."""
+        if self._parts is None:
+            self._parts = digests
+
     def skip(self) -> None:
         """Discard the noted batches, because this step gets no fingerprint."""
         self._batches = []
+        self._parts = None
 
     def sums(self, state: Sequence[Entry]) -> Callable[[], tuple[float, ...]]:
         """See StateSampler.sums()."""
@@ -148,6 +155,7 @@ class Fingerprinter:
         """
         large = state if callable(state) else self._sampler.take(state)
         parts: Samples = defaultdict(list, {BATCH: self._batches})
+        noted = self._parts or dict
         self.skip()
         named = [(part, entry) for entry in others if (part := part_of(entry))]
         for part, entry in sorted(named, key=lambda one: one[1].name):
@@ -155,7 +163,7 @@ class Fingerprinter:
             parts[part].append(sample_by_index(tensor, SMALL_BYTES if tensor.nbytes <= SMALL_BYTES else MIN_SAMPLES))
         small = _digests({part: _alike(views) for part, views in parts.items() if views}, self._device)
         known = {OPTIMIZER_SETTINGS: settings_digest(groups)}
-        return lambda: known | large() | small()
+        return lambda: known | noted() | large() | small()
 
 
 def settings_digest(groups: Iterable[Mapping[str, Any]]) -> int:

@@ -15,6 +15,7 @@ import torch
 
 from ...base.data.stream import CPU
 from .loader import Batches
+from .rng_log import OPENING
 
 
 class Epochs(Batches):
@@ -38,6 +39,7 @@ class Epochs(Batches):
     def used(self, count: int) -> None:
         self.taken = count
         self._source.use(count - self._first)
+        self._reads = {number: read for number, read in self._reads.items() if number >= count - self._first}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """See Batches."""
@@ -60,6 +62,12 @@ class Epochs(Batches):
         if self._awaits_generators:
             self._awaits_generators = False
             self._restore_rng()
+            if not self._path.has_record(OPENING):  # A set_epoch() from now on came after the snapshot.
+                self.restore_attributes()
+
+    def restore_attributes(self) -> None:
+        """Restore those of the samplers and the dataset now, because the next set_epoch() call has never been made."""
+        self._path.restore()
 
     def resume(self) -> None:
         """Like restore_generators(), and also for the loader's own. The first read calls this."""

@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import io
 import random
+import sys
+import sysconfig
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import lru_cache
+from types import SimpleNamespace
 from typing import Any, Final
 
-from torch.utils.data import DataLoader, IterableDataset, Sampler
+from torch import nn
+from torch.utils.data import DataLoader, Dataset, IterableDataset, Sampler
 
 from holdfast.proto.errors import ConfigError
 
@@ -28,9 +34,12 @@ from ...base.data.loaders import (
     parts_of,
 )
 from ...base.data.stream import CPU
-from ...base.state.inspection import attributes_of
+from ...base.state.inspection import CONTAINERS, attributes_of, is_of
 
 OBJECTS_MAX: Final = 5000
+HOLDERS_MAX: Final = 256
+SAMPLERS: Final = "sampler"
+"""The beginning of the names of the samplers and their parts."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,11 +104,102 @@ def own_generators(loader: Any) -> dict[str, Any]:
     return found
 
 
+def samplers_of(loader: Any) -> list[Any]:
+    """The samplers that decide a DataLoader's order, outermost first."""
+    samplers = nested(items_of(loader))
+    return [*samplers, *wrapped_samplers(samplers[-1])] if samplers else []
+
+
 def has_history(loader: DataLoader[Any]) -> bool:
-    """Whether the order may depend on earlier epochs: a custom sampler without set_epoch() may count them itself."""
+    """Whether the earlier epochs are repeated, for a history that the samplers' attributes (path_state.py) may lack.
+
+    That takes time, so with set_epoch() it is done only if a sampler holds an iterator. Its attributes are restored and
+    its indices are compared in either case.
+    """
     samplers = nested(items_of(loader))
     samplers = wrapped_samplers(samplers[-1]) or samplers  # The wrapper has set_epoch(), whatever it wraps.
+    if any(is_hidden_position(part) for sampler in samplers for part in attributes_of(sampler).values()):
+        return not all(map(of_torch, samplers))
     return not all(map(of_torch, samplers)) and not any(hasattr(one, "set_epoch") for one in samplers)
+
+
+def is_hidden_position(value: object) -> bool:
+    """Whether it is an iterator, which advances without a change that could be seen or stored."""
+    return hasattr(type(value), "__next__") and not is_of(value, io.IOBase)
+
+
+def is_handle(value: object) -> bool:
+    """Whether it is a library's object, such as an open file, which each process creates for itself."""
+    is_data = type(value).__module__.partition(".")[0] in ("builtins", "collections", "numpy", "torch")
+    return not is_data and not is_hidden_position(value) and _is_installed(type(value).__module__)
+
+
+@lru_cache(1024)
+def _is_installed(module: str) -> bool:
+    file = getattr(sys.modules.get(module), "__file__", None)
+    if file is None:
+        return module != "__main__"
+    return "-packages/" in file or file.startswith(sysconfig.get_path("stdlib"))
+
+
+@dataclass(frozen=True, slots=True)
+class PathObjects:
+    """The objects that make a loader's batches, by their paths from its dataset, collator and samplers."""
+
+    holders: dict[str, object]
+    """Those whose attributes are state."""
+    generators: dict[str, object]
+    """The random generators that are not attributes of a holder."""
+    elsewhere: frozenset[int]
+    """The id() of each generator that rng_log.py restores."""
+
+
+def path_objects(
+    dataset: object, collator: object, samplers: Sequence[object] = (), logged: Sequence[object] = ()
+) -> PathObjects:
+    """Find the objects that the arguments lead to. `logged` are generators that are restored otherwise."""
+    elsewhere = [*of_process(CPU).values(), *logged]
+    found = PathObjects({}, {}, frozenset(map(id, elsewhere)))
+    # Lightning's wrapper refills its list of indices whenever it is read.
+    caches = [sampler.dataset for sampler in samplers if wrapped_samplers(sampler)]  # type: ignore[attr-defined]
+    seen = {*found.elsewhere, *map(id, caches)}
+    # A worker has no samplers, and must arrive at the same names for the rest.
+    for roots in (
+        [("dataset", dataset), ("collator", collator)],
+        [(f"{SAMPLERS} {number}", sampler) for number, sampler in enumerate(samplers)],
+    ):
+        packages = {_package_of(root) for _, root in roots} - {"builtins", "functools", "torch", "datasets"}
+        packages -= {"transformers"}  # Its tokenizers are not state.
+        for path, _, thing in _reachable(roots, seen):
+            is_root = any(thing is root for _, root in roots)
+            if is_of(thing, KINDS):
+                if path.rpartition(".")[0] not in found.holders or path.endswith("]"):
+                    found.generators[path] = thing
+            elif len(found.holders) < HOLDERS_MAX and _is_holder(thing, packages, is_root=is_root):
+                found.holders[path] = thing
+    for path in [path for path, generator in found.generators.items() if is_of(generator, random.SystemRandom)]:
+        del found.generators[path]
+    return found
+
+
+def _package_of(thing: object) -> str:
+    return str(type(thing).__module__).partition(".")[0]
+
+
+def _is_holder(thing: object, packages: set[str], *, is_root: bool) -> bool:
+    """Other libraries' objects, such as clients and tokenizers, describe the process that they are in."""
+    if is_of(thing, type) or _package_of(thing) == "builtins" or _is_trained(thing):
+        return False
+    if is_root or is_of(thing, (Dataset, Sampler, SimpleNamespace)):
+        return True
+    return _package_of(thing) in packages or not _is_installed(type(thing).__module__)
+
+
+def _is_trained(thing: object) -> bool:
+    """Whether it is a model or a trainer, which a dataset or collator may refer to and which is restored otherwise."""
+    if is_of(thing, nn.Module):
+        return next(nn.Module.parameters(thing), None) is not None  # type: ignore[arg-type]
+    return any(kind.__name__ == "Trainer" for kind in type(thing).__mro__)
 
 
 def check(loader: Any) -> None:
@@ -128,15 +228,20 @@ def needs_stand_in(loader: Any) -> bool:
     return is_plain_loader(loader) or (has_torchs_iterator(loader) and not hasattr(loader.dataset, "set_epoch"))
 
 
-def unseen(loader: DataLoader[Any], wrappers: Sequence[Any] = ()) -> str:
-    """Describe an unprotected random generator in the dataset, its transforms, the collator or a wrapper; or ""."""
-    resets, collator = "is a random generator that is not protected, and resets at a restart", loader.collate_fn
-    if (named := dict(parts_of(collator))).get(".seed") is not None and named.get(".generator", "") is None:
+def unseen(loader: DataLoader[Any], wrappers: Sequence[Any] = (), *, has_path: bool = False) -> str:
+    """Describe an unprotected random generator in the dataset, its transforms, the collator or a wrapper; or "".
+
+    With `has_path`, the position has the state of the dataset and the collator, which earlier releases did not store.
+    """
+    resets = "is a random generator that is not protected, and resets at a restart"
+    collator = loader.collate_fn
+    named = dict(parts_of(collator))
+    if not has_path and named.get(".seed") is not None and named.get(".generator", "") is None:
         return f"{name_of(collator)}.generator {resets}"  # The collators of transformers create it lazily.
     kept = [*of_process(CPU).values(), *own_generators(loader).values(), *nested(loader)]
     roots = [(name_of(one) + name, part) for one in wrappers for name, part in parts_of(one)]
     kept += [*wrappers, *(generator for wrapper in wrappers for generator in own_generators(wrapper).values())]
-    if keeps_reading_generators(loader):
+    if has_path or keeps_reading_generators(loader):
         kept += reading_generators(loader.dataset, collator).values()
     found = _generators_in([("", loader.dataset), ("", collator), *roots], kept)
     return next((f"{name} {resets}" for name, _ in found), "")
@@ -148,23 +253,31 @@ def keeps_reading_generators(loader: Any) -> bool:
 
 
 def reading_generators(dataset: Any, collator: Any) -> dict[str, Any]:
-    """The generators in a dataset and a collator, by name. A persistent worker's copies of them are snapshotted."""
+    """The generators in a dataset and a collator, by the names that earlier releases stored for workers."""
     found = enumerate(_generators_in([("", dataset), ("", collator)], list(of_process(CPU).values())))
     return {f"{number} {name}": value for number, (name, value) in found if not isinstance(value, random.SystemRandom)}
 
 
 def _generators_in(roots: Sequence[tuple[str, Any]], without: Sequence[Any]) -> Iterator[tuple[str, Any]]:
-    seen = set(map(id, without))
-    queue = deque(roots)
-    while queue and len(seen) < OBJECTS_MAX:
-        name, thing = queue.popleft()
-        if id(thing) not in seen:
-            seen.add(id(thing))
-            if isinstance(thing, KINDS):
-                yield name, thing
-                continue
-            owner = name if type(thing) in (list, tuple, dict) else name_of(thing)
-            queue += ((owner + key, value) for key, value in parts_of(thing))
+    reachable = _reachable(roots, set(map(id, without)), enters_models=True)
+    return ((title, thing) for _, title, thing in reachable if is_of(thing, KINDS))
+
+
+def _reachable(
+    roots: Sequence[tuple[str, Any]], seen: set[int], *, enters_models: bool = False
+) -> Iterator[tuple[str, str, Any]]:
+    """Each object's path from a root, its name in messages, and the object, nearest first. Adds them to `seen`."""
+    queue = deque((name, name, root) for name, root in roots)
+    limit = len(seen) + OBJECTS_MAX
+    while queue and len(seen) < limit:
+        path, title, thing = queue.popleft()
+        if id(thing) in seen:
+            continue
+        seen.add(id(thing))
+        yield path, title, thing
+        if not is_of(thing, KINDS) and (enters_models or not _is_trained(thing)):
+            owner = title if type(thing) in CONTAINERS else name_of(thing)
+            queue += ((path + key, owner + key, value) for key, value in parts_of(thing))
 
 
 def keeper_of(loader: Any) -> Any:

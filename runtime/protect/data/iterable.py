@@ -32,6 +32,7 @@ from ...base.data.stream import END
 from .anchored import anchored
 from .introspection import DataDoubt, has_history, keeper_of, needs_stand_in, own_generators, unseen, unsure
 from .map_style import Around, StandIn
+from .path_state import PathState
 from .rng_log import OPENING, DrawLog
 from .worker_seeds import seeded_by, signature
 
@@ -105,7 +106,9 @@ def _can_be_kept(state: Any) -> bool:
 class Streamed:
     """A BatchSource for any loader."""
 
-    def __init__(self, loader: Any, device: torch.device, *, ahead: bool) -> None:
+    def __init__(self, loader: Any, path: PathState, device: torch.device, *, ahead: bool) -> None:
+        self._path = path
+        self._has_path = True  # Whether the loaded position has the attributes of the dataset and the samplers.
         self._loader, self._stream = loader, OwnPosition(loader, ahead=ahead)
         self._draws = type(loader) not in (list, tuple, range)
         self._log = DrawLog(Generators(of_process(device) | own_generators(loader)), name_of(loader))
@@ -113,7 +116,7 @@ class Streamed:
         self._inner: Any = inner if isinstance(inner, DataLoader) else None
         self._indexed = is_map_style(inner)
         # Persistent workers continue their random numbers over the epochs, so reading one epoch again is not enough.
-        self._stand_in = StandIn(inner) if needs_stand_in(inner) else None
+        self._stand_in = StandIn(inner, path) if needs_stand_in(inner) else None
         self._workers: tuple[int | None, dict[int, States]] = (None, {})
         self._note_workers()
         self._epoch, self._number, self._early, self._lost = 0, OPENING, False, False
@@ -148,7 +151,7 @@ class Streamed:
             return DataDoubt(
                 f"the random generators of the persistent workers of a {name_of(self._inner)} are not saved"
             )
-        return DataDoubt(unseen(self._inner, self._wrappers))
+        return DataDoubt(unseen(self._inner, self._wrappers, has_path=self._has_path))
 
     def _note_workers(self) -> None:
         if self._stand_in is not None:
@@ -177,6 +180,8 @@ class Streamed:
         if stream.keeper is not None:
             self._log.separate()
         self._log.rewind()
+        if self._path.has_record(OPENING):
+            self._path.rewind()
         reader = self._anchored or stream
         if self._anchored is not None:
             self._anchored.check(taken)
@@ -196,11 +201,19 @@ class Streamed:
                 log.separate()
         if number <= 0:
             log.pin(number)
-        with log.reading(number), seeded_by(self), self._standing_in():
+        opens = not self._path.has_record(OPENING) and not log.happened(number)
+        with (
+            self._path.reading(OPENING) if opens else nullcontext(),
+            log.reading(number),
+            seeded_by(self),
+            self._standing_in(),
+        ):
             began = time.perf_counter()
             yield
             if number >= 0:
                 self._note_cost(time.perf_counter() - began)
+        if not log.happened(number + 1):
+            self._path.restore()
 
     def _note_cost(self, wait_s: float) -> None:
         bound = "at least" if getattr(self._inner, "num_workers", 0) else "about"  # Workers read during the step.
@@ -263,6 +276,7 @@ class Streamed:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """See BatchSource."""
         self._choose_position(by_anchor="anchor" in state)
+        self._has_path = "path" in state
         if self._stream.opened and self._stream.keeper is not None and state["own"] is None:
             raise ConfigError(f"a {name_of(self._stream.keeper)} that has been read cannot go back to its start")
         self._log.load_state_dict(state["reads"])

@@ -5,13 +5,14 @@
 
 Invariant: an uninterrupted run gets the same batches and RNG states as it would without Holdfast; differences.py
 reports the exceptions. protect/state/script_state.py snapshots the global generators, and this module those of the
-loader and its samplers. position.py translates the position for another batch size or number of ranks.
+loader and its samplers. path_state.py adds the attributes of the samplers, the dataset and the collator. position.py
+translates the position for another batch size or number of ranks.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from dataclasses import asdict, fields, replace
+from collections.abc import Callable, Iterator
+from dataclasses import asdict, dataclass, fields, replace
 from typing import Any, Final, Protocol
 from weakref import WeakSet
 
@@ -21,7 +22,7 @@ from torch.utils.data import DataLoader
 from holdfast.proto.errors import ConfigError
 
 from ...base.data.generators import Generators
-from ...base.data.loaders import layers, name_of
+from ...base.data.loaders import is_map_style, layers, name_of
 from ...base.data.rebatching import RestOfEpoch
 from ...base.data.stream import CPU, END
 from ...base.recovery.restorable import SavedProgress
@@ -36,14 +37,36 @@ from .introspection import (
     is_deepspeeds_own,
     keeper_of,
     own_generators,
+    path_objects,
+    samplers_of,
 )
 from .iterable import Streamed
 from .legacy_position import Reseeded, is_legacy
 from .map_style import Indexed, TaskReader
+from .path_state import PathState
 from .position import LoaderLayout, Sharding, with_order_only
 
 _ALL: Final = 1 << 62
 """More samples than any epoch has."""
+
+
+@dataclass(frozen=True, slots=True)
+class BatchRead:
+    """A batch, and where it came from."""
+
+    sampler: str
+    indices: int
+    """The digest of the sampler's indices."""
+    dataset: str
+    batch: object
+
+
+def _path_of(loader: Any, logged: Generators) -> PathState:
+    """A stream, or a loader with a state_dict(), has its own position, which its attributes must not contradict."""
+    inner = layers(loader)[-1]
+    if not is_map_style(inner) or keeper_of(loader) is not None:
+        return PathState(path_objects(None, None))
+    return PathState(path_objects(inner.dataset, inner.collate_fn, samplers_of(inner), list(logged.named.values())))
 
 
 class BatchSource(Protocol):
@@ -90,10 +113,21 @@ class Batches:
         self._original, self._ahead = loader, ahead
         self._device = device
         self._earlier: WeakSet[DataLoader[Any]] = WeakSet()  # The loaders of earlier epochs.
-        self._source: BatchSource = (
-            Indexed(loader, ahead=ahead) if has_indices(loader) else Streamed(loader, device, ahead=ahead)
-        )
         self._generators = Generators(own_generators(loader))
+        self._path = _path_of(loader, self._generators)
+        self._unrestored: list[str] = []  # Attributes that had changed before the loaded position, which lacks them.
+        self._source: BatchSource
+        if has_indices(loader):
+            self._source = Indexed(loader, self._path, ahead=ahead)
+            self._source.on_other_order = lambda reason: self.on_doubt(reason)  # noqa: PLW0108  It is replaced.
+            self._source.on_read = self._was_read
+        else:
+            self._source = Streamed(loader, self._path, device, ahead=ahead)
+        self.on_doubt: Callable[[str], None] = lambda reason: None
+        """Called with the reason if resuming the epoch shows that the next batches may differ."""
+        self.on_batch: Callable[[BatchRead], None] = lambda read: None
+        """Called for each batch with known indices when it is next to be used, for the comparison after a recovery."""
+        self._reads: dict[int, BatchRead] = {}  # Of the batches that are read and not yet reported.
         self.epoch = 0
         """The epoch of the most recent batch, from 0."""
         self.taken = 0
@@ -123,7 +157,20 @@ class Batches:
     @property
     def doubt(self) -> DataDoubt:
         """Why the batches after load_state_dict() may differ from those of an uninterrupted run."""
-        return self._source.doubt
+        if self._source.doubt.reason or not self._unrestored:
+            return self._source.doubt
+        return DataDoubt(f"no snapshot has {', '.join(self._unrestored[:3])}, which may have changed", verifiable=True)
+
+    def _was_read(self, number: int, indices: int, batch: Any) -> None:
+        assert isinstance(self._source, Indexed)
+        dataset = name_of(self._original.dataset)
+        self._reads[number] = BatchRead(self._source.sampler_name, indices, dataset, batch)
+        self.report_next_batch()
+
+    def report_next_batch(self) -> None:
+        """Call on_batch() if the batch after the used ones has been read, and has not been reported."""
+        if (read := self._reads.pop(self.taken - self._first, None)) is not None:
+            self.on_batch(read)
 
     @property
     def epoch_steps(self) -> int:
@@ -139,7 +186,9 @@ class Batches:
     def rewinds(self) -> bool:
         """Whether load_state_dict() can also take a loader that has been read back to an earlier position."""
         inner = layers(self._original)[-1]
-        return not self.doubt.reason and not (has_indices(inner) and has_history(inner))
+        if self._source.doubt.reason or self._path.loses_samplers:
+            return False
+        return not (has_indices(inner) and has_history(inner))
 
     def may_read(self, dataset: Any) -> bool:
         """Whether a DataLoader over `dataset` may be the source of these batches."""
@@ -155,8 +204,10 @@ class Batches:
         """The next batch of this epoch, or END."""
         given, self._given = self._given, None
         if given is None:
-            self._continue()
+            if self._announced is None:
+                self._continue()
             self._announce()
+            self._continue()  # The position of an epoch that has begun includes the effects of set_epoch().
             given = self._read()
         if (batch := next(given, END)) is not END:
             self.taken += 1
@@ -175,6 +226,8 @@ class Batches:
     def _read(self, *, early: bool = False) -> Iterator[Any]:
         """Iterate over the rest of the epoch. See BatchSource.batches() for `early`."""
 
+        self._reads = {}
+
         def begin() -> Iterator[Any]:
             return self._source.batches(self.epoch, self.taken - self._first, early=early)
 
@@ -186,6 +239,7 @@ class Batches:
             self._continue()
             self.epoch, self.taken, self._given, self._announced = epoch, 0, None, None
             self._source.new_epoch()
+            self._path.new_epoch(keeps_workers=getattr(layers(self._original)[-1], "persistent_workers", False))
             self._begin_at(0)
 
     def continued_by(self, loader: Any, epoch: int) -> Batches:
@@ -202,6 +256,8 @@ class Batches:
         batches = Batches(loader, self._device)
         batches.place(self._rank, self._ranks)
         batches.counted_by_script = True
+        batches.on_batch = self.on_batch
+        batches._path.follow(self._path)
         batches._left_at = self._left_at
         batches._earlier = self._earlier | ({old} if isinstance(old, DataLoader) else set())
         if isinstance(batches._source, Indexed):
@@ -213,6 +269,7 @@ class Batches:
         loaded, self._loaded = self._loaded, None
         if loaded is not None:
             self._generators.put(loaded.get("generators", {}))
+            self._path.restore()
 
     def _announce(self) -> None:
         """Call set_epoch(), except where the script has just done so itself, perhaps with another number."""
@@ -256,6 +313,7 @@ class Batches:
         position = {"epoch": self.epoch, "taken": self.taken, **self._source.state_dict()}
         if not is_legacy(position):
             position |= {"announced": self._announced, "generators": self._generators.get()}
+            position["path"] = self._path.state_dict()
         sharding = self._sharding
         ended = sharding.can_rebatch and self.taken >= sharding.batch_count
         samples = _ALL if ended else sharding.used(self.taken - self._first, self._start)
@@ -275,7 +333,7 @@ class Batches:
             self._source.close()
             self._source = Reseeded(self._original, ahead=self._ahead)
             differences.note("the job began in an earlier release, which seeded each read of data separately")
-        elif not state.keys() >= self._source.state_dict().keys() - {"anchor", "carried"}:
+        elif not state.keys() >= self._source.state_dict().keys() - {"anchor", "carried", "drawn"}:
             raise ConfigError(
                 "the saved position in the data belongs to another kind of loader: resume with the loader that the "
                 "job used, wrapped in the same way"
@@ -291,14 +349,16 @@ class Batches:
             self.report.notes.append("the order of the data has changed, so this epoch may repeat or skip samples")
         self.moved = (before.batch_size, before.shards) != (now.batch_size, now.shards)
         self.moved |= bool(saved["start"]) and (before.length != now.length or not self._sharding.can_rebatch)
+        fits = not self.moved and before == now
+        self._unrestored = self._path.load_state_dict(state.get("path"), fits=fits)
         if not self.moved:
-            self._source.load_state_dict(state)
+            self._source.load_state_dict(state if fits else state | {"drawn": (0, 0)})
             self._begin_at(saved["start"])
         elif self._sharding.is_torchs or self._ahead:  # A state_dict() of these counts the batches of one shard.
             self._source.load_state_dict(with_order_only(state) | ({"own": None} if "own" in state else {}))
             self._move_to(saved["samples"])
         else:
-            self._source.load_state_dict(state)
+            self._source.load_state_dict(state | {"drawn": (0, 0)})
             self._move_to(saved["samples"])
 
     def _earlier_layout(self, state: dict[str, Any]) -> dict[str, Any]:

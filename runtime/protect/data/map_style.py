@@ -2,7 +2,7 @@
 
     sampler      its reads are logged (rng_log.py) and repeated from the start of the epoch
     no workers   the dataset draws from the process's generators; only reads ahead of the loop are logged
-    workers      batch n is read by worker n mod W, as in torch; a worker returns its generators' states with a batch
+    workers      batch n is read by worker n mod W, as in torch; a worker returns what it has changed with a batch
 
 Invariant: the sampler and the generators are used in the same sequence as by torch's own iterator.
 """
@@ -11,14 +11,12 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from itertools import chain, count, islice
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import torch
 from torch.utils.data import DataLoader, get_worker_info
-
-from holdfast.proto.errors import ConfigError
 
 from ...base.data.dataset import SampleReader, loading
 from ...base.data.generators import Generators, States, changed, of_process
@@ -26,21 +24,25 @@ from ...base.data.loaders import items_of, length_of, name_of, nested, of_torch,
 from ...base.data.stream import CPU, END
 from ...base.device import rng
 from ...base.device.backend import pinned_as
+from ...base.state.digest import digest, hash_of
 from ..state import differences
 from .introspection import (
     DataDoubt,
     has_history,
-    keeps_reading_generators,
     own_generators,
+    path_objects,
     reading_generators,
+    samplers_of,
     unseen,
-    wrapped_samplers,
 )
+from .path_state import PathState
 from .rng_log import OPENING, DrawLog
 from .worker_seeds import seeded_by
 
 Around = Callable[[int], AbstractContextManager[None]]
 """Gives the context in which the read with that number runs."""
+_EPOCH: Final = "epoch"
+"""The key, among a persistent worker's states, of the last epoch that it has told its dataset."""
 
 
 class _Task(NamedTuple):
@@ -50,19 +52,19 @@ class _Task(NamedTuple):
     indices: Any
     epoch: int
     states: States
-    """The generator states that the worker sets before reading."""
+    """The states that the worker sets before reading."""
 
 
 class TaskReader(SampleReader):
-    """The dataset that torch's DataLoader sees. It returns (batch, states of the worker's generators that advanced)."""
+    """The dataset that torch's DataLoader sees. It returns (batch, the worker's states that the read has changed)."""
 
     around: Around | None = None
     """The context for reads without workers."""
     epoch = -1
     """The epoch in which this copy of the dataset was made or last used."""
-    sources: tuple[Any, Any] = (None, None)
-    """The dataset and collator of persistent workers. Other workers copy their generators again in each epoch."""
-    _own: dict[str, Any] | None = None
+    start: States | None = None
+    """The attributes that the first worker's copy of the dataset had, where they differ from those of this copy."""
+    _path: PathState | None = None
     _states: States | None = None
 
     def __getitem__(self, task: _Task | None) -> tuple[Any, States]:  # type: ignore[override]
@@ -71,27 +73,36 @@ class TaskReader(SampleReader):
         if get_worker_info() is None:
             with nullcontext() if self.around is None else self.around(task.number):
                 return self.read(task.indices), {}
-        if self.epoch != task.epoch:  # A persistent worker has a copy of the dataset from its first epoch.
-            set_epoch(self.dataset, task.epoch)
-        if self._own is None:  # Not earlier, because worker_init_fn may replace them.
-            self._own = reading_generators(*self.sources)
-        generators = Generators(of_process(CPU) | self._own)
-        generators.put(task.states)
+        generators = Generators(of_process(CPU))
+        if self._path is None:  # Not earlier, because worker_init_fn may change the dataset.
+            self._path = PathState(path_objects(self.dataset, self._collate))
+            self._path.put(self.start or {})
+        if task.states:
+            self._path.put(task.states)
+            Generators(generators.named | reading_generators(self.dataset, self._collate)).put(task.states)
+            self.epoch = int(task.states.get(_EPOCH, self.epoch))
         before = generators.get() if self._states is None or task.states else self._states
+        told = {}
+        if self.epoch != task.epoch and hasattr(self.dataset, "set_epoch"):
+            set_epoch(self.dataset, task.epoch)  # A persistent worker has a copy of the dataset from its first epoch.
+            told[_EPOCH] = b"%d" % task.epoch
         batch = self.read(task.indices)
-        self.epoch, self._states = task.epoch, generators.get()
-        return batch, changed(before, self._states)
+        self.epoch = task.epoch
+        self._states = generators.get() | self._path.get() | self._path.losses()
+        return batch, changed(before, self._states) | told
 
 
 class StandIn:
     """A DataLoader with the settings of the user's, which can start in the middle of an epoch."""
 
-    def __init__(self, loader: DataLoader[Any], around: Around | None = None) -> None:
-        self._loader, self._around = loader, around
+    def __init__(self, loader: DataLoader[Any], path: PathState, around: Around | None = None) -> None:
+        self._loader = loader
+        self._path = path
+        self._around = around
         self.seed: int | None = None
         """The base seed of the persistent workers, once they have been started."""
         self.states: dict[int, States] = {}
-        """For each worker, the generators that it has advanced, as of the last batch that was received from it."""
+        """For each worker, the states that it has changed, as of the last batch that was received from it."""
         self._base_seed = 0
         self._to_send: dict[int, States] = {}
         self._tasks = _Tasks()
@@ -133,8 +144,10 @@ class StandIn:
         if self._copy is None:
             reader = TaskReader(loader.dataset, loader.collate_fn, 0, batched=loader.batch_sampler is None)
             reader.epoch, reader.around = epoch, None if loader.num_workers else self._around
-            if keeps_reading_generators(loader):
-                reader.sources = (loader.dataset, loader.collate_fn)
+            if loader.num_workers:
+                reader.start = self._path.for_workers()
+            if reader.start and loader.persistent_workers:
+                reader.epoch = -1
             settings = {"persistent_workers": loader.persistent_workers, **pinned_as(loader)}
             self._copy = loading(reader, loader, self._tasks, **settings)
         with seeded_by(self):
@@ -147,6 +160,7 @@ class StandIn:
     def _received(self, loaded: Iterator[Any], first: int, workers: int) -> Iterator[Any]:
         for number, (batch, advanced) in enumerate(loaded, first):
             if advanced:
+                self._path.note_losses(advanced)
                 self.states = self.states | {number % workers: self.states.get(number % workers, {}) | advanced}
                 if self._peeked is not None:
                     differences.note("the loader's persistent workers were running before the loop, and start again")
@@ -176,13 +190,18 @@ class _Tasks:
 class Indexed:
     """A BatchSource for a loader whose batches are identified by their indices."""
 
-    def __init__(self, loader: DataLoader[Any], *, ahead: bool) -> None:
+    def __init__(self, loader: DataLoader[Any], path: PathState, *, ahead: bool) -> None:
         """`ahead`: batches may be read before the earlier ones are used."""
         self._loader = loader
-        self.doubt = DataDoubt(unseen(loader))
-        samplers = nested(items_of(loader))
-        self._users = [one for one in (*samplers, *wrapped_samplers(samplers[-1])) if not of_torch(one)]
-        self._initial_counters = self._counters()
+        self._path = path
+        self.doubt = DataDoubt()
+        self.on_other_order: Callable[[str], None] = lambda reason: None
+        """Called if the samplers do not repeat the indices that they gave before the position was saved."""
+        self.on_read: Callable[[int, int, Any], None] = lambda number, indices, batch: None
+        """Called with the number of each batch in its epoch, the digest of its indices, and the batch."""
+        samplers = samplers_of(loader)
+        self._users = [one for one in samplers if not of_torch(one)]
+        self.sampler_name = name_of(samplers[-1])
         self._next_epoch = 0
         self._first_epoch = 0  # In which the user's samplers were first used.
         own = own_generators(loader)
@@ -193,60 +212,92 @@ class Indexed:
         self._order = DrawLog(drawn_from, name_of(samplers[-1]))
         self._samples = DrawLog(self._generators, name_of(loader.dataset))
         self._samples.separate()
-        self._stand_in = StandIn(loader, self._samples.reading if ahead else None)
+        self._stand_in = StandIn(loader, path, self._reading_ahead if ahead else None)
         self._seed = self._stand_in.seed
         self._states: dict[int, States] = {}  # The workers' generators after the last batch that was used.
         self._states_after: dict[int, dict[int, States]] = {}  # The same after each batch that is read but not used.
-        self._changed_counters: list[dict[str, int]] = []
+        self._drawn = 0  # How often the sampler has been asked for a batch in this epoch.
+        self._drawn_digest = 0  # Of all its answers.
+        self._digests: dict[int, int] = {}  # Of the indices of each batch that is not yet received.
+        self._counters: list[dict[str, int]] = []  # Earlier releases stored only the samplers' integers.
 
     def follow(self, earlier: object, epoch: int) -> None:
         """Begin in `epoch`, after another loader. A sampler that both have keeps its history."""
         self._first_epoch = self._next_epoch = epoch
         if isinstance(earlier, Indexed) and {*map(id, earlier._users)} & {*map(id, self._users)}:
             self._first_epoch = earlier._first_epoch
-            self._initial_counters = [{} for _ in self._users]
 
     def new_epoch(self) -> None:
         """See BatchSource."""
         self._stand_in.finish()
         self._order.new_epoch()
         self._samples.new_epoch()
+        self._drawn = 0
         self._seed, self._states = self._stand_in.seed, self._stand_in.states
 
     def batches(self, epoch: int, taken: int, *, early: bool = False) -> Iterator[Any]:
         """See BatchSource."""
         if again := self._order.happened(OPENING):
             self._stand_in.reset(self._seed, self._states)
-        self._catch_up(epoch, again=again)
+        self._catch_up(epoch)
         self._order.rewind()
-        with self._order.reading(OPENING):
-            items = self._stand_in.indices()
-        indices = self._logged(items)
-        with self._order.replaying() if taken and again else nullcontext():
-            deque(islice(indices, taken), maxlen=0)
+        drawn = self._drawn
+        expected = self._drawn_digest
+        with self._path.reading(OPENING):
+            with self._order.reading(OPENING):
+                items = self._stand_in.indices()
+            indices = self._counted(self._logged(items), taken)
+            with self._order.replaying() if (taken or drawn) and again else nullcontext():
+                deque(islice(indices, taken), maxlen=0)
+                ahead = list(islice(indices, max(drawn - taken, 0)))
+        if drawn >= max(taken, 1) and (drawn, expected) != (self._drawn, self._drawn_digest):
+            self.on_other_order(f"{self.sampler_name} did not repeat the indices that it had given in this epoch")
         self._states_after = {}
-        return self._noted(self._stand_in.batches(indices, epoch, taken), taken)
+        return self._noted(self._stand_in.batches(chain(ahead, indices), epoch, taken), taken)
 
-    def _counters(self) -> list[dict[str, int]]:
-        attributes = [getattr(one, "__dict__", {}) for one in self._users]
-        return [{name: value for name, value in one.items() if type(value) is int} for one in attributes]
+    @contextmanager
+    def _reading_ahead(self, number: int) -> Iterator[None]:
+        with self._path.reading(number), self._samples.reading(number):
+            yield
 
-    def _catch_up(self, epoch: int, *, again: bool) -> None:
-        """Bring the user's samplers to the state that they had when the epoch first began."""
-        if has_history(self._loader) and self._next_epoch < epoch:
-            with self._generators.preserved():
+    def _catch_up(self, epoch: int) -> None:
+        """Repeat the earlier epochs of samplers whose attributes may not be all of their history."""
+        if self._next_epoch < epoch and (self._path.loses_samplers or has_history(self._loader)):
+            with self._path.reading_earlier_epochs(), self._generators.preserved():
                 if self._next_epoch == self._first_epoch:  # A sampler may shuffle the last epoch's order again.
                     self._generators.put(self._initial_generators)
-                earlier = StandIn(self._loader)
-                for _ in range(self._next_epoch, epoch):
-                    deque(earlier.indices(), maxlen=0)
+                self._repeat_epochs(range(self._next_epoch, epoch))
         self._next_epoch = epoch + 1
-        if again:
-            for one, initial, later in zip(self._users, self._initial_counters, self._changed_counters, strict=False):
-                getattr(one, "__dict__", {}).update(initial | later)
-        else:
-            pairs = zip(self._initial_counters, self._counters(), strict=True)
-            self._changed_counters = [dict(sorted(now.items() - initial.items())) for initial, now in pairs]
+        for sampler, counters in zip(self._users, self._counters, strict=False):
+            getattr(sampler, "__dict__", {}).update(counters)
+        self._counters = []
+
+    def _repeat_epochs(self, epochs: range) -> None:
+        earlier = StandIn(self._loader, self._path)
+        told = [getattr(sampler, "epoch", None) for sampler in self._users]
+        for epoch in epochs:
+            for sampler in self._users:
+                set_epoch(sampler, epoch)
+            deque(earlier.indices(), maxlen=0)
+        for sampler, number in zip(self._users, told, strict=True):
+            set_epoch(sampler, number if type(number) is int else epochs.stop)
+
+    def _counted(self, items: Iterator[Any], first: int) -> Iterator[Any]:
+        """Note the digest of each batch's indices. The request that finds the end counts too."""
+        self._drawn = 0
+        self._drawn_digest = 0
+        self._digests = {}
+        for number in count():
+            item = next(items, END)
+            self._drawn += 1
+            if item is END:
+                return
+            is_plain = type(item) is list and {int}.issuperset(map(type, item))
+            found = hash_of([repr(item).encode()]) if is_plain else digest(item)
+            self._drawn_digest = hash_of([b"%d %d" % (self._drawn_digest, found)]) >> 1
+            if number >= first:
+                self._digests[number] = found
+            yield item
 
     def _logged(self, items: Iterator[Any]) -> Iterator[Any]:
         """Read one item at a time, because a sampler's next item may depend on the training so far."""
@@ -264,6 +315,7 @@ class Indexed:
     def _noted(self, batches: Iterator[Any], first: int) -> Iterator[Any]:
         for number, batch in enumerate(batches, first):
             self._states_after[number] = self._stand_in.states
+            self.on_read(number, self._digests.pop(number, 0), batch)
             yield batch
 
     def use(self, taken: int) -> None:
@@ -271,23 +323,33 @@ class Indexed:
         self._states = self._states_after.get(taken - 1, self._states)
         self._states_after = {number: states for number, states in self._states_after.items() if number >= taken}
         self._samples.forget(taken)
+        self._path.forget(taken)
 
     def state_dict(self) -> dict[str, Any]:
         """See BatchSource."""
         logs = {"sampler": self._order.state_dict(), "samples": self._samples.state_dict()}
         later = {"first_epoch": self._first_epoch} if self._first_epoch else {}
-        return {**logs, **later, "counters": self._changed_counters, "seed": self._seed, "workers": self._states}
+        drawn = (self._drawn, self._drawn_digest if self._drawn else 0)
+        return {
+            **logs,
+            **later,
+            "drawn": drawn,
+            "counters": self._counters,
+            "seed": self._seed,
+            "workers": self._states,
+        }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """See BatchSource."""
         self._order.load_state_dict(state["sampler"])
-        unread = not state["epoch"] and not self._order.happened(OPENING)
-        if self._next_epoch and unread and self._counters() != self._initial_counters:
-            raise ConfigError("a sampler that counts its reads cannot go back to its start")
+        self._drawn, self._drawn_digest = state.get("drawn", (0, 0))
+        self.doubt = DataDoubt("" if "path" in state else unseen(self._loader))
         self._first_epoch = state.get("first_epoch", 0)
         self._next_epoch = max(self._next_epoch, self._first_epoch)
         self._samples.load_state_dict(state["samples"])
-        self._changed_counters, self._seed, self._states = state["counters"], state["seed"], state["workers"]
+        self._counters = state["counters"] if self._order.happened(OPENING) else []
+        self._seed = state["seed"]
+        self._states = state["workers"]
         self._stand_in.reset(self._seed, self._states)
 
     def close(self) -> None:

@@ -168,6 +168,8 @@ class Driver:
             self._attributes.first_step_begins()
             self._run.first_step_begins()
         self._commit()
+        if self._epochs is not None:
+            self._epochs.report_next_batch()
 
     def _commit(self) -> None:
         if self.has_uncommitted_step:

@@ -100,6 +100,11 @@ class StepComparison:
         if self._notes_data:
             self._note_data(BATCH, batch)
 
+    def note_parts(self, digests: Callable[[], dict[str, int]]) -> None:
+        """Note further parts of the current step's data."""
+        if self._notes_data:
+            self._note(digests)
+
     def _on_inputs(self, model: nn.Module, inputs: Any) -> None:
         in_step = self._announced == self._state.step + 1 if self._announced else model.training
         if not in_step:

@@ -14,14 +14,15 @@ from typing import Any
 
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
-from holdfast.proto.messages.fingerprint import COMPARED_STEPS, REPLICATED, Fingerprint
+from holdfast.proto.messages.fingerprint import COMPARED_STEPS, INDICES, REPLICATED, SAMPLES, Fingerprint
 from holdfast.proto.messages.rank import Holds
 
 from ...base.device.backend import Device
 from ...base.rank.session import Session
-from ...base.snapshot.fingerprints import Digests, Fingerprinter
+from ...base.snapshot.fingerprints import Digests, Fingerprinter, sample_data
 from ...base.snapshot.state_samples import Sample
 from ...base.state.owner import Entry
+from ..data.loader import BatchRead
 from ..state.script_state import ScriptState
 from .comparison import StepComparison
 
@@ -47,6 +48,8 @@ class Reporter:
         self._fingerprinter = Fingerprinter(device)
         self.comparison = StepComparison(state, session, device, enabled=self.verifies, passive=self._passive)
         self._updates = 0  # Since the last snapshot.
+        self._device = device
+        self._read_step = 0  # The last step whose first batch was noted.
         waits = self.verifies and device.mark() is not None
         self._thread = ThreadPoolExecutor(1, "holdfast-reporter") if waits else None
         self._latest: Future[None] | None = None
@@ -61,9 +64,21 @@ class Reporter:
             self._fingerprinter.note_batch(batch)
             self.comparison.note_batch(batch)
 
+    def note_read(self, read: BatchRead) -> None:
+        """Include the first batch of a step and its indices, as parts that name its dataset and its sampler."""
+        step = self._state.step + 1
+        if not self.verifies or step == self._read_step:
+            return
+        self._read_step = step
+        indices = {INDICES + read.sampler: read.indices}
+        samples = sample_data(SAMPLES + read.dataset, read.batch, self._device)
+        self._fingerprinter.note_parts(lambda: indices | samples())
+        self.comparison.note_parts(lambda: indices | samples())
+
     def forget(self) -> None:
         """Discard what was noted in steps that will be computed again."""
         self._updates = 0
+        self._read_step = 0
         self._fingerprinter.skip()
 
     def holds(self, holds: Holds) -> None:

@@ -267,7 +267,9 @@ class _Integration(Integration):
         self._starts_twice = self._early is None or trainer.ckpt_path is not None  # A restore replaces this.
         self._own_step = -1 if trainer.ckpt_path is None else self.completed_steps()
         driver.begin()
-        if not self._is_between_epochs:
+        if self._is_between_epochs:
+            driver.epochs.restore_attributes()
+        else:
             follow_position(trainer.fit_loop, driver.epochs)
         if self._starts_twice:
             differences.note("the training loader is started a second time when Lightning continues an earlier fit")

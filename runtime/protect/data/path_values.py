@@ -1,0 +1,146 @@
+"""Compares, encodes and restores one attribute of a sampler, a dataset or a collator.
+
+A value is encoded as bytes, because a worker process returns it with a batch. Invariant: decode(encode(x)) encodes to
+the same bytes, so a value that is restored does not count as changed.
+"""
+
+from __future__ import annotations
+
+import copy
+import json
+import math
+import random
+from collections import deque
+from itertools import islice
+from typing import Final
+
+import numpy as np
+import torch
+
+from holdfast.ckpt.memory import metadata
+
+from ...base.data.generators import KINDS, Generators
+from ...base.state.digest import host_bytes
+from ...base.state.inspection import all_items, is_of
+from ..state.values import Packer, Unpacker, is_storable
+
+SAMPLED: Final = 64
+"""The number of a container's items that stand for all of them."""
+_SCALARS: Final = (type(None), bool, int, float, str, bytes)
+_CONTAINERS: Final = (dict, list, tuple, set, frozenset, deque)
+_SCALAR_COST: Final = 64
+_OBJECT_COST: Final = 1024
+_DEPTH: Final = 4
+_NEW_GENERATORS: Final = (random.Random, np.random.default_rng, np.random.RandomState, torch.Generator)
+"""In the order of KINDS."""
+
+
+def is_generator(value: object) -> bool:
+    """Whether it is a random generator that has a state."""
+    return is_of(value, KINDS) and not is_of(value, random.SystemRandom)
+
+
+def _sampled_items(value: object) -> tuple[int, list[object]]:
+    """The length of a container, and some of its items. A dictionary's keys are not among them."""
+    kind = next(kind for kind in _CONTAINERS if is_of(value, kind))
+    length: int = kind.__len__(value)  # type: ignore[attr-defined]
+    if kind in (list, tuple):
+        return length, list(kind.__getitem__(value, slice(None, None, length // SAMPLED + 1)))  # type: ignore[attr-defined]
+    return length, [item for _, item in islice(all_items(value, kinds=_CONTAINERS), SAMPLED)]
+
+
+def stamp_of(value: object) -> tuple[object, object]:
+    """A cheap summary that shows most changes in place, and the objects whose addresses it needs to stay in use."""
+    if is_of(value, _CONTAINERS):
+        length, items = _sampled_items(value)
+        return (length, *map(id, items)), items
+    if type(value) is np.ndarray:
+        return (value.shape, value.flat[:: value.size // SAMPLED + 1].tobytes()), None
+    if type(value) is torch.Tensor and not value.is_inference() and not _is_shared(value):
+        return value._version, None
+    if is_generator(value):
+        return Generators({"": value}).get(), None
+    return None, None
+
+
+def _is_shared(tensor: torch.Tensor) -> bool:
+    """Other processes write to shared memory at any time, so it has no value that belongs to a step."""
+    return tensor.is_cpu and tensor.layout is torch.strided and tensor.is_shared()
+
+
+def cost_of(value: object, depth: int = 0) -> float:
+    """Estimate the work of encoding it, in bytes of an array that take as long. Infinite unless it is plain data."""
+    if type(value) in _SCALARS or metadata.is_numpy_scalar(value):
+        return _SCALAR_COST + (len(value) if isinstance(value, (str, bytes)) else 0)
+    if type(value) is np.ndarray and value.dtype.kind in "biufc":
+        return _OBJECT_COST + value.nbytes
+    if type(value) is torch.Tensor and is_storable(value) and not _is_shared(value):
+        return _OBJECT_COST + value.nbytes
+    if is_generator(value) and not depth:
+        return _OBJECT_COST
+    if not is_of(value, _CONTAINERS) or depth == _DEPTH:
+        return math.inf
+    length, items = _sampled_items(value)
+    if depth:
+        items = items[:4]
+    total = sum(cost_of(item, depth + 1) for item in items)
+    return 2 * _SCALAR_COST + total * length / max(len(items), 1)
+
+
+def encode(value: object) -> bytes:
+    """The bytes of a value whose cost is finite: a line of JSON, and then the contents of its arrays."""
+    if is_generator(value):
+        kind = next(number for number, kind in enumerate(KINDS) if is_of(value, kind))
+        return b"%d\n" % kind + Generators({"": value}).get()[""]
+    coded, tensors = metadata.encode(Packer().pack(value), is_tensor=torch.is_tensor)
+    layouts = [(str(tensor.dtype).removeprefix("torch."), tensor.shape) for _, tensor in tensors]
+    contents = [host_bytes(tensor).numpy().tobytes() for _, tensor in tensors]
+    return b"".join([json.dumps([coded, layouts]).encode(), b"\n", *contents])
+
+
+def is_generator_state(data: bytes) -> bool:
+    """Whether encode() was given a random generator."""
+    return data[:1].isdigit()
+
+
+def decode(data: bytes, there: object, *, in_place: bool) -> object:
+    """Return the encoded value. With `in_place` it is `there` if possible, because other objects may refer to that."""
+    header, _, contents = data.partition(b"\n")
+    if is_generator_state(data):
+        generator = there
+        if not is_of(there, KINDS[int(header)]):
+            generator = _NEW_GENERATORS[int(header)]()
+        elif not in_place:
+            generator = copy.deepcopy(there)
+        Generators({"": generator}).put({"": contents})
+        return generator
+    coded, layouts = json.loads(header)
+    tensors = []
+    start = 0
+    for dtype, shape in layouts:
+        tensor = torch.empty(shape, dtype=getattr(torch, dtype), device="cpu")
+        host_bytes(tensor).numpy()[:] = np.frombuffer(contents, np.uint8, tensor.nbytes, start)
+        start += tensor.nbytes
+        tensors.append(tensor)
+    if not in_place and is_of(there, dict):
+        there = copy.copy(there)  # An Unpacker fills it, which keeps its class.
+    value = Unpacker().unpack(metadata.decode(coded, tensors), there)
+    return _filled(there, value) if in_place else value
+
+
+def _filled(there: object, value: object) -> object:
+    if isinstance(there, (list, deque)) and isinstance(value, (list, deque)):
+        there.clear()
+        there.extend(value)
+    elif isinstance(there, set) and isinstance(value, set):
+        there.clear()
+        there.update(value)
+    elif isinstance(there, np.ndarray) and isinstance(value, np.ndarray) and there.flags.writeable:
+        if there.shape != value.shape:
+            return value
+        there[...] = value
+    elif isinstance(there, torch.Tensor) and isinstance(value, torch.Tensor) and there.shape == value.shape:
+        there.detach().copy_(value)
+    else:
+        return value
+    return there
