@@ -70,7 +70,7 @@ class Compared:
 
 def likely_cause(parts: Collection[str]) -> str:
     """Why a recomputed step may differ in these parts of its fingerprint."""
-    for prefix, what in ((INDICES, "other indices"), (SAMPLES, "different data for the same indices")):
+    for prefix, what in ((INDICES, "other indices"), (SAMPLES, "other data")):
         if names := [part.removeprefix(prefix) for part in parts if part.startswith(prefix)]:
             return f"{names[0]} returned {what}, so it depends on state that is not protected"
     for part, cause in _CAUSES.items():

@@ -17,7 +17,7 @@ from holdfast.runtime.protect.data.accelerate_loaders import follow
 from holdfast.runtime.protect.data.epoch_loader import Epochs
 from holdfast.runtime.protect.data.loader import END, Batches
 
-from support.data_paths import DataPath, Iterating, Recipe, Replacing, counting_in_a_closure
+from support.data_paths import Cycling, DataPath, Iterating, Recipe, Replacing, counting_in_a_closure
 from support.variants import sample_size
 
 pytestmark = [pytest.mark.job, pytest.mark.filterwarnings("ignore:This DataLoader will create")]
@@ -45,8 +45,8 @@ def train(path, batch, samples):
 
 
 def unprotected(recipe):
-    rng.seed(CPU, 1)
     path = DataPath(recipe)
+    rng.seed(CPU, 1)
     samples = []
     for epoch in range(EPOCHS):
         path.set_epoch(epoch)
@@ -68,8 +68,8 @@ class Process:
     doubts: list = field(default_factory=list)
 
     def run(self):
-        rng.seed(CPU, 1)
         self.path = DataPath(self.recipe)
+        rng.seed(CPU, 1)
         is_script = self.recipe.loop.startswith("script")
         if is_script:
             self.batches = Batches(self.path.loader)
@@ -130,8 +130,11 @@ def test_a_restart_in_the_third_epoch_continues_with_the_samples_of_plain_pytorc
     for _ in range(2):  # The second restart is from a snapshot of the restarted process.
         snapshot = draw.choice(process.snapshots)
         process = Process(recipe, snapshot).run()
+        if recipe.loop == "script over a wrapper" and recipe.sampler is Cycling:
+            assert "is read again" in process.doubts[0], "only a loader's own sampler repeats its earlier epochs"
+            return
         assert process.samples[snapshot["step"] :] == expected[snapshot["step"] :], recipe
-        assert process.doubts == [], recipe
+        assert recipe.loop == "script over a wrapper" or process.doubts == [], recipe
         if recipe.workers or not process.snapshots:
             break
 

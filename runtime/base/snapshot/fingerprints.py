@@ -26,7 +26,7 @@ from holdfast.proto.messages.fingerprint import BATCH, BUFFERS, GENERATORS, OPTI
 
 from ..device.backend import Device, host_memory
 from ..state.digest import MIN_SAMPLES, hash_of, sample, sample_by_index, windows
-from ..state.inspection import Items, all_items, instances_in, is_of
+from ..state.inspection import Items, all_items, attributes_of, instances_in, is_of
 from ..state.owner import Entry
 from ..state.tensor_views import DTYPES, bytes_of
 
@@ -178,8 +178,14 @@ def sample_data(part: str, data: Any, device: Device) -> Digests:
     return _digests({part: _alike(views)}, device) if views else dict
 
 
+def sample_batch(part: str, batch: Any, device: Device) -> Digests:
+    """Like sample_data(), but a batch that is an object, such as a graph, contributes the tensors in its attributes."""
+    views = [sample(tensor, 4 * MIN_SAMPLES) for tensor in islice(_tensors(batch, _first_parts), BATCH_TENSORS)]
+    return _digests({part: _alike(views)}, device) if views else dict
+
+
 def _data_views(data: Any, count: int) -> list[torch.Tensor]:
-    return [sample(tensor, 4 * MIN_SAMPLES) for tensor in islice(_tensors(data), count)]
+    return [sample(tensor, 4 * MIN_SAMPLES) for tensor in islice(_tensors(data, _first_items), count)]
 
 
 def _digests(
@@ -247,15 +253,21 @@ def _gather(groups: list[list[torch.Tensor]]) -> list[torch.Tensor]:
         return [torch.cat(group) for group in groups]
 
 
-def _tensors(batch: Any) -> Iterator[torch.Tensor]:
+def _tensors(batch: Any, expand: Callable[[Any], Items]) -> Iterator[torch.Tensor]:
     """The plain tensors and numeric arrays at the beginning of a batch."""
-    for one in instances_in([("", batch)], (torch.Tensor, np.ndarray), 3, _first_items):
+    for one in instances_in([("", batch)], (torch.Tensor, np.ndarray), 3, expand):
         if type(one) is np.ndarray and one.dtype.kind in "biuf":
             yield torch.from_numpy(np.frombuffer(one.flat[: 4 * MIN_SAMPLES].tobytes(), np.uint8).copy())
         elif type(one) is torch.Tensor and one.dtype in DTYPES:
             is_dense = one.layout is torch.strided and not one.is_nested
             if is_dense and not one.is_meta:
                 yield one.detach()
+
+
+def _first_parts(thing: Any) -> Items:
+    if is_of(thing, (dict, list, tuple, UserDict)):
+        return _first_items(thing)
+    return () if is_of(thing, (type, torch.nn.Module)) else _first_items(attributes_of(thing))
 
 
 def _first_items(container: Any) -> Items:

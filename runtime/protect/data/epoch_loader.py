@@ -39,7 +39,6 @@ class Epochs(Batches):
     def used(self, count: int) -> None:
         self.taken = count
         self._source.use(count - self._first)
-        self._reads = {number: read for number, read in self._reads.items() if number >= count - self._first}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """See Batches."""

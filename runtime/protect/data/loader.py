@@ -54,11 +54,10 @@ _ALL: Final = 1 << 62
 class BatchRead:
     """A batch, and where it came from."""
 
-    sampler: str
-    indices: int
-    """The digest of the sampler's indices."""
-    dataset: str
     batch: object
+    dataset: str
+    indices: dict[str, int]
+    """The digest of its indices by the sampler's name. Empty for a loader that does not show them."""
 
 
 def _path_of(loader: Any, logged: Generators) -> PathState:
@@ -119,15 +118,14 @@ class Batches:
         self._source: BatchSource
         if has_indices(loader):
             self._source = Indexed(loader, self._path, ahead=ahead)
-            self._source.on_other_order = lambda reason: self.on_doubt(reason)  # noqa: PLW0108  It is replaced.
-            self._source.on_read = self._was_read
+            self._source.on_other_order = lambda reason: self.on_doubt(reason)  # Its owner replaces that.
         else:
             self._source = Streamed(loader, self._path, device, ahead=ahead)
         self.on_doubt: Callable[[str], None] = lambda reason: None
         """Called with the reason if resuming the epoch shows that the next batches may differ."""
         self.on_batch: Callable[[BatchRead], None] = lambda read: None
-        """Called for each batch with known indices when it is next to be used, for the comparison after a recovery."""
-        self._reads: dict[int, BatchRead] = {}  # Of the batches that are read and not yet reported.
+        """Called for a batch when it is next to be used, perhaps twice, for the comparison after a recovery."""
+        self._reads: dict[int, BatchRead] = {}  # Of the batches that are read and not yet used.
         self.epoch = 0
         """The epoch of the most recent batch, from 0."""
         self.taken = 0
@@ -161,16 +159,21 @@ class Batches:
             return self._source.doubt
         return DataDoubt(f"no snapshot has {', '.join(self._unrestored[:3])}, which may have changed", verifiable=True)
 
-    def _was_read(self, number: int, indices: int, batch: Any) -> None:
-        assert isinstance(self._source, Indexed)
-        dataset = name_of(self._original.dataset)
-        self._reads[number] = BatchRead(self._source.sampler_name, indices, dataset, batch)
-        self.report_next_batch()
+    def _noted(self, batches: Iterator[Any], first: int) -> Iterator[Any]:
+        inner = layers(self._original)[-1]
+        dataset = name_of(inner.dataset if isinstance(inner, DataLoader) else inner)
+        for number, batch in enumerate(batches, first):
+            indices = self._source.indices_of(number) if isinstance(self._source, Indexed) else {}
+            self._reads[number] = BatchRead(batch, dataset, indices)
+            self.report_next_batch()
+            yield batch
 
     def report_next_batch(self) -> None:
-        """Call on_batch() if the batch after the used ones has been read, and has not been reported."""
-        if (read := self._reads.pop(self.taken - self._first, None)) is not None:
-            self.on_batch(read)
+        """Call on_batch() if the batch after the used ones has been read."""
+        used = self.taken - self._first
+        self._reads = {number: read for number, read in self._reads.items() if number >= used}
+        if used in self._reads:
+            self.on_batch(self._reads[used])
 
     @property
     def epoch_steps(self) -> int:
@@ -213,6 +216,7 @@ class Batches:
             self.taken += 1
             self._source.use(self.taken - self._first)
             self._given = given
+            self._reads = {}
             if self.taken == 1:
                 self._adopt_loaders_epoch()
         elif not self.taken:
@@ -229,7 +233,8 @@ class Batches:
         self._reads = {}
 
         def begin() -> Iterator[Any]:
-            return self._source.batches(self.epoch, self.taken - self._first, early=early)
+            first = self.taken - self._first
+            return self._noted(self._source.batches(self.epoch, first, early=early), first)
 
         return begin() if self._rest is None else self._sharding.reading(self._rest, begin)
 
@@ -238,6 +243,7 @@ class Batches:
         if epoch != self.epoch:
             self._continue()
             self.epoch, self.taken, self._given, self._announced = epoch, 0, None, None
+            self._reads = {}
             self._source.new_epoch()
             self._path.new_epoch(keeps_workers=getattr(layers(self._original)[-1], "persistent_workers", False))
             self._begin_at(0)
@@ -326,6 +332,7 @@ class Batches:
             ConfigError: The position was saved with another kind of loader, or this one cannot go back to it.
         """
         self._loaded, self._given, self._left_at, self.report = state, None, {}, ResumeReport()
+        self._reads = {}
         if "foreign" in state:
             self._seek(SavedProgress(*state["foreign"]))
             return

@@ -20,7 +20,7 @@ from torch.utils.data import DataLoader, get_worker_info
 
 from ...base.data.dataset import SampleReader, loading
 from ...base.data.generators import Generators, States, changed, of_process
-from ...base.data.loaders import items_of, length_of, name_of, nested, of_torch, set_epoch
+from ...base.data.loaders import items_of, length_of, name_of, of_torch, set_epoch
 from ...base.data.stream import CPU, END
 from ...base.device import rng
 from ...base.device.backend import pinned_as
@@ -75,11 +75,11 @@ class TaskReader(SampleReader):
                 return self.read(task.indices), {}
         generators = Generators(of_process(CPU))
         if self._path is None:  # Not earlier, because worker_init_fn may change the dataset.
-            self._path = PathState(path_objects(self.dataset, self._collate))
+            self._path = PathState(path_objects(self.dataset, self._collate), in_worker=True)
             self._path.put(self.start or {})
         if task.states:
-            self._path.put(task.states)
             Generators(generators.named | reading_generators(self.dataset, self._collate)).put(task.states)
+            self._path.put(task.states)
             self.epoch = int(task.states.get(_EPOCH, self.epoch))
         before = generators.get() if self._states is None or task.states else self._states
         told = {}
@@ -197,11 +197,9 @@ class Indexed:
         self.doubt = DataDoubt()
         self.on_other_order: Callable[[str], None] = lambda reason: None
         """Called if the samplers do not repeat the indices that they gave before the position was saved."""
-        self.on_read: Callable[[int, int, Any], None] = lambda number, indices, batch: None
-        """Called with the number of each batch in its epoch, the digest of its indices, and the batch."""
         samplers = samplers_of(loader)
         self._users = [one for one in samplers if not of_torch(one)]
-        self.sampler_name = name_of(samplers[-1])
+        self._sampler_name = name_of(samplers[-1])
         self._next_epoch = 0
         self._first_epoch = 0  # In which the user's samplers were first used.
         own = own_generators(loader)
@@ -218,7 +216,7 @@ class Indexed:
         self._states_after: dict[int, dict[int, States]] = {}  # The same after each batch that is read but not used.
         self._drawn = 0  # How often the sampler has been asked for a batch in this epoch.
         self._drawn_digest = 0  # Of all its answers.
-        self._digests: dict[int, int] = {}  # Of the indices of each batch that is not yet received.
+        self._digests: dict[int, int] = {}  # Of the indices of each batch that is not yet reported.
         self._counters: list[dict[str, int]] = []  # Earlier releases stored only the samplers' integers.
 
     def follow(self, earlier: object, epoch: int) -> None:
@@ -251,7 +249,7 @@ class Indexed:
                 deque(islice(indices, taken), maxlen=0)
                 ahead = list(islice(indices, max(drawn - taken, 0)))
         if drawn >= max(taken, 1) and (drawn, expected) != (self._drawn, self._drawn_digest):
-            self.on_other_order(f"{self.sampler_name} did not repeat the indices that it had given in this epoch")
+            self.on_other_order(f"{self._sampler_name} did not repeat the indices that it had given in this epoch")
         self._states_after = {}
         return self._noted(self._stand_in.batches(chain(ahead, indices), epoch, taken), taken)
 
@@ -315,8 +313,11 @@ class Indexed:
     def _noted(self, batches: Iterator[Any], first: int) -> Iterator[Any]:
         for number, batch in enumerate(batches, first):
             self._states_after[number] = self._stand_in.states
-            self.on_read(number, self._digests.pop(number, 0), batch)
             yield batch
+
+    def indices_of(self, number: int) -> dict[str, int]:
+        """The digest of the indices of a batch that has just been read, by the sampler's name."""
+        return {self._sampler_name: self._digests.pop(number)} if number in self._digests else {}
 
     def use(self, taken: int) -> None:
         """See BatchSource."""

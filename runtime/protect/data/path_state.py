@@ -4,6 +4,9 @@ They are treated as rng_log.py treats the generators. A snapshot holds them as t
 *record* holds them as they were at an earlier moment that a restarted process repeats: the opening of the epoch, the
 start of the workers, or a read ahead of the loop. Attributes that never change, such as the samples, are not stored.
 
+Each look compares the attributes' identities and stamps (path_values.py). Entire values are compared between the epochs
+and at doubling intervals, except for large containers and tensors whose stamps have never changed.
+
 Invariant: the samplers' attributes are restored together or not at all, and so are those of the dataset and collator.
 A flag that says that a file is open must not come back without the file. Random generators always come back.
 """
@@ -23,7 +26,7 @@ from ...base.data.loaders import name_of
 from ...base.state.digest import hash_of
 from ...base.state.inspection import attributes_of, set_attribute
 from .introspection import SAMPLERS, PathObjects, is_handle, is_hidden_position
-from .path_values import cost_of, decode, encode, is_generator_state, stamp_of
+from .path_values import cost_of, decode, encode, is_generator_state, keeps_class, stamp_of
 from .rng_log import OPENING
 
 WORKERS: Final = OPENING - 1
@@ -50,7 +53,7 @@ class _Attribute:
     value: object = _ABSENT
     stamp: tuple[object, object] = (None, None)
     digest: int | None = None
-    """None if the value cannot be encoded."""
+    """None if the value is compared only by its stamp."""
     initial: bytes | None = b""
     """The first value. Empty if the attribute was absent, and None if it was too large to keep a copy."""
     is_assigned: bool = False
@@ -67,7 +70,8 @@ class _Attribute:
 class PathState:
     """Observes and restores the objects that make a loader's batches. Names are paths from the loader's parts."""
 
-    def __init__(self, objects: PathObjects) -> None:
+    def __init__(self, objects: PathObjects, *, in_worker: bool = False) -> None:
+        """A worker starts again in each epoch, so it takes no digests of large arrays."""
         self._objects = objects
         self._generators = Generators(objects.generators)
         self._first_generators = self._generators.get()
@@ -81,9 +85,11 @@ class PathState:
         self._tensors: dict[bytes, torch.Tensor] = {}
         self._looks = 0
         self._is_loaded = False
+        self._left_samplers = False  # Whether the loaded position has attributes of samplers that do not fit.
         for name, holder, key, value in self._current():
             attribute = self._attributes[name] = _Attribute(holder, key)
-            data = self._see(attribute, value)
+            is_array = type(value) is np.ndarray and not in_worker
+            data = self._see(attribute, value, COST_MAX if is_array else STEP_COST_MAX)
             attribute.initial = data if data is not None and len(data) <= STEP_COST_MAX else None
 
     # ---- observing ------------------------------------------------------------------------------------
@@ -93,10 +99,10 @@ class PathState:
             for key, value in attributes_of(holder).items():
                 yield f"{path}.{key}", holder, key, value
 
-    def _see(self, attribute: _Attribute, value: object) -> bytes | None:
-        """Note the value, and return its bytes if it can be stored."""
+    def _see(self, attribute: _Attribute, value: object, cost_max: int) -> bytes | None:
+        """Note the value, and return its bytes if it is plain data within that cost."""
         is_elsewhere = id(value) in self._objects.elsewhere
-        data = encode(value) if not is_elsewhere and cost_of(value) <= COST_MAX else None
+        data = encode(value) if not is_elsewhere and cost_of(value) <= cost_max else None
         attribute.value = value
         attribute.stamp = (None, None) if is_elsewhere else stamp_of(value)
         attribute.digest = None if data is None else hash_of([data])
@@ -106,7 +112,9 @@ class PathState:
         """Find what has changed. Entire values are compared only if asked, and at doubling intervals."""
         self._looks += 1
         is_due = self._looks.bit_count() == 1
+        absent = set(self._attributes)
         for name, holder, key, value in self._current():
+            absent.discard(name)
             attribute = self._attributes.get(name)
             if attribute is None:
                 attribute = self._attributes[name] = _Attribute(holder, key)
@@ -116,8 +124,13 @@ class PathState:
             if value is not attribute.value or (stamp is not None and stamp != stamp_of(value)[0]):
                 self._compare(name, attribute, value)
             elif stamp is not None and attribute.digest is not None and (thoroughly or is_due or name in self._busy):
-                if self._compare(name, attribute, value) and not thoroughly:
+                has_changed = self._compare(name, attribute, value)
+                if has_changed and not thoroughly:
                     self._busy.add(name)
+        for name in absent:
+            if self._attributes[name].value is not _ABSENT:
+                self._note(name, b"", self._initial(name))
+                self._set(self._attributes[name], b"")
         for name, state in self._generators.get().items():
             if name in self._now or state != self._first_generators[name]:
                 self._note(name, state, self._first_generators[name])
@@ -127,7 +140,8 @@ class PathState:
         before = attribute.digest
         was_unset = attribute.value is None or attribute.value is _ABSENT
         attribute.is_assigned |= value is not attribute.value
-        data = self._see(attribute, value)
+        is_restorable = keeps_class(value, attribute.value)
+        data = self._see(attribute, value, COST_MAX if is_restorable else 0)
         if data is not None and attribute.digest == before:
             return False
         attribute.changes += cost_of(value) > STEP_COST_MAX
@@ -265,6 +279,7 @@ class PathState:
                 yield
         else:
             yield
+        self._left_samplers = False
 
     def for_workers(self) -> States:
         """What workers that start now must set in their copies, to be like the ones that they replace."""
@@ -303,7 +318,7 @@ class PathState:
     @property
     def loses_samplers(self) -> bool:
         """Whether the samplers have changed in a way that only repeating their earlier epochs brings back."""
-        return any(name.startswith(SAMPLERS) for name in self._lost)
+        return self._left_samplers or any(name.startswith(SAMPLERS) for name in self._lost)
 
     def unrestored(self) -> list[str]:
         """The titles of the attributes that change, or that may do so unseen, and that no snapshot has."""
@@ -356,18 +371,19 @@ class PathState:
         if state is None:
             return []
         now = _loaded(state["now"])
-        self._lost = dict(state["lost"])
+        self._lost |= state["lost"]
         if not fits:
             names = [name for name in now if not name.endswith(".epoch")]  # The loop sets that again.
-            self._lost |= {name: "" for name in names if name.startswith(SAMPLERS)}
+            self._left_samplers = any(name.startswith(SAMPLERS) for name in names)
             return [self._attributes[name].title if name in self._attributes else name for name in names]
         self._pending = now
         self._records = {number: _loaded(record) for number, record in state["records"].items()}
         self._busy = set(state["busy"])
         for record in self._records.values():  # No copy of a large value was kept, but this process has its first.
             for name in (now.keys() - record.keys()) & (self._attributes.keys() - self._now.keys()):
-                if self._attributes[name].digest is not None:
-                    record[name] = encode(self._attributes[name].value) + now[name][-1:]
+                attribute = self._attributes[name]
+                if data := self._see(attribute, attribute.value, COST_MAX):
+                    record[name] = data + (now[name][-1:] or _ASSIGNED)
         return list(dict.fromkeys([*state["unrestored"], *self.unrestored()]))
 
 

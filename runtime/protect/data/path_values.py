@@ -10,7 +10,8 @@ import copy
 import json
 import math
 import random
-from collections import deque
+import re
+from collections import Counter, OrderedDict, defaultdict, deque
 from itertools import islice
 from typing import Final
 
@@ -18,6 +19,7 @@ import numpy as np
 import torch
 
 from holdfast.ckpt.memory import metadata
+from holdfast.proto.errors import ConfigError
 
 from ...base.data.generators import KINDS, Generators
 from ...base.state.digest import host_bytes
@@ -28,6 +30,10 @@ SAMPLED: Final = 64
 """The number of a container's items that stand for all of them."""
 _SCALARS: Final = (type(None), bool, int, float, str, bytes)
 _CONTAINERS: Final = (dict, list, tuple, set, frozenset, deque)
+_DICTS: Final = (Counter, OrderedDict, defaultdict)
+"""These keep their class only if they are filled in place, so they must not be inside a container."""
+_OBJECT_TAGS: Final = re.compile(r'\["t", "(attributes|generator|state_dict|unchanged)"')
+"""What a Packer makes of an object, which could be restored only into the same object."""
 _SCALAR_COST: Final = 64
 _OBJECT_COST: Final = 1024
 _DEPTH: Final = 4
@@ -46,7 +52,7 @@ def _sampled_items(value: object) -> tuple[int, list[object]]:
     length: int = kind.__len__(value)  # type: ignore[attr-defined]
     if kind in (list, tuple):
         return length, list(kind.__getitem__(value, slice(None, None, length // SAMPLED + 1)))  # type: ignore[attr-defined]
-    return length, [item for _, item in islice(all_items(value, kinds=_CONTAINERS), SAMPLED)]
+    return length, [item for _, item in list(islice(all_items(value, kinds=_CONTAINERS), SAMPLED))]
 
 
 def stamp_of(value: object) -> tuple[object, object]:
@@ -78,7 +84,8 @@ def cost_of(value: object, depth: int = 0) -> float:
         return _OBJECT_COST + value.nbytes
     if is_generator(value) and not depth:
         return _OBJECT_COST
-    if not is_of(value, _CONTAINERS) or depth == _DEPTH:
+    is_container = type(value) in _CONTAINERS or (type(value) in _DICTS and not depth)
+    if not is_container or depth == _DEPTH:
         return math.inf
     length, items = _sampled_items(value)
     if depth:
@@ -87,15 +94,26 @@ def cost_of(value: object, depth: int = 0) -> float:
     return 2 * _SCALAR_COST + total * length / max(len(items), 1)
 
 
-def encode(value: object) -> bytes:
-    """The bytes of a value whose cost is finite: a line of JSON, and then the contents of its arrays."""
+def encode(value: object) -> bytes | None:
+    """A line of JSON and then the contents of the arrays, or None if cost_of() has overlooked an object."""
     if is_generator(value):
         kind = next(number for number, kind in enumerate(KINDS) if is_of(value, kind))
         return b"%d\n" % kind + Generators({"": value}).get()[""]
-    coded, tensors = metadata.encode(Packer().pack(value), is_tensor=torch.is_tensor)
+    try:
+        coded, tensors = metadata.encode(Packer().pack(value), is_tensor=torch.is_tensor)
+    except (ConfigError, RuntimeError):  # It contains itself, or another thread is changing it.
+        return None
     layouts = [(str(tensor.dtype).removeprefix("torch."), tensor.shape) for _, tensor in tensors]
+    header = json.dumps([coded, layouts])
+    if _OBJECT_TAGS.search(header):
+        return None
     contents = [host_bytes(tensor).numpy().tobytes() for _, tensor in tensors]
-    return b"".join([json.dumps([coded, layouts]).encode(), b"\n", *contents])
+    return b"".join([header.encode(), b"\n", *contents])
+
+
+def keeps_class(value: object, before: object) -> bool:
+    """Whether decode() arrives at the class of `value` if the attribute is `before`."""
+    return type(value) not in _DICTS or type(value) is type(before)
 
 
 def is_generator_state(data: bytes) -> bool:

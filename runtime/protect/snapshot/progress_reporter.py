@@ -19,7 +19,7 @@ from holdfast.proto.messages.rank import Holds
 
 from ...base.device.backend import Device
 from ...base.rank.session import Session
-from ...base.snapshot.fingerprints import Digests, Fingerprinter, sample_data
+from ...base.snapshot.fingerprints import Digests, Fingerprinter, sample_batch
 from ...base.snapshot.state_samples import Sample
 from ...base.state.owner import Entry
 from ..data.loader import BatchRead
@@ -70,8 +70,8 @@ class Reporter:
         if not self.verifies or step == self._read_step:
             return
         self._read_step = step
-        indices = {INDICES + read.sampler: read.indices}
-        samples = sample_data(SAMPLES + read.dataset, read.batch, self._device)
+        indices = {INDICES + sampler: digest for sampler, digest in read.indices.items()}
+        samples = sample_batch(SAMPLES + read.dataset, read.batch, self._device)
         self._fingerprinter.note_parts(lambda: indices | samples())
         self.comparison.note_parts(lambda: indices | samples())
 

@@ -338,7 +338,17 @@ def test_a_loader_that_may_yield_different_data_after_a_restart_is_reported() ->
     assert "DataLoader" in Batches(DataLoader(Told(), num_workers=1)).exact
     data = Images()
     data.noise = np.random.default_rng(0)  # type: ignore[attr-defined]
-    assert "Images.noise" in Batches(DataLoader(torch.utils.data.Subset(data, [0]))).exact
+    assert "Images.noise" in doubt_of_an_earlier_position(DataLoader(torch.utils.data.Subset(data, [0])))
+
+
+def doubt_of_an_earlier_position(loader: DataLoader[Any]) -> str:
+    """Earlier releases stored no attributes. With them, there is no doubt."""
+    batches = Batches(loader)
+    position = batches.state_dict()
+    batches.load_state_dict(position)
+    assert batches.exact == ""
+    batches.load_state_dict({key: value for key, value in position.items() if key not in ("path", "drawn")})
+    return batches.exact
 
 
 # ---- errors -----------------------------------------------------------------------------------------------
@@ -472,12 +482,12 @@ GIVEN = torch.Generator()
         ({"config": Collator(seed=3, generator=None), "odd": Strict()}, None, ""),
     ],
 )
-def test_a_generator_of_a_transform_or_a_collator_is_named(
+def test_a_generator_of_a_transform_or_a_collator_is_named_if_the_position_lacks_it(
     attributes: dict[str, Any], collator: Any, named: str
 ) -> None:
     samples = TensorDataset(torch.ones(4))
     vars(samples).update(attributes, itself=samples)
-    told = Batches(DataLoader(samples, shuffle=True, generator=GIVEN, collate_fn=collator)).exact
+    told = doubt_of_an_earlier_position(DataLoader(samples, shuffle=True, generator=GIVEN, collate_fn=collator))
     assert told.partition(" is a random generator")[0] == named
 
 
@@ -512,9 +522,16 @@ class Rotating:
         pass
 
 
-@pytest.mark.parametrize("make", [lambda: DataLoader(Positioned()), lambda: DataLoader(Plain(), sampler=Rotating())])
-def test_a_loader_with_its_own_state_goes_back_to_any_batch_but_refuses_its_start(make: Callable[[], Any]) -> None:
-    batches = Batches(make())
+def test_a_sampler_that_counts_its_reads_goes_back_to_any_batch() -> None:
+    batches = Batches(DataLoader(Plain(), sampler=Rotating()))
+    steps = [(batches.state_dict(), next(batches)) for _ in range(SAMPLES + 2)]
+    for number in (SAMPLES + 1, 1, 0):
+        batches.load_state_dict(steps[number][0])
+        assert next(batches) == steps[number][1]
+
+
+def test_a_loader_with_its_own_state_goes_back_to_any_batch_but_refuses_its_start() -> None:
+    batches = Batches(DataLoader(Positioned()))
     start = batches.state_dict()
     next(batches)
     later, expected = batches.state_dict(), [next(batches) for _ in range(2)]
