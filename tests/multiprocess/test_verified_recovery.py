@@ -76,6 +76,14 @@ def test_data_that_starts_again_is_found_in_the_interrupted_step(tmp_path):
     assert "done, NOT exact since step 22" in output
 
 
+def test_other_indices_name_the_sampler_although_nothing_else_differs(tmp_path):
+    ended = jobs.job(tmp_path, 1, HELPERS / "scripts" / "unseeded_order.py", options=("--faults", "rank=0,step=25"))
+    assert ended.code == 0, ended.err
+    (recovery,) = (event for event in ended.events if event["event"] == "recovery")
+    assert recovery["differs"]["parts"] == ["indices from ByProcess"], ended.err
+    assert "likely cause: ByProcess returned other indices" in ended.err
+
+
 def test_a_trainer_reports_a_repeated_step_with_another_loss(tmp_path):
     recovery, output = recover_with_own_state(tmp_path, "8", "trainer")
     assert (recovery["resume_step"], recovery["outcome"]) == (16, "differs"), output

@@ -39,14 +39,20 @@ def read_ahead(batches, count):
     yield from held
 
 
+def built(recipe):
+    rng.seed(CPU, 1)
+    path = DataPath(recipe)
+    rng.seed(CPU, 2)  # The first import of a framework draws random numbers.
+    return path
+
+
 def train(path, batch, samples):
     samples.append((batch.nodes, random.random(), float(torch.rand(()))))
     path.call_hooks("after_step", len(samples))
 
 
 def unprotected(recipe):
-    path = DataPath(recipe)
-    rng.seed(CPU, 1)
+    path = built(recipe)
     samples = []
     for epoch in range(EPOCHS):
         path.set_epoch(epoch)
@@ -68,8 +74,7 @@ class Process:
     doubts: list = field(default_factory=list)
 
     def run(self):
-        self.path = DataPath(self.recipe)
-        rng.seed(CPU, 1)
+        self.path = built(self.recipe)
         is_script = self.recipe.loop.startswith("script")
         if is_script:
             self.batches = Batches(self.path.loader)

@@ -28,7 +28,8 @@ def restarted(make, change, batch_size=1):
     change(dataset)
     next(batches)
     again = Batches(DataLoader(dataset := make(), batch_size))
-    again.load_state_dict(metadata.decode(*metadata.encode(batches.state_dict(), is_tensor=torch.is_tensor)))
+    coded, tensors = metadata.encode(batches.state_dict(), is_tensor=torch.is_tensor)
+    again.load_state_dict(metadata.decode(coded, [tensor for _, tensor in tensors]))
     next(again)
     return dataset, again.exact
 
