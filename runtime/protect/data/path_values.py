@@ -13,7 +13,7 @@ import random
 import re
 from collections import Counter, OrderedDict, defaultdict, deque
 from itertools import islice
-from typing import Final
+from typing import Any, Final
 
 import numpy as np
 import torch
@@ -48,10 +48,10 @@ def is_generator(value: object) -> bool:
 
 def _sampled_items(value: object) -> tuple[int, list[object]]:
     """The length of a container, and some of its items. A dictionary's keys are not among them."""
-    kind = next(kind for kind in _CONTAINERS if is_of(value, kind))
-    length: int = kind.__len__(value)  # type: ignore[attr-defined]
+    kind: Any = next(kind for kind in _CONTAINERS if is_of(value, kind))
+    length: int = kind.__len__(value)
     if kind in (list, tuple):
-        return length, list(kind.__getitem__(value, slice(None, None, length // SAMPLED + 1)))  # type: ignore[attr-defined]
+        return length, list(kind.__getitem__(value, slice(None, None, length // SAMPLED + 1)))
     return length, [item for _, item in list(islice(all_items(value, kinds=_CONTAINERS), SAMPLED))]
 
 
