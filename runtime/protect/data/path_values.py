@@ -22,6 +22,7 @@ from holdfast.ckpt.memory import metadata
 from holdfast.proto.errors import ConfigError
 
 from ...base.data.generators import KINDS, Generators
+from ...base.data.stream import CPU
 from ...base.state.digest import host_bytes
 from ...base.state.inspection import all_items, is_of
 from ..state.values import Packer, Unpacker, is_storable
@@ -71,7 +72,7 @@ def stamp_of(value: object) -> tuple[object, object]:
 
 def _is_shared(tensor: torch.Tensor) -> bool:
     """Other processes write to shared memory at any time, so it has no value that belongs to a step."""
-    return tensor.is_cpu and tensor.layout is torch.strided and tensor.is_shared()
+    return tensor.device == CPU and tensor.layout is torch.strided and tensor.is_shared()
 
 
 def cost_of(value: object, depth: int = 0) -> float:
