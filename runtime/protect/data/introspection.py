@@ -4,14 +4,10 @@ from __future__ import annotations
 
 import io
 import random
-import sys
-import sysconfig
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import lru_cache
-from types import SimpleNamespace
 from typing import Any, Final
 
 from torch import nn
@@ -34,6 +30,7 @@ from ...base.data.loaders import (
     parts_of,
 )
 from ...base.data.stream import CPU
+from ...base.inventory.ownership import Program, packages_of
 from ...base.state.inspection import CONTAINERS, attributes_of, is_of
 
 OBJECTS_MAX: Final = 5000
@@ -131,15 +128,7 @@ def is_hidden_position(value: object) -> bool:
 def is_handle(value: object) -> bool:
     """Whether it is a library's object, such as an open file, which each process creates for itself."""
     is_data = type(value).__module__.partition(".")[0] in ("builtins", "collections", "numpy", "torch")
-    return not is_data and not is_hidden_position(value) and _is_installed(type(value).__module__)
-
-
-@lru_cache(1024)
-def _is_installed(module: str) -> bool:
-    file = getattr(sys.modules.get(module), "__file__", None)
-    if file is None:
-        return module != "__main__"
-    return "-packages/" in file or file.startswith(sysconfig.get_path("stdlib"))
+    return not is_data and not is_hidden_position(value) and not Program().owns(value)
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,31 +157,25 @@ def path_objects(
         [("dataset", dataset), ("collator", collator)],
         [(f"{SAMPLERS} {number}", sampler) for number, sampler in enumerate(samplers)],
     ):
-        packages = {_package_of(root) for _, root in roots} - {"builtins", "functools", "torch", "datasets"}
-        packages -= {"transformers"}  # Its tokenizers are not state.
+        packages = frozenset[str]().union(*(packages_of(type(root)) for _, root in roots))
+        program = Program(packages - {"datasets"})  # The tables behind its datasets are not state.
         for path, _, thing in _reachable(roots, seen):
             is_root = any(thing is root for _, root in roots)
             if is_of(thing, KINDS):
                 if path.rpartition(".")[0] not in found.holders or path.endswith("]"):
                     found.generators[path] = thing
-            elif len(found.holders) < HOLDERS_MAX and _is_holder(thing, packages, is_root=is_root):
+            elif len(found.holders) < HOLDERS_MAX and _is_holder(thing, program, is_root=is_root):
                 found.holders[path] = thing
     for path in [path for path, generator in found.generators.items() if is_of(generator, random.SystemRandom)]:
         del found.generators[path]
     return found
 
 
-def _package_of(thing: object) -> str:
-    return str(type(thing).__module__).partition(".")[0]
-
-
-def _is_holder(thing: object, packages: set[str], *, is_root: bool) -> bool:
+def _is_holder(thing: object, program: Program, *, is_root: bool) -> bool:
     """Other libraries' objects, such as clients and tokenizers, describe the process that they are in."""
-    if is_of(thing, type) or _package_of(thing) == "builtins" or _is_trained(thing):
+    if is_of(thing, type) or type(thing).__module__ == "builtins" or _is_trained(thing):
         return False
-    if is_root or is_of(thing, (Dataset, Sampler, SimpleNamespace)):
-        return True
-    return _package_of(thing) in packages or not _is_installed(type(thing).__module__)
+    return is_root or is_of(thing, (Dataset, Sampler)) or program.owns(thing)
 
 
 def _is_trained(thing: object) -> bool:

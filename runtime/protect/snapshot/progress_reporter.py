@@ -45,10 +45,10 @@ class Reporter:
         mode = verification_mode()
         self._passive = passive or mode == "passive"
         self.verifies = mode != "off" and session.managed and session.identity.snapshots
+        self._device = device
         self._fingerprinter = Fingerprinter(device)
         self.comparison = StepComparison(state, session, device, enabled=self.verifies, passive=self._passive)
         self._updates = 0  # Since the last snapshot.
-        self._device = device
         self._read_step = 0  # The last step whose first batch was noted.
         waits = self.verifies and device.mark() is not None
         self._thread = ThreadPoolExecutor(1, "holdfast-reporter") if waits else None
