@@ -24,9 +24,11 @@ from holdfast.proto.messages.fingerprint import (
     COMPARED_STEPS,
     DIVERGED,
     GENERATORS,
+    INDICES,
     OPTIMIZER_SETTINGS,
     OPTIMIZER_STATE,
     REPLICATED,
+    SAMPLES,
     WEIGHTS,
     Fingerprint,
     likely_cause,
@@ -94,7 +96,7 @@ def judge(rank: int, before: Fingerprint | None, old: Fingerprint, new: Fingerpr
     if not new.sums:
         return Difference(new.step, rank, parts, likely_cause(parts))
     advice = "Run the job with --drill to identify it"
-    if certain := tuple(part for part in parts if part in _REPEATABLE):
+    if certain := tuple(part for part in parts if part in _REPEATABLE or part.startswith((INDICES, SAMPLES))):
         return Difference(new.step, rank, certain, likely_cause(certain), advice)
     if WEIGHTS not in parts and OPTIMIZER_STATE not in parts:
         return Difference(new.step, rank, parts, "state that is not protected, because the update was the same", advice)

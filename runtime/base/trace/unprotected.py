@@ -341,7 +341,8 @@ class UnprotectedState:
 
 def _is_frameworks(place: Place, inventory: Inventory) -> bool:
     """Whether a framework has assigned this attribute of its trainer or model, so that its integration restores it."""
-    return id(place.holder) in inventory.protection.holders and place.key in names_of_framework(type(place.holder))
+    kind: type = type(place.holder)
+    return id(place.holder) in inventory.protection.holders and place.key in names_of_framework(kind)
 
 
 def _tensors_of_optimizers(protection: Protection) -> list[Place]:

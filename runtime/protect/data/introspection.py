@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import io
 import random
-from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -31,6 +30,7 @@ from ...base.data.loaders import (
 )
 from ...base.data.stream import CPU
 from ...base.inventory.ownership import Program, packages_of
+from ...base.inventory.walk import SCALARS, Place, Walk
 from ...base.state.inspection import CONTAINERS, attributes_of, is_of
 
 OBJECTS_MAX: Final = 5000
@@ -159,7 +159,9 @@ def path_objects(
     ):
         packages = frozenset[str]().union(*(packages_of(type(root)) for _, root in roots))
         program = Program(packages - {"datasets"})  # The tables behind its datasets are not state.
-        for path, _, thing in _reachable(roots, seen):
+        for place in _places(roots, seen):
+            path = place.name
+            thing = place.value
             is_root = any(thing is root for _, root in roots)
             if is_of(thing, KINDS):
                 if path.rpartition(".")[0] not in found.holders or path.endswith("]"):
@@ -242,25 +244,26 @@ def reading_generators(dataset: Any, collator: Any) -> dict[str, Any]:
 
 
 def _generators_in(roots: Sequence[tuple[str, Any]], without: Sequence[Any]) -> Iterator[tuple[str, Any]]:
-    reachable = _reachable(roots, set(map(id, without)), enters_models=True)
-    return ((title, thing) for _, title, thing in reachable if is_of(thing, KINDS))
+    places = _places(roots, set(map(id, without)), enters_models=True)
+    return ((place.key, place.value) for place in places if is_of(place.value, KINDS))
 
 
-def _reachable(
-    roots: Sequence[tuple[str, Any]], seen: set[int], *, enters_models: bool = False
-) -> Iterator[tuple[str, str, Any]]:
-    """Each object's path from a root, its name in messages, and the object, nearest first. Adds them to `seen`."""
-    queue = deque((name, name, root) for name, root in roots)
-    limit = len(seen) + OBJECTS_MAX
-    while queue and len(seen) < limit:
-        path, title, thing = queue.popleft()
-        if id(thing) in seen:
-            continue
-        seen.add(id(thing))
-        yield path, title, thing
-        if not is_of(thing, KINDS) and (enters_models or not _is_trained(thing)):
-            owner = title if type(thing) in CONTAINERS else name_of(thing)
-            queue += ((path + key, owner + key, value) for key, value in parts_of(thing))
+def _places(roots: Sequence[tuple[str, Any]], seen: set[int], *, enters_models: bool = False) -> Iterator[Place]:
+    """The objects that the roots lead to, nearest first. Adds them to `seen`. A place's key is its name in messages."""
+
+    def below(place: Place) -> list[Place]:
+        thing = place.value
+        place.kind = "object"
+        if id(thing) in seen or is_of(thing, KINDS) or (_is_trained(thing) and not enters_models):
+            return []
+        owner = place.key if type(thing) in CONTAINERS else name_of(thing)
+        parts = [(key, part) for key, part in parts_of(thing) if not is_of(part, SCALARS)]
+        return [Place(place.name + key, part, key=owner + key) for key, part in parts]
+
+    for place in Walk(below).through([Place(name, root, key=name) for name, root in roots], OBJECTS_MAX):
+        if id(place.value) not in seen:
+            seen.add(id(place.value))
+            yield place
 
 
 def keeper_of(loader: Any) -> Any:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import ctypes
 import itertools
 import json
 import os
@@ -67,14 +68,16 @@ class FaultPoints:
     """Adds the points `forward` and `backward` between two blocks, and `exchange:N` in a step's collective N."""
 
     def __init__(self, run: holdfast.Protected, model: nn.Module) -> None:
-        self._run, self._numbers = run, itertools.count()
+        self._run = run
+        self._collectives = ctypes.c_int()  # A plain counter would be named as lost, although each step resets it.
         list(getattr(model, "module", model).children())[1].register_forward_hook(self._after_block)
         group: Any = dist.group.WORLD
         if dispatch := getattr(group, "dispatch", None):
 
             def then_fail(*arguments: Any) -> Any:
                 work = dispatch(*arguments)
-                self.at("exchange", next(self._numbers))
+                self._collectives.value += 1
+                self.at("exchange", self._collectives.value - 1)
                 return work
 
             group.dispatch = then_fail
@@ -83,7 +86,7 @@ class FaultPoints:
         self._run._implementation._session.injector.at(point, self._run.step + 1, number)
 
     def step_begins(self) -> None:
-        self._numbers = itertools.count()
+        self._collectives.value = 0
         self.at("loading")
 
     def _after_block(self, block: nn.Module, inputs: Any, output: torch.Tensor) -> None:

@@ -13,7 +13,9 @@ from typing import Any, Final
 import numpy as np
 import torch
 
+from ...inventory.walk import SCALARS, reachable
 from ...state.digest import digest
+from ...state.inspection import attributes_of, slots_of
 from ..generators import KINDS, Generators
 from ..loaders import ITEMS_MAX
 from .functions import OBJECTS_MAX, is_opaque
@@ -43,16 +45,12 @@ def _objects_in(value: Any) -> Iterator[Any]:
 
 def _reachable(*roots: Any) -> Iterator[Any]:
     """The first values that containers and attributes lead to, breadth first. They include each object's `__dict__`."""
-    seen: dict[int, Any] = {}
-    queue = deque(roots)
-    while queue and len(seen) < OBJECTS_MAX:
-        value = queue.popleft()
-        if isinstance(value, _SCALARS):
-            yield value
-        elif id(value) not in seen:
-            seen[id(value)] = value
-            yield value
-            queue += _parts(value)
+    objects = 0
+    for value in reachable(roots, _parts):
+        yield value
+        objects += not isinstance(value, SCALARS)
+        if objects == OBJECTS_MAX:
+            return
 
 
 def _parts(value: Any) -> list[Any]:
@@ -62,10 +60,9 @@ def _parts(value: Any) -> list[Any]:
         return list(islice(value, ITEMS_MAX))
     if isinstance(value, (type, ModuleType, torch.Tensor)) or is_opaque(value):
         return []
-    parts = []
-    for name in ("__dict__", *getattr(type(value), "__slots__", ())):
-        with suppress(AttributeError):
-            parts.append(object.__getattribute__(value, name))
+    parts = [item for name, item in attributes_of(value).items() if name in slots_of(value)]
+    with suppress(AttributeError):
+        parts.insert(0, object.__getattribute__(value, "__dict__"))
     return parts
 
 

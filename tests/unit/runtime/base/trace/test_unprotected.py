@@ -32,7 +32,8 @@ def forever(loader):
 
 def protection():
     entries = [Entry(name, "weight", parameter.detach()) for name, parameter in model.named_parameters()]
-    return Protection(entries=entries, objects=[*given, memory, found, late], by_script=True, steps=steps, memory=memory)
+    objects = [*given, memory, found, late]
+    return Protection(entries=entries, objects=objects, by_script=True, steps=steps, memory=memory)
 
 model, given, memory, steps, found = nn.GRUCell(2, 2), [], {}, None, []
 announced, late = True, []
