@@ -15,7 +15,6 @@ import torch
 
 from ...inventory.walk import SCALARS, reachable
 from ...state.digest import digest
-from ...state.inspection import attributes_of, slots_of
 from ..generators import KINDS, Generators
 from ..loaders import ITEMS_MAX
 from .functions import OBJECTS_MAX, is_opaque
@@ -60,9 +59,10 @@ def _parts(value: Any) -> list[Any]:
         return list(islice(value, ITEMS_MAX))
     if isinstance(value, (type, ModuleType, torch.Tensor)) or is_opaque(value):
         return []
-    parts = [item for name, item in attributes_of(value).items() if name in slots_of(value)]
-    with suppress(AttributeError):
-        parts.insert(0, object.__getattribute__(value, "__dict__"))
+    parts = []
+    for name in ("__dict__", *getattr(type(value), "__slots__", ())):  # Stored digests depend on this order.
+        with suppress(AttributeError):
+            parts.append(object.__getattribute__(value, name))
     return parts
 
 
