@@ -41,6 +41,8 @@ class Builder:
     slabs: dict[tuple[str, str], dict[object, Slab]] = field(default_factory=dict)
     aliases: dict[str, str] = field(default_factory=dict)
     steps: dict[str, int | float] = field(default_factory=dict)
+    has_plain_steps: bool = False
+    """Whether the optimizer counts its steps in Python integers instead of tensors."""
     hyper: dict[int, list[dict[str, Any]]] = field(default_factory=dict)
     """The hyperparameters of each group: one entry, unless the files represent them differently."""
     members: dict[int, dict[str, None]] = field(default_factory=dict)

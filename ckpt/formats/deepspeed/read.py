@@ -390,6 +390,7 @@ def finished(opened: Opened, found: OptimizerFacts, form: str = "") -> Checkpoin
         "source": {
             "framework": "deepspeed",
             "version": plain(main.get("ds_version")),
+            **({"plain_steps": True} if builder.has_plain_steps else {}),
             "mesh": mesh,
             "stage": found.stage,
             "config": plain(main.get("ds_config")),

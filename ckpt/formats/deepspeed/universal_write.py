@@ -50,16 +50,27 @@ from .write import (
 
 
 def _has_old_deepspeed() -> bool:
+    return _is_deepspeed_before(0, 20)
+
+
+def _needs_bare_tensors() -> bool:
+    """ZeRO-3 loads only bare tensors in 0.19.0, and both forms in 0.19.8. The other stages need dictionaries."""
+    return _is_deepspeed_before(0, 19, 8)
+
+
+def _is_deepspeed_before(*release: int) -> bool:
     try:
         version = metadata.version("deepspeed")
     except metadata.PackageNotFoundError:
         return False
-    return [int(number) for number in re.findall(r"\d+", version)[:2]] < [0, 20]
+    return [int(number) for number in re.findall(r"\d+", version)[:3]] < list(release)
 
 
 def default_form_note() -> str:
     """Return which releases of DeepSpeed load a folder that is written without a variant."""
     option = "--to deepspeed-universal:zero2 or :zero3"
+    if _needs_bare_tensors():
+        return f"the folder is for the installed DeepSpeed, under ZeRO stage 1 or 2; otherwise, pass {option}"
     if _has_old_deepspeed():
         return f"the folder is for the installed DeepSpeed, under any ZeRO stage; for 0.20 or newer, pass {option}"
     return f"the folder is for DeepSpeed 0.20.4 or newer; for an older one, name the job's stage with {option}"
@@ -79,6 +90,7 @@ def write(reader: Reader, target: Path, *, variant: str = "", tag: str = "", dis
         raise UsageError("DeepSpeed's universal loader misplaces Muon's momentum: write native files (deepspeed:zero2)")
     is_mixed = not variant and _has_old_deepspeed()
     is_zero3 = variant == "zero3" if variant or is_mixed else checkpoint.topic("source").get("stage") == 3
+    is_bare = is_zero3 and _needs_bare_tensors()
     tag = tag or f"global_step{steps_done(checkpoint)}_universal"
     if not safe_path(tag) or "/" in tag:
         raise UsageError("the tag is not a valid folder name", tag=tag)
@@ -100,7 +112,7 @@ def write(reader: Reader, target: Path, *, variant: str = "", tag: str = "", dis
                 for state in (MASTER, *states):
                     value = job.tensor(name, state)
                     atom = {**hints(name, value.shape), "param": value}
-                    write_torch(inner / f"{state}.pt", atom, disk=job.disk)
+                    write_torch(inner / f"{state}.pt", value if is_bare else atom, disk=job.disk)
                 if at is not None and not is_zero3:
                     write_torch(inner / "step.pt", scalar(at), disk=job.disk)
         for tensor in checkpoint.states.values():

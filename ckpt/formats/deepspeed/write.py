@@ -301,6 +301,14 @@ def _write_optimizers(job: DeepSpeedTarget) -> None:
             write_torch(job.folder / name, value, disk=job.disk)
 
 
+def _step_entry(job: DeepSpeedTarget, step: float | None) -> dict[str, Any]:
+    """An optimizer that counts in integers would round its bias correction differently with a tensor."""
+    if step is None:
+        return {}
+    is_plain = (job.checkpoint.metadata.get("source") or {}).get("plain_steps")
+    return {"step": step if is_plain else scalar(step)}
+
+
 def _optim12(job: DeepSpeedTarget, stage: int, rank: int) -> dict[str, Any]:
     layout = job.layout
     fp32, state, groups, paddings, counts, mappings, aligned = [], {}, [], [], [], [], []
@@ -311,7 +319,7 @@ def _optim12(job: DeepSpeedTarget, stage: int, rank: int) -> dict[str, Any]:
         flat = flat_group(names, [layout.sizes[name] for name in models], world, place)
         states, step = group_states(job.checkpoint, models)
         fp32.append(flat.tensor(job.reader, models, MASTER, padded=False))
-        entry = {"step": scalar(step)} if step is not None else {}
+        entry = _step_entry(job, step)
         state[index] = {**entry, **{s: flat.tensor(job.reader, models, s, padded=True) for s in states}}
         if MOMENTUM in states and has_whole_matrices(group.hyper, config_of(job)):
             matrices = flat.with_whole_parameters([layout.sizes[name] for name in models])
@@ -367,7 +375,7 @@ def _optim3(job: DeepSpeedTarget, rank: int) -> dict[str, Any]:
         shard = shard_group([layout.sizes[name] for name in names], layout.dp, rank)
         states, step = group_states(checkpoint, names)
         flats.append(shard.tensor(job.reader, names, MASTER))
-        entry = {"step": scalar(step)} if step is not None else {}
+        entry = _step_entry(job, step)
         state[number] = {**entry, **{s: shard.tensor(job.reader, names, s) for s in states}}
     groups = [
         {**hyper_of(checkpoint.groups[i].hyper), "params": [k for k, (owner, _) in enumerate(subs) if owner == i]}

@@ -151,6 +151,7 @@ def add(
         builder.add(name, MOMENTUM, part.momentum.dtype, shape, slab, role="optim")
     if part.step is not None:
         builder.step(name, part.step)
+        builder.has_plain_steps |= type(part.step) is int
 
 
 def scattered(
