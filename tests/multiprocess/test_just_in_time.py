@@ -123,4 +123,5 @@ def test_a_trainer_ends_with_the_same_bits(tmp_path, case, layout, just_in_time)
     assert broken.told() == unbroken.told()
     (recovery,) = (event for event in broken.events if event["event"] == "recovery")
     assert recovery["resume_step"] == (21 if just_in_time else 16), broken.err
-    assert (recovery["outcome"], recovery.get("equal")) == ("exact", None if just_in_time else {"loss": 2})
+    assert (recovery["exact"], recovery.get("equal")) == (True, None if just_in_time else {"loss": 2})
+    assert "told" in recovery["lost"]  # The script's own log is in no snapshot.

@@ -2,7 +2,7 @@
 
 After a restart a loader with a state_dict() continues from that state, and a stream from its anchor (anchored.py). Any
 other is read again from the start of the epoch, with the generator states that its reads had the first time
-(rng_log.py).
+(rng_log.py). If its epochs continue one iterator, the earlier ones are read again too (earlier_epochs.py).
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import weakref
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
+from functools import partial
 from itertools import chain, count
 from typing import Any, Final
 
@@ -30,6 +31,7 @@ from ...base.data.loaders import is_map_style, items_of, layers, length_of, name
 from ...base.data.rereading import RereadCost, why_state_rereads
 from ...base.data.stream import END
 from .anchored import anchored
+from .earlier_epochs import EarlierEpochs, iterators_in
 from .introspection import DataDoubt, has_history, keeper_of, needs_stand_in, own_generators, unseen, unsure
 from .map_style import Around, StandIn
 from .path_state import PathState
@@ -111,7 +113,8 @@ class Streamed:
         self._has_path = True  # Whether the loaded position has the attributes of the dataset and the samplers.
         self._loader, self._stream = loader, OwnPosition(loader, ahead=ahead)
         self._draws = type(loader) not in (list, tuple, range)
-        self._log = DrawLog(Generators(of_process(device) | own_generators(loader)), name_of(loader))
+        generators = Generators(of_process(device) | own_generators(loader))
+        self._log = DrawLog(generators, name_of(loader))
         *self._wrappers, inner = layers(loader)
         self._inner: Any = inner if isinstance(inner, DataLoader) else None
         self._indexed = is_map_style(inner)
@@ -128,6 +131,9 @@ class Streamed:
         self._anchors = anchored(loader, self._log)
         self._choose_position(by_anchor=calls_functions(self._keeper))
         self._cost = RereadCost(loader)
+        has_position = self._keeper is not None or self._anchors is not None or self._indexed
+        continues = not has_position and not getattr(inner, "num_workers", 0) and iterators_in(loader)
+        self._earlier = EarlierEpochs(loader, generators) if continues else None
 
     def _choose_position(self, *, by_anchor: bool) -> None:
         """Choose between anchors and the loader's own state, if it has both."""
@@ -162,6 +168,8 @@ class Streamed:
         if self._stand_in is not None:
             self._stand_in.finish()
         self._note_workers()
+        if self._earlier is not None:
+            self._earlier.epoch_ends(self._log.state_dict(), self._log.after, early=self._early)
         self._log.new_epoch()
         if self._anchored is not None:
             self._anchored.new_epoch()
@@ -185,10 +193,14 @@ class Streamed:
         reader = self._anchored or stream
         if self._anchored is not None:
             self._anchored.check(taken)
+        opened: Callable[[], Iterator[Any]] = reader.open
+        if self._earlier is not None:
+            self._earlier.catch_up()
+            opened = partial(self._earlier.open, taken)
         if not self._early:
-            return reader.batches(reader.open, taken, self._reading)
+            return reader.batches(opened, taken, self._reading)
         with self._reading(OPENING):
-            given = reader.open()
+            given = opened()
         return reader.batches(lambda: given, taken, self._reading)
 
     @contextmanager
@@ -216,6 +228,8 @@ class Streamed:
             self._path.restore()
 
     def _note_cost(self, wait_s: float) -> None:
+        if self._earlier is not None:
+            self._earlier.note_read(wait_s)
         bound = "at least" if getattr(self._inner, "num_workers", 0) else "about"  # Workers read during the step.
         if self._anchored is not None:
             if not self._anchored.is_followed:
@@ -271,7 +285,10 @@ class Streamed:
         """See BatchSource."""
         seeds = {"seeds": self._seeds, "started": self._started, "workers": self._workers}
         anchor = {} if self._anchored is None else self._anchored.state_dict()
-        return {"own": self._stream.own, "reads": self._log.state_dict(), "early": self._early, **seeds, **anchor}
+        state = {"own": self._stream.own, "reads": self._log.state_dict(), "early": self._early, **seeds, **anchor}
+        if self._earlier is not None:
+            state["earlier"] = self._earlier.state_dict()
+        return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """See BatchSource."""
@@ -280,6 +297,8 @@ class Streamed:
         if self._stream.opened and self._stream.keeper is not None and state["own"] is None:
             raise ConfigError(f"a {name_of(self._stream.keeper)} that has been read cannot go back to its start")
         self._log.load_state_dict(state["reads"])
+        if self._earlier is not None:
+            self._earlier.load_state_dict(state.get("earlier"), state["epoch"])
         if self._anchored is not None:
             self._anchored.load_state_dict(state)
         self._stream.own, self._early = state["own"], state["early"]

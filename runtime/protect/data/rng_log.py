@@ -78,6 +78,11 @@ class DrawLog:
         """Whether records may have been forgotten."""
         return self._separate_from is not None
 
+    @property
+    def after(self) -> States:
+        """The state of each generator after the last read that has advanced it."""
+        return self._after
+
     def happened(self, number: int) -> bool:
         """Whether that read was done before, by this process or by the one that it replaces."""
         return number <= self._newest
