@@ -60,7 +60,7 @@ class RunSummary:
             return "exactness unknown"
         if not self.exact:
             return f"NOT exact since step {self.inexact_since:,}"
-        return {"restored": "restored, not compared", "verified": "verified"}.get(self.verification, "exact")
+        return {"restored": "restored, not verified", "verified": "verified"}.get(self.verification, "exact")
 
 
 def summarize(model: RunModel, now: float) -> RunSummary:

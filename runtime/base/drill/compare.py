@@ -69,6 +69,7 @@ class _Lost:
     """Whether it differs after every repeated step."""
     matters: bool
     """Whether its loss alone fails the drill."""
+    covered: bool = False
 
 
 def judge(passes: Sequence[Pass], *, deterministic: bool, by_script: bool) -> DrillReport:
@@ -124,7 +125,8 @@ def loses_only_values(first: Pass, second: Pass) -> bool:
 
 
 def _failed(difference: str, lost: Sequence[_Lost]) -> DrillReport:
-    causes = [variable for variable in lost if variable.matters or (difference and variable.own)] or lost
+    causes = [variable for variable in lost if variable.matters or (difference and variable.own)]
+    causes = causes or [variable for variable in lost if not variable.covered]  # A framework's internals always differ.
     return DrillReport(outcome="failed", difference=difference, lost=tuple(variable.text for variable in causes))
 
 
@@ -249,7 +251,8 @@ def _lost(first: Pass, second: Pass, *, exact: bool, by_script: bool) -> list[_L
         lasting = history.lasts(exact=exact)
         matters = lasting and _is_trained_object(key, history, outer)
         if history.resumed is not None or matters or _is_inside(key, second.start.variables):
-            found.append(_Lost(key, _described(key, history), own=base.own, lasting=lasting, matters=matters))
+            text = _described(key, history)
+            found.append(_Lost(key, text, own=base.own, lasting=lasting, matters=matters, covered=base.covered))
             if lasting and base.kind != "container":
                 inside += (f"{key}.", f"{key}[")
     return sorted(found, key=lambda lost: (not lost.matters, not lost.lasting))

@@ -294,6 +294,8 @@ class Rehearsal:
         passes = [*self._earlier, current]
         report = judge(passes, deterministic=is_repeatable(loop.device), by_script=loop.protection().by_script)
         self._write(self._number, current.encode())
+        if report.difference and session.withheld_doubt:
+            report = replace(report, difference=f"{report.difference} ({session.withheld_doubt})")
         lost = (*(session.withheld_notes or ()), *report.lost)
         report = replace(report, lost=lost, is_intact=report.is_intact and not lost, starts_alike=self._starts_alike)
         self._report(replace(report, base_step=current.base.step, last_step=passes[0].steps[-1].step))

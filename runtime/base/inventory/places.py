@@ -114,6 +114,11 @@ class Inventory:
         is_public = is_of(holder, torch.nn.Module) and not place.key.startswith("_")
         return is_public and not is_of(place.value, torch.nn.Module) and place.key not in names_of_class(kind)
 
+    def is_frameworks(self, place: Place) -> bool:
+        """Whether a framework has assigned this attribute of its trainer or model, which its integration restores."""
+        kind: type = type(place.holder)
+        return id(place.holder) in self.protection.holders and place.key in names_of_framework(kind)
+
     def is_restored(self, place: Place) -> bool:
         """Whether snapshots include this plain attribute or variable."""
         holder = place.holder

@@ -223,6 +223,8 @@ class Session:
         """Why the newest generation is not exact. Empty if it is exact."""
         self.withheld_notes: list[str] | None = None
         """While a drill repeats steps, the reasons why they may be inexact. The drill shows whether they are."""
+        self.withheld_doubt = ""
+        """While it does, why their batches may differ."""
         self.recorded_drill: DrillState | None = None
         """See Join.drill."""
         self.on_joined: Callable[[], None] = lambda: None
@@ -408,6 +410,8 @@ class Session:
         elif self.withheld_notes is None:
             log.info("%s", why)
             self._member.restored(Restored(self.generation, step, doubt=why))
+        else:
+            self.withheld_doubt = why
 
     def doubt_state(self, step: int, names: list[str]) -> None:
         """Like doubt(), for state that is in no snapshot. The script may have restored it itself."""

@@ -32,7 +32,6 @@ from holdfast.proto.lease import Word
 from holdfast.proto.messages.drill import listed
 
 from ..inventory.coverage import Coverage, Protection
-from ..inventory.ownership import names_of_framework
 from ..inventory.parts import declares_state, parts_of
 from ..inventory.places import Inventory, root, variable_names
 from ..inventory.walk import Place
@@ -281,7 +280,7 @@ class UnprotectedState:
                 continue
             seen = _compared(before.get(place.name), inventory.digest(place), _identities(place))
             self._seen[place.name] = seen
-            if seen.changes >= (1 if self.on_trial else needed) and not _is_frameworks(place, inventory):
+            if seen.changes >= (1 if self.on_trial else needed) and not inventory.is_frameworks(place):
                 reported += (f"{place.name}.", f"{place.name}[")
                 reported += (f"{_HEAP}:",) if place.kind == "iterator" else ()  # It probably reads that loader.
                 yield self._described(place)
@@ -337,12 +336,6 @@ class UnprotectedState:
         if place.kind == "stateful":
             return f"the object {path} ({type(place.value).__name__})"
         return f"{_NOUNS.get(place.kind, 'the variable')} {path}"
-
-
-def _is_frameworks(place: Place, inventory: Inventory) -> bool:
-    """Whether a framework has assigned this attribute of its trainer or model, so that its integration restores it."""
-    kind: type = type(place.holder)
-    return id(place.holder) in inventory.protection.holders and place.key in names_of_framework(kind)
 
 
 def _tensors_of_optimizers(protection: Protection) -> list[Place]:

@@ -25,7 +25,7 @@ def script_variables(protection: Protection) -> dict[str, Variable]:
             inventory.digest(place),
             place.kind,
             own=inventory.is_users(place),
-            covered=place.covered and not _is_alias(place),
+            covered=(place.covered and not _is_alias(place)) or inventory.is_frameworks(place),
             tensors=len(place.tensors),
             magnitude=sum(map(magnitude, place.tensors)),
             is_module=is_of(place.value, torch.nn.Module),
