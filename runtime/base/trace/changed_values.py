@@ -121,15 +121,15 @@ class ChangedValues:
         return lost
 
     def drop_temporaries(self, places: Iterable[Place], older: Collection[str]) -> None:
-        """If begin() came after the first step, stop following the variables that steps assign, except `older` ones."""
+        """If begin() came after the first step, stop following the variables that get a new object in each step.
+
+        Those that are `older` than the loop stay, and so do numbers, which may be sums.
+        """
         for place in places:
-            if place.parent is not None or place.name in older:
+            if place.parent is not None or place.name in older or is_of(place.value, SCALARS):
                 continue
             followed = self._followed.get(place.name)
-            is_scalar = is_of(place.value, SCALARS)
-            if followed is None or (not is_scalar and id(place.value) == followed.identity):
-                continue
-            if not is_scalar or simple_digest(place.value) != followed.first:
+            if followed is not None and id(place.value) != followed.identity:
                 self.roots.discard(place.name)
 
     def look(self, inventory: Inventory, places: Sequence[Place], reported: Collection[str]) -> list[Change]:

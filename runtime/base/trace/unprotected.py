@@ -29,6 +29,7 @@ from torch.utils.data import dataloader
 
 from holdfast.proto import env
 from holdfast.proto.lease import Word
+from holdfast.proto.log import terminal
 from holdfast.proto.messages.drill import listed
 
 from ..inventory.coverage import Coverage, Protection
@@ -209,8 +210,8 @@ class UnprotectedState:
             has_recovered = session.identity.incarnation and self.updates <= FIRST_UPDATES
             resumed_from = step - self.updates if has_recovered else 0
             session.unprotected(advice.unprotected.format(", ".join(found)), resumed_from=resumed_from)
-        if self.late_values:
-            session.unprotected(CHANGED.format(listed(self.late_values), advice.values), resumed_from=0)
+        if self.late_values and not (session.identity.own_loop and session.identity.rank):
+            terminal.warning(CHANGED.format(listed(self.late_values), advice.values))
         if self._lost:
             session.lost_values(step - 1, self.take_lost())
         if self.names:

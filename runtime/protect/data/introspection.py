@@ -9,6 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
+import numpy as np
 from torch import nn
 from torch.utils.data import DataLoader, Dataset, IterableDataset, Sampler
 
@@ -128,6 +129,7 @@ def is_hidden_position(value: object) -> bool:
 def is_handle(value: object) -> bool:
     """Whether it is a library's object, such as an open file, which each process creates for itself."""
     is_data = type(value).__module__.partition(".")[0] in ("builtins", "collections", "numpy", "torch")
+    is_data &= not is_of(value, np.memmap)
     return not is_data and not is_hidden_position(value) and not Program().owns(value)
 
 

@@ -13,13 +13,17 @@ A flag that says that a file is open must not come back without the file. Random
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+import os
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, Final
 
 import numpy as np
 import torch
+
+from holdfast.proto.log import terminal
+from holdfast.proto.messages.drill import listed
 
 from ...base.data.generators import Generators, States, changed
 from ...base.data.loaders import name_of
@@ -84,6 +88,7 @@ class PathState:
         self._pending: States | None = None  # What restore() will set.
         self._tensors: dict[bytes, torch.Tensor] = {}
         self._looks = 0
+        self._has_warned = False
         self._is_loaded = False
         self._left_samplers = False  # Whether the loaded position has attributes of samplers that do not fit.
         for name, holder, key, value in self._current():
@@ -323,8 +328,7 @@ class PathState:
     def unrestored(self) -> list[str]:
         """The titles of the attributes that change, or that may do so unseen, and that no snapshot has."""
         titles = [title for title in self._lost.values() if title] + self._lost_in_workers
-        skipped = sorted(self._now.keys() - self._restorable(self._now).keys())
-        titles += [self._attributes[name].title for name in skipped if name in self._attributes]
+        titles += self._titles(self._now.keys() - self._restorable(self._now).keys())
         for name, attribute in self._attributes.items():
             if not name.startswith(SAMPLERS) and is_hidden_position(attribute.value):
                 titles.append(attribute.title)
@@ -335,6 +339,7 @@ class PathState:
         now = self._pending
         if now is None:
             now = self.get(thoroughly=OPENING not in self._records)  # Hooks between the epochs may change anything.
+        self._warn_of_withheld()
         known = self._tensors
         self._tensors = {}
 
@@ -349,6 +354,22 @@ class PathState:
             "lost": dict(self._lost),
             "unrestored": self.unrestored() if self._lost or self._lost_in_workers else [],
         }
+
+    def _warn_of_withheld(self) -> None:
+        """Say once, before a failure, that an attribute which could be stored is lost together with another."""
+        if self._has_warned or not self._lost:
+            return
+        withheld = self._titles(self._now.keys() - self._restorable(self._now).keys() - self._lost.keys())
+        if withheld and os.environ.get("RANK", "0") == "0":
+            causes = listed(self._titles(self._lost.keys()))
+            terminal.warning(
+                f"a restart loses {listed(withheld)}, because it cannot restore {causes}, which they may describe: "
+                "create that before training, or keep it outside the loader's objects"
+            )
+        self._has_warned = bool(withheld)
+
+    def _titles(self, names: Iterable[str]) -> list[str]:
+        return [self._attributes[name].title for name in sorted(names) if name in self._attributes]
 
     def _stored(self, state: bytes, known: Mapping[bytes, torch.Tensor]) -> bytes | torch.Tensor:
         if len(state) <= _INLINE_BYTES:

@@ -188,10 +188,11 @@ def test_only_a_value_that_first_changes_late_gets_a_warning(train):
 
 
 def test_a_loop_that_announces_no_start_tells_its_temporaries_by_their_first_changes(train):
-    setup = "announced = False; tokens = 0; search.setup_ends(); best = None; log = []"
-    body = "x = [step]; loss = step / 3; tokens += 8; log.append(x); best = step if step > 9 else None"
+    setup = "announced = False; tokens = 0; search.setup_ends(); running = 0.5; best = None; log = []"
+    body = "x = [step]; running += step; tokens += 8; log.append(x); best = step if step > 9 else None"
     stored = train(setup, body).search.stored()
-    assert train(f"{setup}; search.load({stored})", body, updates=1).search.take_lost() == ["tokens", "log", "best"]
+    lost = train(f"{setup}; search.load({stored})", body, updates=1).search.take_lost()
+    assert sorted(lost) == ["best", "log", "running", "step", "tokens"]
 
 
 def test_an_average_that_is_a_plain_copy_during_the_drill_is_named_later(train):

@@ -147,3 +147,13 @@ def test_a_batch_that_is_an_object_is_compared_by_its_tensors():
 def test_a_difference_names_the_sampler_or_else_the_dataset():
     assert likely_cause(["batch", f"{SAMPLES}Rows", f"{INDICES}Queue"]).startswith("Queue returned other indices")
     assert likely_cause(["batch", f"{SAMPLES}Rows"]).startswith("Rows returned other data")
+
+
+def test_an_attribute_that_is_lost_with_a_mapped_file_gets_a_warning_before_any_failure(tmp_path, capfd):
+    def change(dataset):
+        dataset.mapped = np.memmap(tmp_path / "rows", np.uint8, "w+", shape=8)
+        dataset.level = 2
+
+    _, doubt = restarted(lambda: rows(mapped=None, level=1), change)
+    assert doubt.startswith("no snapshot has Rows.level, which")
+    assert capfd.readouterr().err.count("a restart loses Rows.level, because it cannot restore Rows.mapped") == 1
