@@ -24,7 +24,7 @@ from ..state.inspection import attributes_of, is_of, set_attribute
 from .parts import MODULE_INTERNALS, is_plain, transient_buffers
 
 NAMESPACES: Final = (SimpleNamespace, Namespace)
-"""Their attributes belong to whoever holds them."""
+"""Their attributes count as those of the object that holds them."""
 _FRAMEWORKS: Final = (
     *("builtins.", "torch.", "torchmetrics.", "transformers.", "accelerate.", "peft.", "trl.trainer.", "deepspeed."),
     *("lightning.", "lightning_fabric.", "pytorch_lightning.", "holdfast.runtime.", "holdfast.lightning."),

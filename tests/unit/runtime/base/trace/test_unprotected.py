@@ -36,7 +36,8 @@ def protection():
     return Protection(entries=entries, objects=objects, by_script=True, steps=steps, memory=memory)
 
 model, given, memory, steps, found = nn.GRUCell(2, 2), [], {}, None, []
-announced, late = True, []
+announced = True
+late = []
 data, search = torch.randn(300, 2), UnprotectedState({"model": model})
 """
 LOOP = """
