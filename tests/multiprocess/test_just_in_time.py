@@ -124,4 +124,4 @@ def test_a_trainer_ends_with_the_same_bits(tmp_path, case, layout, just_in_time)
     (recovery,) = (event for event in broken.events if event["event"] == "recovery")
     assert recovery["resume_step"] == (21 if just_in_time else 16), broken.err
     assert (recovery["exact"], recovery.get("equal")) == (True, None if just_in_time else {"loss": 2})
-    assert "told" in recovery["lost"]  # The script's own log is in no snapshot.
+    assert "told in main()" in recovery["lost"]  # The script's own log is in no snapshot.

@@ -118,9 +118,14 @@ def test_only_the_doubt_about_a_loader_that_is_read_again_can_be_settled_by_veri
     class Noisy(list):
         pass
 
+    class WithWorkers(Stream):
+        num_workers = 2
+        state_dict = load_state_dict = dict
+
     noisy = Noisy([1])
     noisy.generator = torch.Generator()
-    doubts = [Batches(loader).doubt for loader in ([1], Stream(), torch.utils.data.DataLoader(noisy))]
+    assert not Batches(torch.utils.data.DataLoader(noisy)).doubt.reason  # Its generator is restored.
+    doubts = [Batches(loader).doubt for loader in ([1], Stream(), WithWorkers())]
     assert [(bool(one.reason), one.verifiable) for one in doubts] == [(False, False), (True, True), (True, False)]
 
 
