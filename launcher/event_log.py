@@ -3,47 +3,37 @@
 from __future__ import annotations
 
 import contextlib
-import io
 import json
+import os
 import time
 from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
-from holdfast.proto.log import job_log
+from holdfast.proto.redaction import redacted
+
+from .appended_file import AppendedFile
+
+FLUSH_S: Final = 2.0
 
 
 class EventLog:
-    """Append-only JSON lines. Each line is one unbuffered write, so a killed coordinator loses none."""
+    """Append-only JSON lines without secrets. No method waits long for storage that has paused."""
 
     def __init__(self, path: Path | None) -> None:
-        """If the file cannot be opened, warn and continue without it: that must not cost a job its last checkpoint."""
-        self._file: io.FileIO | None = None
-        self._torn = False
-        try:
-            if path is not None:
-                path.parent.mkdir(parents=True, exist_ok=True)  # the folder may have been removed since the job began
-                self._file = path.open("ab", buffering=0)
-        except OSError as error:
-            self._failed(error)
+        self._file = None if path is None else AppendedFile(path, "the event log")
 
     def write(self, event: dict[str, object]) -> None:
         """Append one event, stamped with wall clock and monotonic time."""
         if self._file is None:
             return
-        stamped = {"time": round(time.time(), 6), "monotonic_ns": time.monotonic_ns(), **event}
-        line = json.dumps(stamped, separators=(",", ":")).encode() + b"\n"
-        try:
-            # Terminate a partially written line first, so that only that line is lost.
-            written = self._file.write(b"\n" + line if self._torn else line)
-            self._torn = written is None or written < len(line)
-        except OSError as error:
-            self._failed(error)
+        stamped = {"time": round(time.time(), 6), "monotonic_ns": time.monotonic_ns(), **redacted(event, os.environ)}
+        self._file.append(json.dumps(stamped, separators=(",", ":")).encode() + b"\n")
 
-    def _failed(self, error: OSError) -> None:
-        if not self._torn:
-            job_log.warning(f"cannot write the event log: {error}")
-        self._torn = True
+    def flush(self) -> None:
+        """Call before the process exits."""
+        if self._file is not None:
+            self._file.flush(FLUSH_S)
 
 
 def last_generation(lines: Iterable[str]) -> tuple[int, dict[int, int]]:

@@ -7,6 +7,6 @@
 ARG BASE=python:3.11
 FROM ${BASE}
 COPY wheels /wheels
-RUN python3 -m pip install --no-cache-dir /wheels/holdfast-*.whl && holdfast version
+RUN python3 -m pip install --no-cache-dir "$(echo /wheels/holdfast-*.whl)[gpu]" && holdfast version
 WORKDIR /app
 COPY . .

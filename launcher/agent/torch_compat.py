@@ -60,7 +60,7 @@ def default_to_free_port(arguments: argparse.Namespace) -> None:
 
 def has_virtual_local_rank(spec: Any) -> bool:
     """Whether torch's WorkerSpec or LaunchConfig has --virtual-local-rank."""
-    return TORCH.at_least("2.10") and bool(spec.virtual_local_rank)
+    return bool(getattr(spec, "virtual_local_rank", False))  # A pre-release of 2.10 may lack it.
 
 
 @contextlib.contextmanager

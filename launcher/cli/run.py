@@ -250,7 +250,9 @@ def launch(arguments: argparse.Namespace, run: LocalRun, early: Sequence[int] = 
         folder.tidy()
     if run.host is not None and run.events is not None and run.events.is_file():
         fields = {"exit_code": code, "meaning": exits.MEANINGS.get(code, ""), "reason": reason.partition("\n")[0]}
-        EventLog(run.events).write({"event": "exit", "job": run.host.job, "name": run.host.name, **fields})
+        log = EventLog(run.events)
+        log.write({"event": "exit", "job": run.host.job, "name": run.host.name, **fields})
+        log.flush()
     if code:
         raise Stopped(code, reason, is_error=not (is_signalled and code == exits.AGAIN))
 

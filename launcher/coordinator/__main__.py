@@ -136,6 +136,7 @@ async def serve(arguments: argparse.Namespace, token: str) -> int:
     await _until_stdin_closes()
     control.end_sessions()
     await server.stop(grace=0.2)
+    log.flush()
     return 0
 
 

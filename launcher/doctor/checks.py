@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from holdfast.ckpt.memory.memfd import room
+from holdfast.proto.redaction import redacted
 
 from ..agent import memlock
 from ..check.runs import RUN_COMMAND, complete_lines, started
@@ -99,7 +100,7 @@ def examine_with_others(options: Sequence[str], wait_s: float, settings: Setting
             count = len(lines)
         if code != 0 or not count:
             what = "a host left before the checks were complete" if count else "not all hosts arrived (--host-wait)"
-            result = verdicts.redacted(jobs.failed(what, log), os.environ)
+            result = redacted(jobs.failed(what, log), os.environ)
             if (folder / LOST).exists():
                 result["error"] = f"{what}: {(folder / LOST).read_text()}"
             yield Check("hosts", "fail", result["error"], HOSTS_REMEDY, [result])

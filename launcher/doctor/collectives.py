@@ -10,12 +10,13 @@ from pathlib import Path
 
 from holdfast.proto import env
 from holdfast.proto.net.address import join
+from holdfast.proto.redaction import redacted
 
 from ..agent.rendezvous.loopback import bound_store
 from .jobs import run_to_end
 from .machine import is_busy
 from .peers import Peers
-from .verdicts import Result, redacted
+from .verdicts import Result
 
 
 def rounds(count: int) -> list[dict[int, int]]:

@@ -13,10 +13,11 @@ from typing import Any, Final
 from holdfast.proto import env
 from holdfast.proto.errors import HoldfastError, PeerLost
 from holdfast.proto.net.address import join
+from holdfast.proto.redaction import redacted
 
 from ..agent.rendezvous.admission import seal, unseal
 from ..agent.rendezvous.store_deadlines import deadline
-from .verdicts import Result, redacted
+from .verdicts import Result
 
 POLL_S: Final = 0.2
 BEAT_S: Final = 1.0

@@ -6,7 +6,6 @@ Each function takes the hosts' results in the order of their numbers. A result h
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Literal
@@ -35,7 +34,6 @@ CONTEXT_REMEDY: Final = (
     "each context takes about 500 MiB: look for a package that uses CUDA when it is imported, or hide the other GPUs "
     "from each rank with --virtual-local-rank"
 )
-_SECRET_NAME: Final = re.compile("TOKEN|SECRET|PASSWORD|KEY", re.IGNORECASE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -190,17 +188,3 @@ def recovery(name: str, hosts: Results) -> Check:
         or failure(name, hosts, CONTEXT_REMEDY, lambda host: "; ".join(host["foreign_contexts"]))
         or Check(name, "pass", f"{hosts[0]['faults']}; bit-identical to the run without faults", hosts=hosts)
     )
-
-
-def redacted(value: Any, environment: Mapping[str, str]) -> Any:
-    """Copy a JSON value without the secrets in `environment`, and without the passwords and queries of URLs."""
-    if isinstance(value, dict):
-        return {key: redacted(item, environment) for key, item in value.items()}
-    if isinstance(value, list | tuple):
-        return [redacted(item, environment) for item in value]
-    if not isinstance(value, str):
-        return value
-    for name, secret in environment.items():
-        if len(secret) > len("false") and _SECRET_NAME.search(name):  # shorter values are switches
-            value = value.replace(secret, "***")
-    return re.sub(r"(://[^\s?]*\?)\S+", r"\1***", re.sub(r"://[^\s/]*@", "://***@", value))

@@ -15,6 +15,7 @@ import contextlib
 import heapq
 import io
 import json
+import os
 import secrets
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -178,7 +179,7 @@ def _within(path: Path) -> list[Path]:
 
 
 @contextlib.contextmanager
-def replacing(path: Path) -> Iterator[TextIO]:
+def replacing(path: Path, mode: int = 0o666) -> Iterator[TextIO]:
     """Open a temporary text file that replaces `path` on success and is removed on failure. Raises OSError."""
     if path.exists() and not path.is_file():  # a pipe or a device is written to, not replaced
         with path.open("w", encoding="utf-8") as file:
@@ -187,7 +188,7 @@ def replacing(path: Path) -> Iterator[TextIO]:
     path = path.resolve()
     aside = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
     try:
-        with aside.open("x", encoding="utf-8") as file:
+        with open(aside, "x", encoding="utf-8", opener=lambda name, flags: os.open(name, flags, mode)) as file:
             yield file
         aside.replace(path)
     finally:

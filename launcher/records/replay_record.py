@@ -5,6 +5,7 @@
     events.d/values-N.bin       StepValues (proto/lease.py) from incarnation N of rank 0
 
 Invariant: only the variables in VARIABLES are recorded or applied, and arguments that look like secrets are left out.
+Only its owner can read the command, because other arguments may be secrets too.
 """
 
 from __future__ import annotations
@@ -12,7 +13,6 @@ from __future__ import annotations
 import hashlib
 import json
 import os
-import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
@@ -21,6 +21,7 @@ from typing import Final
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.lease import VALUES, StepValues
+from holdfast.proto.redaction import redacted_arguments, redacted_word
 
 from .files import PORTION, RunRecords
 
@@ -33,7 +34,6 @@ OF_SCRIPT: Final = (
 )
 """The variables that a replayed script sees as rank 0 saw them. HOLDFAST_SEED seeds a script that sets no seed."""
 VARIABLES: Final = (*OF_SCRIPT, env.RECOVERY, env.CHECKPOINTS, env.RESUME, env.RESUME_STEP, env.RESUME_MAP)
-_SECRET: Final = r"[\w.+-]*(?:token|secret|password|passwd|credentials?|(?:api|access|secret|private|wandb)[-_]?key)"
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,29 +51,13 @@ class RecordedCommand:
         argv: Sequence[str], is_module: bool, script: Path | None, environment: Mapping[str, str]
     ) -> RecordedCommand:
         """Describe a program that starts in the current folder. `script` is the file that it runs."""
-        variables = {name: _without_password(environment[name]) for name in VARIABLES if name in environment}
-        words = [argv[0], *without_secrets(argv[1:])]
+        variables = {name: redacted_word(environment[name], HIDDEN) for name in VARIABLES if name in environment}
+        words = [argv[0], *redacted_arguments(argv[1:], HIDDEN)]
         return RecordedCommand(words, is_module, os.getcwd(), digest_of_script(script), variables)
 
     def encode(self) -> str:
         """Return the text of the record."""
         return json.dumps(asdict(self), indent=1) + "\n"
-
-
-def without_secrets(arguments: Sequence[str]) -> list[str]:
-    """Replace the values of options such as --hf-token, and the passwords in URLs, with HIDDEN."""
-    kept = []
-    for before, word in zip(["", *arguments], arguments, strict=False):
-        if re.fullmatch(f"-{_SECRET}", before, re.IGNORECASE) and not word.startswith("--"):
-            kept.append(HIDDEN)
-        else:
-            named = re.sub(rf"((?:^|[?&,\s]){_SECRET}=).+", rf"\1{HIDDEN}", word, flags=re.IGNORECASE | re.DOTALL)
-            kept.append(_without_password(named))
-    return kept
-
-
-def _without_password(text: str) -> str:
-    return re.sub(r"(://[^/:@\s]*:)[^/\s]+@", rf"\1{HIDDEN}@", text)
 
 
 def digest_of_script(script: Path | None) -> str:

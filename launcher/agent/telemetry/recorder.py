@@ -184,7 +184,7 @@ class Recorder:
         self._folder.mkdir(exist_ok=True)
         for name, text in texts.items():
             if not (self._folder / name).exists():
-                with replacing(self._folder / name) as file:
+                with replacing(self._folder / name, 0o600 if name == COMMAND else 0o666) as file:
                     file.write(text)
         source.described = trainer
 

@@ -17,6 +17,9 @@ from holdfast.proto.replay import Expected
 def test_no_secret_is_recorded() -> None:
     harmless = ["train.py", "--max-tokens", "9", "--tokenizer=bpe", "--use-token", "--data", "s3://bucket/a:b@c"]
     secret = ["--hf-token", "s3cret", "--API_KEY=s3cret", "db.password=s3cret", "https://me:s3cret@host/x"]
+    secret += ["wandb.key=s3cret", '{"secret": "s3cret"}', "https://s3cret@host/x", "https://host/x?a=1&sig=s3cret"]
+    secret += ["Authorization: Bearer s3cret"]
+    harmless += ["sqlite://base?mode=ro", '{"tokens": "many"}']
     environment = {"HF_TOKEN": "s3cret", "HOLDFAST_TOKEN": "s3cret", "WORLD_SIZE": "4"}
     command = RecordedCommand.of([*harmless, *secret], False, None, environment)
     assert "s3cret" not in command.encode()
