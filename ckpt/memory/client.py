@@ -12,6 +12,7 @@ and tensors stay in shared memory and never cross the socket. A returned MappedB
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -25,6 +26,7 @@ from .memfd import MappedBuffer
 __all__ = ["BufferInfo", "ManagerClient", "MappedBuffer"]
 
 LIMITS: Final = FrameLimits(64 << 10)
+_PREPARED_MAX: Final = 512  # each takes a descriptor
 QUICK_S: Final = 3.0
 """The deadline of requests that need no real work. If it expires, the manager or its host is stopped."""
 
@@ -256,6 +258,14 @@ class ManagerClient(Client):
         return stats
 
     # ---- parity service and agent -----------------------------------------------------------------------
+
+    def prepare(self, sizes: Sequence[int]) -> None:
+        """Start to allocate the buffers that this host will need, unless it has some. Only for the parity service.
+
+        Args:
+            sizes: Their sizes in bytes, the most needed first.
+        """
+        self._call("prepare", self._quick_s, sizes=[*sizes[:_PREPARED_MAX]])
 
     def seal(self, slot: int, half: int, memory: int, fill: int, digest: bytes) -> bool:
         """Seal a fill with a digest that the parity service computed. Only that service may call this.

@@ -133,6 +133,7 @@ class Manager:
             "size": (ROLES, lambda call: {"nbytes": self._store(call).expected_bytes()}),
             "expect": (("rank", "protector"), self._expect),
             "admit": (("rank", "protector"), self._admit),
+            "prepare": (("protector",), self._prepare),
             "adopt": (ROLES, self._adopt),
             "drop": (("rank",), self._drop),
             "drop_all": (("agent",), self._drop_all),
@@ -163,7 +164,17 @@ class Manager:
         wait_s = call.integer("wait_ms", _WATCH_MS_MAX) / 1000
         return {"line": self._store(call).admit(wait_s, report=call.header.get("report") is True)}
 
+    def _prepare(self, call: Call) -> dict[str, Any]:
+        sizes = call.header.get("sizes")
+        if not isinstance(sizes, list) or not all(type(size) is int and 0 < size < _BYTES_MAX for size in sizes):
+            raise ProtocolViolation("sizes must be a list of byte counts", sizes=repr(sizes)[:40])
+        if not self._stores.nbytes():  # otherwise ranks have arrived, or have left their buffers here
+            self._stores.allocator.prepare(sizes)
+        return {}
+
     def _copied(self, call: Call) -> dict[str, Any]:
+        if call.caller["role"] == "rank":  # The recovery is over.
+            self._stores.allocator.release()
         self._store(call).copied(*_place(call), call.integer("step"), digest=self._without_parity_service(call))
         return {}
 
@@ -224,6 +235,8 @@ class Manager:
             **asdict(self._stores.counters),
             "violations": self._server.refused,
             "nbytes": self._stores.nbytes(),
+            "prepared_bytes": self._stores.allocator.prepared_bytes,
+            "awaited_bytes": self._stores.allocator.awaited_bytes,
             "connections": {role: roles.count(role) for role in roles},
             "pid": os.getpid(),
         }

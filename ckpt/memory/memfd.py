@@ -76,6 +76,19 @@ def create(nbytes: int, *, root: str = "/", reserve_bytes: int = RESERVE_BYTES, 
     The pages are on NUMA node `node` if possible. Raises SnapshotError if less than `reserve_bytes` would remain
     available.
     """
+    require_room(nbytes, reserve_bytes, root)
+    fd = memory_file("holdfast-arena", nbytes)
+    try:
+        resize(fd, 0, nbytes, node=node, root=root)
+        seal_size(fd)
+    except BaseException:
+        os.close(fd)
+        raise
+    return fd
+
+
+def require_room(nbytes: int, reserve_bytes: int, root: str = "/") -> None:
+    """Raise SnapshotError if less than `reserve_bytes` would remain available after allocating `nbytes`."""
     available = room(root)
     if nbytes > available.available_bytes - reserve_bytes:
         raise SnapshotError(
@@ -85,30 +98,33 @@ def create(nbytes: int, *, root: str = "/", reserve_bytes: int = RESERVE_BYTES, 
             reserve_bytes=reserve_bytes,
             limit=available.limit,
         )
-    fd = memory_file("holdfast-arena", nbytes)
-    try:
-        # fallocate reserves the memory or fails cleanly. Each page is then written once, because a first touch would
-        # cost a rank many times as much as its copy. write() releases the GIL, whereas madvise() would hold it.
-        with running_on(node, root), if_supported():
-            os.posix_fallocate(fd, 0, nbytes)
-        zeros = memoryview(bytes(min(_CHUNK_BYTES, nbytes)))
-        done = 0
-        while done < nbytes:
-            done += os.pwrite(fd, zeros[: nbytes - done], done)
-        seal_size(fd)
-    except BaseException:
-        os.close(fd)
-        raise
-    return fd
+
+
+def resize(fd: int, ready_bytes: int, nbytes: int, *, node: int | None, root: str = "/") -> None:
+    """Set the size of unsealed memory, and allocate its pages after the first `ready_bytes`."""
+    os.ftruncate(fd, nbytes)
+    if ready_bytes >= nbytes:
+        return
+    # fallocate reserves the memory or fails cleanly. Each page is then written once, because a first touch would cost a
+    # rank many times as much as its copy. Both calls lock the file, so only different buffers are filled in parallel.
+    with running_on(node, root), if_supported():
+        os.posix_fallocate(fd, ready_bytes, nbytes - ready_bytes)
+    zeros = memoryview(bytes(min(_CHUNK_BYTES, nbytes)))
+    while ready_bytes < nbytes:
+        ready_bytes += os.pwrite(fd, zeros[: nbytes - ready_bytes], ready_bytes)
+
+
+def numa_nodes() -> list[int]:
+    """Return the NUMA nodes that have CPUs."""
+    return _listed("/sys/devices/system/node/has_cpu")
 
 
 @contextlib.contextmanager
 def running_on(node: int | None, root: str = "/") -> Iterator[None]:
     """Confine this thread to the CPUs of a NUMA node, if it may use any, so that Linux allocates its pages there."""
-    listed = [] if node is None else _lines(os.path.join(root, f"sys/devices/system/node/node{node}/cpulist"))
-    spans = [span.split("-") for line in listed for span in line.split(",") if span]
+    listed = [] if node is None else _listed(os.path.join(root, f"sys/devices/system/node/node{node}/cpulist"))
     allowed = os.sched_getaffinity(0)
-    near = {cpu for cpu in allowed for span in spans if int(span[0]) <= cpu <= int(span[-1])}
+    near = allowed.intersection(listed)
     if near:
         os.sched_setaffinity(0, near)
     try:
@@ -215,6 +231,12 @@ def _lines(path: str) -> list[str]:
             return file.read().splitlines()
     except OSError:
         return []
+
+
+def _listed(path: str) -> list[int]:
+    """Return the numbers in a file such as "0-3,8"."""
+    spans = [span.split("-") for line in _lines(path) for span in line.split(",") if span]
+    return [number for span in spans for number in range(int(span[0]), int(span[-1]) + 1)]
 
 
 def _number(path: str) -> int | None:

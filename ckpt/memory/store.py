@@ -28,10 +28,11 @@ from typing import Any, Final
 from holdfast.proto.errors import HoldfastError, SnapshotCorrupt, SnapshotError, SnapshotIncomplete
 from holdfast.proto.linux import lacks_seal
 
+from .allocator import Allocator
 from .arena import BUFFERS, HEADER_BYTES, RESTORABLE, SPARES, BufferState
 from .budget import PARITY_SLOT, Budget, with_margin
 from .digest import DigestWorker, digest_while
-from .memfd import RESERVE_BYTES, MappedBuffer, create, read_only, room
+from .memfd import RESERVE_BYTES, MappedBuffer, read_only, room
 from .table import aligned
 
 
@@ -69,6 +70,7 @@ class ArenaStore:
     worker: DigestWorker
     counters: Counters
     changed: threading.Condition
+    allocator: Allocator
     version: int = 1
     """Incremented on every change that the manager observes. watch() waits for it to change."""
     _held: dict[tuple[int, int], _Held] = field(default_factory=dict)
@@ -77,7 +79,7 @@ class ArenaStore:
     _budget: Budget | None = None
     """Set once the declared memory was found to fit."""
     _reported: bool = False
-    _creating: threading.Lock = field(default_factory=threading.Lock)
+    _creating: dict[tuple[int, int], threading.Lock] = field(default_factory=dict)
 
     # ---- ranks --------------------------------------------------------------------------------------------
 
@@ -98,7 +100,8 @@ class ArenaStore:
             if self._budget is None or self._budget.needed_bytes != len(BUFFERS) * sum(self._expected.values()):
                 sizes = {slot: len(BUFFERS) * nbytes for slot, nbytes in self._expected.items()}
                 parity = sizes.pop(PARITY_SLOT, 0)
-                budget = Budget(len(sizes), sum(sizes.values()), parity, self._buffers_bytes(), room())
+                held_bytes = self._buffers_bytes() + self.allocator.prepared_bytes
+                budget = Budget(len(sizes), sum(sizes.values()), parity, held_bytes, room())
                 if self._budget is None:
                     budget.check()
                 self._budget = budget
@@ -123,7 +126,7 @@ class ArenaStore:
             fd = self._existing(slot, buffer, nbytes)
             if fd >= 0:
                 return fd
-            with self._creating:  # one at a time: each checks how much memory is left
+            with self._creating.setdefault((slot, buffer), threading.Lock()):
                 return self._create(slot, buffer, nbytes, node)
         except OSError as error:
             self.counters.refused += 1
@@ -142,13 +145,14 @@ class ArenaStore:
     def _create(self, slot: int, buffer: int, nbytes: int, node: int | None) -> int:
         if (fd := self._existing(slot, buffer, nbytes)) >= 0:  # another thread has just created it
             return fd
-        # A spare is optional, so it must leave room for the saver's copy and for the ranks of a lost host.
+        # A spare is optional, so it must leave room for the ranks of a lost host.
         reserve_bytes = RESERVE_BYTES + (self._buffers_bytes() if buffer in SPARES else 0)
         roomy = with_margin(nbytes, has_grown=(slot, buffer) in self._held)
-        if roomy <= room().available_bytes - reserve_bytes:
+        if roomy <= room().available_bytes + self.allocator.prepared_bytes - reserve_bytes:
             nbytes = roomy
         size = aligned(max(nbytes, 2 * HEADER_BYTES), HEADER_BYTES)
-        mapped = MappedBuffer(create(size, reserve_bytes=reserve_bytes, node=node), self.job, slot=slot, index=buffer)
+        fd = self.allocator.allocate(size, reserve_bytes=reserve_bytes, node=node)
+        mapped = MappedBuffer(fd, self.job, slot=slot, index=buffer)
         mapped.buffer.format()
         with self.changed:
             self._put(slot, buffer, mapped)
@@ -399,6 +403,7 @@ class ArenaStores:
 
     def __init__(self, job: str, worker: DigestWorker) -> None:
         self.counters = Counters()
+        self.allocator = Allocator()
         self.changed = threading.Condition()
         self._job, self._worker = job, worker
         self._stores: dict[int, ArenaStore] = {}
@@ -411,7 +416,9 @@ class ArenaStores:
             if trainer not in self._stores:
                 # Each store has its own range of versions, so that a watcher of the newest store notices a newer one.
                 first = (trainer << 40) + 1
-                self._stores[trainer] = ArenaStore(self._job, self._worker, self.counters, self.changed, first)
+                self._stores[trainer] = ArenaStore(
+                    self._job, self._worker, self.counters, self.changed, self.allocator, first
+                )
             return self._stores[trainer]
 
     def watch(self, trainer: int, since: int, wait_s: float) -> ArenaStore:

@@ -38,6 +38,7 @@ from .peers import Peers
 from .placement.redundancy import Placement
 from .rebuild import RebuildCounters, RebuildTurns, SlotRebuild
 from .record_relay import RecordRelay
+from .replacement_memory import replacement_buffers
 from .replicas import Replicas
 from .shared_page import ProtectedPageWriter
 from .store import ParityStore
@@ -232,6 +233,9 @@ class ParityService:
     def _reserve_later(self, placement: Placement, me: int) -> None:
         try:
             self._store.reserve(placement, me)
+            if sizes := replacement_buffers(placement, me):
+                with self._client() as client:
+                    client.prepare(sizes)
         except HoldfastError as error:
             self._encoder.error = str(error)
             log.warning("cannot reserve memory for parity: %s", error)

@@ -190,7 +190,7 @@ class ParityStore:
     def reserve(self, placement: Placement, me: int) -> int:
         """Allocate both buffers for `placement` and return their total size. Raises SnapshotError on failure."""
         duty = placement.parity_on(me)
-        room = _room(placement, me) if duty else 0
+        room = parity_room(placement, me) if duty else 0
         with self._lock:
             self._client.expect(PARITY_SLOT, room)
             self._client.admit()
@@ -368,7 +368,7 @@ class ParityStore:
         self._fill = None
         entries = self._chunks(placement)
         buffer = choose_buffer(self._kept(), self.keep, self.everywhere)
-        mapped = self._map(buffer, _room(placement, self._me))
+        mapped = self._map(buffer, parity_room(placement, self._me))
         self._last.pop(buffer, None)
         placed = mapped.buffer.begin(step, placement.digest(), number, entries, {"placement": number})
         named = {entry.name: entry for entry in placed}
@@ -436,7 +436,7 @@ class ParityStore:
         return mapped
 
 
-def _room(placement: Placement, me: int) -> int:
+def parity_room(placement: Placement, me: int) -> int:
     """Return the buffer size for everything that this host stores under `placement`."""
     slots = {chunk.slot for stripe, _ in placement.parity_on(me) for chunk in placement.stripes[stripe].data}
     return placement.parity_bytes(me) + 2 * len(placement.to_json()) + _TAIL_BYTES * (2 + len(slots))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import signal
 from collections.abc import Iterator
@@ -19,6 +20,13 @@ STEPS = 40
 HELD = SCRIPT.with_name("heldjob.py")
 LEASE_S = 5.0
 """The host lease of the tests that wait for it to expire. In the others, a starved host must not be declared lost."""
+TOKEN = "0123456789abcdef" * 2
+ASK = r"""
+import json, re, sys
+from holdfast.ckpt.memory.client import ManagerClient
+name, job = re.search(r"@((\S+)-smp-\S+)", open("/proc/net/unix").read()).groups()
+print(json.dumps(ManagerClient(name, job=job, token=sys.argv[1], role="admin").stats()))
+"""
 
 pytestmark = pytest.mark.skipif(Hosts.available() is not None, reason=f"no namespaces: {Hosts.available()}")
 
@@ -40,7 +48,15 @@ def run() -> Iterator[Any]:
         hosts = Hosts(size).__enter__()
         arguments = ["--steps", str(STEPS), "--step-seconds", "0.2", "--hurry", str(hosts.folder / "hurry")]
         nnodes = len(on) if on is not None else size
-        job = start_job(hosts, HELD, arguments, options=options_of(code, policy, lease_s), on=on, nnodes=nnodes)
+        job = start_job(
+            hosts,
+            HELD,
+            arguments,
+            options=options_of(code, policy, lease_s),
+            on=on,
+            nnodes=nnodes,
+            env={"HOLDFAST_TOKEN": TOKEN},
+        )
         opened.append((hosts, job))
         wait_for(lambda: is_protected(job) and steps_of(job) > 4, START_S, "parity")
         return job
@@ -58,6 +74,11 @@ def lose(job: HostJob, *indices: int) -> None:
             os.kill(pid, signal.SIGSTOP)
     for index in indices:
         job.hosts[index].kill()
+
+
+def manager_stats(host):
+    """The query runs on the host, because its sockets are not visible elsewhere."""
+    return json.loads(host.run(host.python(ASK, TOKEN), deadline_s=END_S))
 
 
 def finish(job: HostJob, only: set[int] | None = None) -> HostsEnded:
@@ -173,7 +194,11 @@ def test_a_spare_takes_the_ranks_of_a_lost_host(run: Any, unbroken: Any) -> None
     job = run("2+1", 4, on=range(3))
     spare = job.start(3)
     wait_for(lambda: "ready to take ranks" in spare.err.read_text(), START_S, "the spare")
+    wait_for(lambda: manager_stats(job.hosts[3])["prepared_bytes"], START_S, "its memory")
     lose(job, 1)
+    wait_for(lambda: count(job, "recovery") and is_protected(job), END_S, "parity on the spare")
+    stats = manager_stats(job.hosts[3])
+    assert (stats["awaited_bytes"], stats["prepared_bytes"]) == (0, 0), "it had all that it needed, and kept no more"
     ended = finish(job, only={0, 2, 3})
     assert ended.code == 0, ended.err
     assert compare(ended, unbroken) == []

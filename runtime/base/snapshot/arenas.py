@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import contextlib
 import logging
+from functools import partial
 
 from holdfast.ckpt.memory.budget import NO_ROOM_ADVICE
 from holdfast.ckpt.memory.client import ManagerClient
 from holdfast.ckpt.parity.client import PARITY_SLOT
-from holdfast.proto.errors import ConfigError, PeerLost, SnapshotError
+from holdfast.proto.errors import ConfigError, HoldfastError, PeerLost, SnapshotError
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase
 from holdfast.proto.log import terminal
@@ -30,6 +31,7 @@ from .replica_shards import capture
 log = logging.getLogger(__name__)
 
 _TIMEOUT_S = 10.0
+_PARALLEL_BYTES = 16 << 20
 
 
 def connect_manager(session: Session, store: int) -> ManagerClient:
@@ -153,7 +155,11 @@ class Arenas:
                     terminal.info(line)
             # A smaller buffer from another plan holds the state to resume from. It grows when it is overwritten.
             smaller = {b.index for b in client.list() if b.slot == self._slot and b.whole and b.nbytes < nbytes}
-            for buffer in sorted(self.table.main.keys() - self._buffers.keys() - smaller):
+            missing = sorted(self.table.main.keys() - self._buffers.keys() - smaller)
+            if len(missing) > 1 and nbytes > _PARALLEL_BYTES:
+                node = numa_node(self._device.device)
+                in_background(partial(self._request, missing[-1], nbytes, node), "holdfast-allocate")
+            for buffer in missing:
                 self.buffer(buffer, nbytes)
             self.host_bytes = client.held_bytes()
         except SnapshotError as error:
@@ -162,6 +168,11 @@ class Arenas:
             log.warning("the snapshot manager is not available yet: %s", error)
         if self._deferred:
             self._session.lease.renew(Phase.RECOVERING)
+
+    def _request(self, index: int, nbytes: int, node: int | None) -> None:
+        """Have a buffer allocated beside the other. The main thread's request waits for it, and reports any error."""
+        with contextlib.suppress(HoldfastError), connect_manager(self._session, self._session.trainer) as client:
+            client.arena(self._slot, index, nbytes, node).close()
 
     def prepare(self, step: int, *, parity: bool) -> None:
         """Prepare the buffers for a generation that resumes after `step`. Raises ConfigError."""
