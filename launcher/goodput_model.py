@@ -108,6 +108,26 @@ class Forecast:
     """Fraction of time lost to each cause. Goodput is the product of 1 minus each fraction."""
 
 
+@dataclass(frozen=True, slots=True)
+class StopForecast:
+    """Whether a stopped job saves its state within its grace period."""
+
+    grace_s: float
+    needed_s: float
+    """The time to end the step, snapshot it and write it."""
+    fits: bool
+    needed_disk_rate: float
+    """The rate in GB/s per host at which it would just fit."""
+
+
+def forecast_stop(work: Workload, costs: LayerCosts, grace_s: float) -> StopForecast:
+    """Predict a stop at the start of a step. The ranks get a quarter of the grace period to snapshot that step."""
+    share_gb = work.state / work.hosts / 1e9
+    settle_s = min(work.step_s + share_gb / work.ranks_per_host / costs.copy_rate, grace_s / 4)
+    needed_s = settle_s + share_gb / costs.disk_rate
+    return StopForecast(grace_s, needed_s, needed_s <= grace_s, share_gb / (grace_s - settle_s))
+
+
 def codes_for(hosts: int) -> list[Redundancy]:
     """The usual redundancies, fitted to this number of hosts."""
     return list(dict.fromkeys([NONE, *(Redundancy(k, m).fitted(hosts) for k, m in CODES)]))

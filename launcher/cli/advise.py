@@ -76,6 +76,7 @@ def _parser() -> argparse.ArgumentParser:
     add(
         "--memory", type=size_argument, metavar="SIZE", help="RAM per host for snapshots and parity (default: no limit)"
     )
+    add("--checkpoint-grace", **time, default=20.0, help="time from a stop signal to the kill (default: 20s)")
     add = parser.add_argument_group("expected failures across the job per 30 days").add_argument
     for what in ("rank", "host", "rack"):
         add(f"--{what}-failures", type=not_negative, metavar="N", help=f"number of {what} failures (default: 0)")
@@ -210,6 +211,19 @@ def describe(found: Sequence[Forecast], best: Forecast, memory: int | None) -> l
     ]
 
 
+def describe_stop(stop: goodput.StopForecast, disk_rate: float) -> str:
+    """Say whether a stopped job can save, and what it would need otherwise."""
+    facts = (
+        f"--checkpoint-grace {stop.grace_s:g}s: it needs about {stop.needed_s:,.1f} s at --disk-rate {disk_rate:.3g}"
+    )
+    if stop.fits:
+        return f"A stopped job can save within {facts}."
+    return (
+        f"A stopped job cannot save within {facts}.\nIt would lose the steps since its last checkpoint. Raise that "
+        f"option and the scheduler's grace period, or write {stop.needed_disk_rate:.3g} GB/s per host."
+    )
+
+
 def main(argv: Sequence[str]) -> int:
     """Entry point of `holdfast advise`; returns the exit code."""
     parser = _parser()
@@ -228,10 +242,12 @@ def main(argv: Sequence[str]) -> int:
             f"no choice fits --memory: each host needs at least {human(min(one.memory for one in found))}"
         )
     best = goodput.best_of(fitting)
+    stop = goodput.forecast_stop(work, costs, arguments.checkpoint_grace)
     if arguments.json:
-        print(json.dumps({"job": work, "costs": costs, "best": best, "choices": found}, default=asdict))
+        print(json.dumps({"job": work, "costs": costs, "best": best, "choices": found, "stop": stop}, default=asdict))
     else:
         print("\n".join(describe(found, best, arguments.memory)))
         if work.host_failures and not work.rack_failures:
             print("This assumes that hosts fail independently. If they share power or a switch, pass --rack-failures.")
+        print(describe_stop(stop, costs.disk_rate))
     return 0

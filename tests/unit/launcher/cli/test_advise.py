@@ -80,3 +80,27 @@ def test_the_best_is_the_cheapest_that_survives(words: str, best: set[str], caps
 def test_bad_arguments_are_one_line(words: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main([*JOB, *words.split()]) == 2
     assert len(capsys.readouterr().err.splitlines()) == 1
+
+
+def test_the_advice_says_whether_a_stopped_job_can_save(capsys):
+    job = [
+        "advise",
+        "--hosts",
+        "2",
+        "--state",
+        "200e9",
+        "--step",
+        "4s",
+        "--rank-failures",
+        "9",
+        "--copy-rate",
+        "12.5",
+        "--checkpoint-grace",
+        "45s",
+    ]
+    assert main([*job, "--disk-rate", "2", "--json"]) == 0
+    stop = json.loads(capsys.readouterr().out)["stop"]
+    assert stop == {"grace_s": 45, "needed_s": 4 + 1 + 50, "fits": False, "needed_disk_rate": 2.5}
+    for rate, verdict in (("2.4", "cannot"), ("2.5", "can")):
+        assert main([*job, "--disk-rate", rate]) == 0
+        assert f"A stopped job {verdict} save within --checkpoint-grace 45s" in capsys.readouterr().out
