@@ -3,7 +3,7 @@
     shared_page         memory shared with the ranks: the due step and the saver's heartbeat
     interval            when the next checkpoint is due, by steps or by time
     step_selection      which step to save, under which name, and from which host
-    snapshot_copy       verified copy from the arenas into the saver's own memory
+    local_share         the ranks' snapshots, verified and read in place
     compose             the ranks' shares combined into the tensors and metadata of one universal checkpoint
     disk_space          early pruning when the disk is full
     store               the folder of checkpoints: local_store or object_store

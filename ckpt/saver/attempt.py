@@ -3,11 +3,11 @@
     runs/.step-00000010.tmp-RUN-ID@HOST/    created by the leader, which also removes it whatever the outcome
       HOST.held-N       complete snapshots on this host, by slot; republished on change     every host
       HOST.parity       the address of its parity service, if it can decode lost shares     every host
-      HOST.choice       the step, and the host that copies each slot's share                the leader
+      HOST.choice       the step, and the host that provides each slot's share              the leader
       HOST.informed     it has read a choice whose step is already saved                    every host
-      HOST.shares       descriptions of the copied shares, without tensor data              chosen hosts
+      HOST.shares       descriptions of its shares, without tensor data                     chosen hosts
       HOST.part/        this host's part of the checkpoint, durable
-      HOST.beat-N       heartbeat: replaces N-1 every second while the host takes part
+      HOST.beat-N-M     heartbeat, after M blocks of work: replaces the previous one every second
       HOST.failed-WHY   an empty file, so that it fits on a full disk
       checkpoint/       merged by the leader, and committed by renaming it to runs/step-00000010
 
@@ -17,7 +17,7 @@ HOST.part is the manifest of what a host has uploaded.
 RUN identifies the run of the job and HOST one saver process, so files from an earlier run or from a restarted saver are
 never mistaken for part of this attempt. The protocol needs neither locks nor synchronized clocks: a file appears
 with its complete content and never changes, every poll lists the folder again, and the waiting host measures
-silence with its own clock.
+silence with its own clock, which stands still while the storage keeps that host waiting too.
 
 Invariant: no host waits longer than SILENT_S for a host without heartbeats, or waits for a removed attempt.
 """
@@ -41,11 +41,13 @@ from ..remote.retry import UnavailableError, within
 from ..universal.disk import Disk, explained, if_readable
 from ..universal.retention import leftovers
 from .board import board_at
+from .local_share import Overwritten
 from .step_selection import BRIEF_S, Holdings, name_of
 
 BEAT_S: Final = 1.0
 SILENT_S: Final = 10.0
 POLL_S: Final = 0.2
+_OVERWRITTEN: Final = "overwritten"
 _REASON_MAX: Final = 120
 """A file name is limited to 255 bytes."""
 
@@ -67,7 +69,8 @@ def begun(folder: Place, run: str) -> list[Place]:
 class Attempt:
     """One host's side of an attempt. As a context manager it sends heartbeats and publishes its own failure."""
 
-    def __init__(self, folder: Place, host: str, disk: Disk) -> None:
+    def __init__(self, folder: Place, host: str, disk: Disk, on_progress: Callable[[], None] = lambda: None) -> None:
+        """`on_progress` is called from any thread when some host is seen to have done more work."""
         self.folder: Final = folder
         self.id: Final = folder.name.partition("@")[0].rpartition("-")[2]
         self.leader: Final = folder.name.partition("@")[2]
@@ -75,6 +78,11 @@ class Attempt:
         self._board = board_at(folder, disk)
         self._held: tuple[int, Holdings] = (0, {})
         self._seen: dict[str, tuple[str, float]] = {}  # host -> its last heartbeat, and when that was first seen
+        self._on_progress = on_progress
+        self._blocks = 0
+        self._all_blocks = 0
+        self._clock = (time.monotonic(), 0.0)  # when waited_s() was last called, and its result
+        self._polls = 0
         self._looked_s = 0.0
         self._left = threading.Event()
         self._beats = threading.Thread(target=self._beat, name="saver-attempt", daemon=True)
@@ -95,10 +103,14 @@ class Attempt:
             self._held = count + 1, held
 
     def _beat(self) -> None:
+        previous = ""
         for count in itertools.count(1):
+            name = f"{self.host}.beat-{count:09}-{self._blocks}"
             with contextlib.suppress(OSError):  # the other hosts notice the missing heartbeat
-                self._board.touch(f"{self.host}.beat-{count:09}")
-                self._board.unlink(f"{self.host}.beat-{count - 1:09}")
+                self._board.touch(name)
+                if previous:
+                    self._board.unlink(previous)
+            previous = name
             if self._left.wait(BEAT_S):
                 return
 
@@ -126,6 +138,7 @@ class Attempt:
 
     def gather(self, what: str, hosts: Collection[str], meanwhile: Callable[[], None] = lambda: None) -> None:
         """Wait until all `hosts` have published `what`. Raises the errors of names() and check()."""
+        self._polls = 0
         while True:
             names = self.names()
             missing = [host for host in hosts if f"{host}.{what}" not in names]
@@ -136,12 +149,18 @@ class Attempt:
             self.pause()
 
     def check(self, names: Iterable[str], awaited: Iterable[str] = ()) -> None:
-        """Raise PeerLost if any host has failed or an awaited host has gone silent."""
+        """Raise PeerLost if any host has failed or an awaited host has gone silent, or another host's Overwritten."""
         for name in names:
             host, failed, reason = name.partition(".failed-")
+            if reason == _OVERWRITTEN:
+                raise Overwritten("a snapshot was overwritten while it was read", host=_shown(host))
             if failed:
                 raise PeerLost(reason, host=_shown(host))
-        beats, now = _newest(names, "beat"), time.monotonic()
+        beats = _newest(names, "beat")
+        if (blocks := sum(int(beat.rpartition("-")[2]) for beat in beats.values())) > self._all_blocks:
+            self._all_blocks = blocks
+            self._on_progress()
+        now = self.waited_s()
         for host in awaited:
             beat, since = self._seen.setdefault(host, ("", now))
             if beats.get(host, "") != beat:
@@ -149,15 +168,25 @@ class Attempt:
             elif now - since > SILENT_S:
                 raise PeerLost("a host was lost while a checkpoint was being written", host=_shown(host))
 
-    def wanted(self) -> None:
-        """Raise if the attempt is over or has failed, so that writers stop (any thread). Checks once a second."""
+    def waited_s(self) -> float:
+        """A clock for polling loops. A pause of the storage, which delays the other hosts too, hardly advances it."""
+        called_s, total_s = self._clock
+        now_s = time.monotonic()
+        self._clock = now_s, total_s + min(now_s - called_s, SILENT_S / 4)
+        return self._clock[1]
+
+    def advance(self) -> None:
+        """Count a block of work (any thread). Within a second, it raises if the attempt is over or has failed."""
+        self._blocks += 1
+        self._on_progress()
         if time.monotonic() - self._looked_s > BEAT_S:
             self._looked_s = time.monotonic()
             self.check(self.names())
 
     def pause(self) -> None:
-        """Wait before the next poll."""
-        self._left.wait(POLL_S)
+        """Wait before the next poll. The first polls follow quickly, because a stopped job has little time."""
+        self._polls += 1
+        self._left.wait(POLL_S * min(1.0, self._polls / 20))
 
     # ---- context manager -------------------------------------------------------------------------------
 
@@ -171,6 +200,8 @@ class Attempt:
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if isinstance(error, HoldfastError) and not isinstance(error, PeerLost):  # PeerLost is not this host's failure
             reason = re.sub(r"[^\w ,-]+", " ", error.message)[:_REASON_MAX]
+            if isinstance(error, Overwritten):
+                reason = _OVERWRITTEN
             with contextlib.suppress(OSError):  # the others then notice that its heartbeats stop
                 self._board.touch(f"{self.host}.failed-{reason}")
         self._left.set()

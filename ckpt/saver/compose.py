@@ -36,8 +36,8 @@ from ..universal.model import ParamGroup, Role
 from ..universal.model_names import MODEL_NAMES
 from ..universal.write.save import Part
 from ..universal.write.writer import Details
+from .local_share import Taken
 from .share_description import Description, is_setting
-from .snapshot_copy import Taken
 
 STEP_FORMATS: Final = {"F32": "<f", "F64": "<d", "I64": "<q", "I32": "<i"}
 

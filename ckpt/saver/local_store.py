@@ -6,13 +6,15 @@ import contextlib
 import logging
 import os
 import shutil
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 from holdfast.proto.errors import ConfigError
 
+from ..memory.memfd import room
+from ..memory.parallel import usable_cpus
 from ..remote.location import Place
 from ..universal.disk import Disk, explained
 from ..universal.errors import CheckpointError
@@ -21,19 +23,26 @@ from ..universal.model import Checkpoint
 from ..universal.open import open_checkpoint
 from ..universal.retention import committed, prune, remove_hidden, write_latest
 from ..universal.write.journal import Journal
-from ..universal.write.save import Part, save_universal
+from ..universal.write.save import GATHERED_BYTES, Part, put_parts, save_universal
 from ..universal.write.writer import Assembled, Details, WriteOptions, Writer
 from .attempt import Attempt
 from .disk_space import is_disk_full, may_not_fit
+from .local_share import Reading
 from .parts import Work, merge, renamed
 from .step_selection import NAME, committed_steps, name_of
 
 log = logging.getLogger("holdfast.saver")
 
+THREADS_MAX: Final = 8
 _REMEDY: Final = (
     "use a file system that can write at any offset, sync and rename files, or for a mounted bucket its s3:// or "
     "gs:// URL"
 )
+
+
+def thread_count(cpus: int, available_bytes: int) -> int:
+    """The number of threads that write. Each may hold two blocks that it rearranges or decodes."""
+    return max(2, min(THREADS_MAX, cpus, available_bytes // (4 * GATHERED_BYTES)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,13 +72,20 @@ class LocalStore:
         steps = self.steps()
         return bool(steps) and (was_full or may_not_fit(self.folder / name_of(max(steps))))
 
-    def save(self, step: int, parts: Sequence[Part], details: Details) -> Checkpoint:
-        options = WriteOptions(archive=self.archive)
-        return save_universal(self.folder / name_of(step), parts, details, options, self.disk)
+    def save(self, step: int, parts: Sequence[Part], reading: Reading, details: Callable[[], Details]) -> Checkpoint:
+        return self._write(self.folder / name_of(step), parts, reading, details)
 
-    def write_part(self, attempt: Attempt, step: int, parts: Sequence[Part], writer: int) -> None:
-        options = WriteOptions(id=attempt.id, archive=self.archive)
-        save_universal(str(attempt.folder / f"{attempt.host}.part"), parts, options=options, disk=self.disk)
+    def write_part(self, attempt: Attempt, step: int, parts: Sequence[Part], reading: Reading, writer: int) -> None:
+        self._write(self.folder / attempt.folder.name / f"{attempt.host}.part", parts, reading, Details, attempt.id)
+
+    def _write(
+        self, target: Path, parts: Sequence[Part], reading: Reading, details: Callable[[], Details], part_id: str = ""
+    ) -> Checkpoint:
+        jobs = thread_count(usable_cpus(), room().available_bytes)
+        with Writer(target, WriteOptions(id=part_id, archive=self.archive, jobs=jobs), self.disk) as writer:
+            put_parts(writer, parts, reading.advance)
+            reading.finish()
+            return writer.commit(details())
 
     def commit_parts(self, attempt: Attempt, step: int, work: Work, details: Details) -> Checkpoint:
         staging = self.folder / attempt.folder.name

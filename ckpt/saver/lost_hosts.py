@@ -104,4 +104,4 @@ class LostHosts:
     def decode(self, attempt: Attempt, step: int, slots: Collection[int]) -> list[DecodedShare]:
         """Open and verify these lost shares. Raises SnapshotError."""
         survivors = self.survey() if slots else Survivors()
-        return [DecodedShare(survivors.open(slot, step), attempt.wanted) for slot in slots]
+        return [DecodedShare(survivors.open(slot, step), attempt.advance) for slot in slots]

@@ -2,8 +2,8 @@
 
     leader        a step is due ──▶ rank 0 names the step that all ranks retain ──▶ start an attempt (attempt.py)
     every host    publish the steps that it has
-    leader        choose the step, and the host that copies each rank's share
-    every host    copy ▸ describe ──▶ compose ▸ assign (the same result on all hosts, parts.py) ──▶ write its part
+    leader        choose the step, and the host that provides each rank's share
+    every host    open ▸ describe ──▶ compose ▸ assign (the same result on all hosts, parts.py) ──▶ write its part
     leader        merge ▸ MANIFEST ▸ COMMIT ▸ rename ▸ latest ▸ prune
 
 The leader is the host that has rank 0's state in memory, because rank 0 reads the due step only from that host's page.
@@ -44,16 +44,15 @@ from ..selection import tiles_of
 from ..universal.disk import Disk
 from ..universal.errors import CheckpointError, ObjectStoreError
 from ..universal.write.save import GATHERED_BYTES, Part, gathered
-from ..universal.write.writer import Details
 from .attempt import POLL_S, SILENT_S, Attempt, attempt_name, begun
-from .compose import compose
+from .compose import Composed, compose
 from .decoded_share import DecodedShare
+from .local_share import Reading, Taken, take
 from .lost_hosts import LostHosts
 from .parts import Work, assign, written_as
 from .service import Options, Saver, interrupted
 from .share_description import Description, RemoteBytes, describe
 from .shared_page import SaverPage
-from .snapshot_copy import Taken, free, take
 from .step_selection import Choice, Holdings, choose_last, common, holders, holdings
 
 log = logging.getLogger("holdfast.saver")
@@ -240,37 +239,34 @@ class MultiHostSaver(Saver):
                 attempt.gather("end", [leader])  # never published: the wait ends when the folder or the leader is gone
         except HoldfastError as error:
             log.info("%s: %s", folder.name, error)
+        self._page.reading = NO_STEP
         return last
 
-    def _write_part(self, attempt: Attempt, choice: Choice) -> tuple[Details, Work, float]:
-        """Copy this host's assigned shares and write its part.
-
-        Returns the checkpoint's details, the work of all hosts, and the time at which all had finished copying.
-        """
+    def _write_part(self, attempt: Attempt, choice: Choice) -> tuple[Composed, Work]:
+        """Write this host's part. Returns the checkpoint's description, and the work of all hosts."""
         client = self._need_client()
         step = choice.step
         hosts = choice.hosts
         slots = {slot for slot, host in hosts.items() if host == self._host}
         taken = take(client, step, self._under(client.list()), slots.difference(choice.decoded))
-        try:
+        with Reading(client, taken, attempt.advance) as reading:
             ours: list[Taken | DecodedShare] = [*taken]
             ours += self._lost.decode(attempt, step, slots.intersection(choice.decoded))
-            attempt.publish("shares", [describe(share) for share in ours])
+            descriptions = []
+            for share in ours:
+                descriptions.append(describe(share))
+                reading.advance()
+            attempt.publish("shares", descriptions)
             chosen = sorted(set(hosts.values()))
             attempt.gather("shares", chosen)
-            copied = time.monotonic()
-            self._page.due = NO_STEP
-            shares = [Description.of(value) for host in chosen for value in attempt.read(host, "shares")]
-            composed = compose(shares, job=self._options.job, time_s=time.time())
-            # The page holds only the recent validation losses, which a long write would outlast.
-            metric = self._metric(composed, step, last=choice.last) if attempt.leader == self._host else None
+            shares = [value for host in chosen for value in attempt.read(host, "shares")]
+            self._begin_write(step, is_in_place=any(share["in_place"] for share in shares))
+            composed = compose([*map(Description.of, shares)], job=self._options.job, time_s=time.time())
             work = assign(composed.parts, hosts)
             if self._host in work:
-                own = list(_own(attempt, work[self._host], {share.slot: share for share in ours}))
-                self._store.write_part(attempt, step, own, chosen.index(self._host))
-            return composed.rated(metric), work, copied
-        finally:
-            free(taken)
+                own = list(_own(work[self._host], {share.slot: share for share in ours}))
+                self._store.write_part(attempt, step, own, reading, chosen.index(self._host))
+            return composed, work
 
     # ---- the leader-----------------------------------------------------------------------------------
 
@@ -292,7 +288,7 @@ class MultiHostSaver(Saver):
         try:
             self._lost.check_side()
             self._prepare_folder()
-            with Attempt(folder, self._host, self._disk) as attempt:
+            with Attempt(folder, self._host, self._disk, self._advanced) as attempt:
                 choice = self._choose(attempt, step, last=last)
                 step = choice.step
                 if last:
@@ -303,8 +299,9 @@ class MultiHostSaver(Saver):
                     self._lost.check_side(decodes=bool(choice.decoded))
                     self._failures[step] += 1
                 attempt.publish("choice", choice.to_json())
-                details, work, copied = self._write_part(attempt, choice)
+                composed, work = self._write_part(attempt, choice)
                 attempt.gather("part", work)
+                details = self._details(composed, step, last=last)
                 self._lost.check_side(decodes=bool(choice.decoded))
                 checkpoint = self._store.commit_parts(attempt, step, work, details)
         except HoldfastError as error:
@@ -316,24 +313,26 @@ class MultiHostSaver(Saver):
             self._remove(folder.name)
             return self._lead(step, last=last)  # saves a later step if the ranks have overwritten this one
         finally:
+            self._page.reading = NO_STEP
             self._remove(folder.name)
         del self._failures[step]
-        self._written(step, checkpoint, started=started, copied=copied)
+        self._written(step, checkpoint, started=started)
         return True
 
     def _choose(self, attempt: Attempt, step: int, *, last: bool) -> Choice:
-        """Choose the step and the host that copies each slot's share, once the answering hosts cover all slots.
+        """Choose the step and the host that provides each slot's share, once the answering hosts cover all slots.
 
         After a recovery, rank 0 may hold an older step that a rank rebuilt on another host does not have.
         """
         # Only the deadline grows with the state size: a scheduler's grace period does not wait for the newest step.
-        start, allowance = time.monotonic(), allowance_s(self._need_client().held_bytes()) * COPY_SHARE
+        start = attempt.waited_s()
+        allowance = allowance_s(self._need_client().held_bytes()) * COPY_SHARE
         deadline, older_at = start + allowance + GATHER_S, start + min(NEWEST_S, GATHER_S / 2)
         while True:
             names = attempt.names()
             held = {**attempt.held(names), self._host: self._held()}
             if last:
-                choice = self._choose_last(attempt, held, step, accepts_older=time.monotonic() > older_at)
+                choice = self._choose_last(attempt, held, step, accepts_older=attempt.waited_s() > older_at)
                 if choice is not None:
                     return choice
             elif steps := [found for found in common(held.values(), self._slots) if found >= self._due.step]:
@@ -348,7 +347,7 @@ class MultiHostSaver(Saver):
                 raise SnapshotIncomplete("the job is ending")
             if self._is_overtaken() or (not last and self._page.duty is not SaveDuty.NONE):
                 raise SnapshotIncomplete("the job has lost or regained a host")
-            if time.monotonic() > deadline:
+            if attempt.waited_s() > deadline:
                 ranks = [slot for slot in self._slots if not any(step in one.get(slot, ()) for one in held.values())]
                 raise PeerLost("no reachable saver has the state of some ranks", step=step, ranks=ranks)
             attempt.pause()
@@ -386,9 +385,7 @@ def _inform(attempt: Attempt, step: int, hosts: Collection[str]) -> None:
         attempt.gather("informed", {*hosts} - {attempt.host})
 
 
-def _own(
-    attempt: Attempt, chosen: list[tuple[Part, int, int]], shares: Mapping[int, Taken | DecodedShare]
-) -> Iterator[Part]:
+def _own(chosen: list[tuple[Part, int, int]], shares: Mapping[int, Taken | DecodedShare]) -> Iterator[Part]:
     """Yield the parts that this host writes, backed by its own memory or by parity."""
     for part, start, stop in chosen:
         assert isinstance(part.data, RemoteBytes)
@@ -400,7 +397,7 @@ def _own(
         stride = GATHERED_BYTES // ITEM_BYTES[entry.dtype] if is_streamed else max(count, 1)
         for low in range(0, max(count, 1), stride):
             high = min(low + stride, count)
-            data = partial(_bytes, attempt, share, entry, part, start + low, start + high)
+            data = partial(_bytes, share, entry, part, start + low, start + high)
             yield Part(plan.name, plan.state, plan.dtype, plan.shape, low, high, data, plan.role)
 
 
@@ -409,11 +406,8 @@ def _is_gathered(entry: ArenaEntry, part: Part) -> bool:
     return bool(part.selection and entry.selection and part.selection != entry.selection)
 
 
-def _bytes(
-    attempt: Attempt, share: Taken | DecodedShare, entry: ArenaEntry, part: Part, start: int, stop: int
-) -> memoryview:
-    """Return the part's box, or elements [start, stop) of its tensor. Raises if the attempt is over or has failed."""
-    attempt.wanted()
+def _bytes(share: Taken | DecodedShare, entry: ArenaEntry, part: Part, start: int, stop: int) -> memoryview:
+    """Return the part's box, or elements [start, stop) of its tensor."""
     item = ITEM_BYTES[entry.dtype]
     if _is_gathered(entry, part):
         data = share.view(entry)

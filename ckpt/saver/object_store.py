@@ -21,6 +21,7 @@ from ..universal.write.upload import upload_payload
 from ..universal.write.writer import Details
 from .attempt import Attempt
 from .board import ObjectBoard
+from .local_share import Reading
 from .parts import Work, merge
 from .shared_page import LISTED_STEPS
 from .step_selection import BRIEF_S, NAME, committed_steps, name_of, trainer_folders
@@ -87,14 +88,20 @@ class ObjectStore:
     def needs_room(self, *, was_full: bool) -> bool:
         return False
 
-    def save(self, step: int, parts: Sequence[Part], details: Details) -> Checkpoint:
-        payload = upload_payload(self._folder / name_of(step), parts, checkpoint_id=new_id(), archive=self._archive)
-        return self._commit(step, payload, details)
+    def save(self, step: int, parts: Sequence[Part], reading: Reading, details: Callable[[], Details]) -> Checkpoint:
+        payload = self._upload(step, parts, reading, new_id(), 0)
+        return self._commit(step, payload, details())
 
-    def write_part(self, attempt: Attempt, step: int, parts: Sequence[Part], writer: int) -> None:
+    def write_part(self, attempt: Attempt, step: int, parts: Sequence[Part], reading: Reading, writer: int) -> None:
+        attempt.publish("part", json.loads(encode(self._upload(step, parts, reading, attempt.id, writer))))
+
+    def _upload(self, step: int, parts: Sequence[Part], reading: Reading, attempt: str, writer: int) -> Checkpoint:
         target = self._folder / name_of(step)
-        part = upload_payload(target, parts, checkpoint_id=attempt.id, writer=writer, archive=self._archive)
-        attempt.publish("part", json.loads(encode(part)))
+        payload = upload_payload(
+            target, parts, checkpoint_id=attempt, writer=writer, archive=self._archive, on_block=reading.advance
+        )
+        reading.finish()
+        return payload
 
     def commit_parts(self, attempt: Attempt, step: int, work: Work, details: Details) -> Checkpoint:
         target = self._folder / name_of(step)

@@ -1,10 +1,10 @@
-"""The checkpoint saver's main loop: wait for a due step, copy it, write it, report it and prune.
+"""The checkpoint saver's main loop: wait for a due step, write it, report it and prune.
 
-    watch snapshots ──▶ pick ──▶ copy (ranks retain the step) ──▶ nothing is due ──▶ compose ▸ write ▸ latest ▸ prune
-          ▲                                                                                            │
-          └──────────────────────── due = one interval after the newest step ◀────────────────────────┘
+    watch snapshots ──▶ pick ──▶ compose ▸ write (ranks retain the step) ──▶ nothing is due ──▶ commit ▸ latest ▸ prune
+          ▲                                                                                             │
+          └──────────────────────── due = one interval after the newest step ◀─────────────────────────┘
 
-Nothing is due during a write, so training that outpaces the disk gets fewer checkpoints but never fewer snapshots. A
+The ranks retain the step for as long as the write makes progress. If they overwrite it, a later one is saved. Any other
 failure is reported and costs only that checkpoint. The loop ends on stop() or when the script moves to its next
 trainer, after a final checkpoint of the newest step that is complete on all ranks. Invariants:
 
@@ -38,12 +38,13 @@ from ..universal.errors import CheckpointError, StorageError
 from ..universal.model import Checkpoint
 from ..universal.objects import read_range
 from ..universal.retention import Candidate, leftovers, plan_prune, prune, write_latest
+from ..universal.write.writer import Details
 from .compose import Composed, compose
 from .disk_space import is_disk_full, plan_early_prune
 from .interval import DueStep, Interval
+from .local_share import Overwritten, Reading, Taken, ranks_of, take
 from .ownership import Claim
 from .shared_page import SaverPage
-from .snapshot_copy import Taken, free, ranks_of, take
 from .step_selection import (
     BRIEF_S,
     committed_steps,
@@ -59,7 +60,7 @@ log = logging.getLogger("holdfast.saver")
 
 BEAT_S: Final = 0.5
 WATCH_S: Final = 0.2
-"""How long stop() may go unnoticed."""
+"""How long a change of the shared page may go unnoticed."""
 QUIET_S: Final = 3.0
 """After this long without a new snapshot, the saver asks for changes only every `rest_s`."""
 RECONNECT_S: Final = 5.0
@@ -67,6 +68,8 @@ RECONNECT_S: Final = 5.0
 RETRY_S: Final = 0.1
 VALIDATION_S: Final = 60.0
 """Longest wait for the validation loss of a checkpoint's step. After that it is saved without a metric."""
+PATIENCE_NS: Final = 60_000_000_000
+"""Each write that loses its snapshot lets the next one stall for this much longer, so that any storage gets one."""
 _METRIC_BYTES_MAX: Final = 1 << 20
 
 
@@ -110,6 +113,7 @@ class Saver:
         self._report = report
         self._disk = disk or Disk()
         self._client: ManagerClient | None = None
+        self._watcher: ManagerClient | None = None  # stop() closes it to end a wait
         self._stopping = threading.Event()
         self._ended = threading.Event()
         self._slots: Collection[int] = range(options.world_size)
@@ -121,10 +125,16 @@ class Saver:
         self._due = DueStep(options.every, self._saved)
         self._last_reason = ""
         self._was_full = False
+        self._overwrites = 0
+        self._released_s = 0.0
+        self._losses: dict[int, float | None] = {}
+        """The step that is being saved, with its validation loss once that has been seen."""
 
     def stop(self) -> None:
-        """Make run() write the newest state and return. Safe to call from a signal handler."""
+        """Make run() write the newest state and return (any thread)."""
         self._stopping.set()
+        if (watcher := self._watcher) is not None:
+            watcher.close()
 
     def run(self) -> bool:
         """Run until stop() or until the snapshot manager is gone. Returns whether the newest state is on disk."""
@@ -140,7 +150,9 @@ class Saver:
                     break
                 was_paused = self._page.paused
                 try:
-                    version, buffers = self._need_client().watch(since, 0.0 if quiet else WATCH_S)
+                    self._need_client()
+                    self._watcher = self._watcher or self._connect()
+                    version, buffers = self._watcher.watch(since, 0.0 if quiet else WATCH_S)
                 except PeerLost:
                     if not self._reconnect():
                         return False
@@ -202,9 +214,9 @@ class Saver:
         """Wait for the agent to restart the snapshot manager. Returns False if it does not come back."""
         deadline = time.monotonic() + RECONNECT_S
         while not self._stopping.wait(RETRY_S) and time.monotonic() < deadline:
-            if self._client is not None:
-                self._client.close()
-                self._client = None
+            for client in filter(None, (self._client, self._watcher)):
+                client.close()
+            self._client = self._watcher = None
             with contextlib.suppress(PeerLost):
                 self._need_client()
                 return True
@@ -213,7 +225,15 @@ class Saver:
     def _beat(self) -> None:
         while not self._ended.is_set():
             self._page.beat_ns = time.monotonic_ns()
+            self._collect_loss()
             self._ended.wait(BEAT_S)
+
+    def _collect_loss(self) -> None:
+        """The page holds only the recent validation losses, which a long write would outlast (any thread)."""
+        losses = self._losses
+        for step in losses:
+            if (loss := self._page.validation(step, self._options.trainer)) is not None:
+                losses[step] = loss
 
     # ---- one checkpoint -------------------------------------------------------------------------------
 
@@ -254,7 +274,7 @@ class Saver:
         return max(damaged, default=NO_STEP) > max(self._newest_saved(), 0)
 
     def _save(self, step: int, buffers: tuple[BufferInfo, ...], *, last: bool = False) -> bool:
-        """Copy and write one step, then prune. Returns whether the checkpoint was written."""
+        """Write one step, then prune. Returns whether the checkpoint was written."""
         started = time.monotonic()
         try:
             taken = take(self._need_client(), step, buffers, self._slots)
@@ -264,40 +284,67 @@ class Saver:
             return False
         except (SnapshotError, PeerLost) as error:
             return self._failed(step, error)
-        copied = time.monotonic()
-        self._page.due = NO_STEP
         try:
-            checkpoint = self._write(step, taken, last=last)
+            with Reading(self._need_client(), taken, self._advanced) as reading:
+                self._begin_write(step, is_in_place=reading.is_in_place)
+                checkpoint = self._write(step, taken, reading, last=last)
         except HoldfastError as error:
             return self._failed(step, error)
         finally:
-            free(taken)
-        self._written(step, checkpoint, started=started, copied=copied)
+            self._page.reading = NO_STEP
+        self._written(step, checkpoint, started=started)
         return True
 
-    def _written(self, step: int, checkpoint: Checkpoint, *, started: float, copied: float) -> None:
+    def _begin_write(self, step: int, *, is_in_place: bool) -> None:
+        self._losses = {step: None}
+        self._collect_loss()
+        self._advanced()
+        self._page.reading = step
+        if not is_in_place:
+            self._release()
+
+    def _advanced(self) -> None:
+        """Report to the ranks that the write has made progress (any thread)."""
+        self._page.busy_ns = time.monotonic_ns() + self._overwrites * PATIENCE_NS
+
+    def _release(self) -> None:
+        """Let the ranks overwrite the step."""
+        if self._page.reading != NO_STEP:
+            self._page.due = self._page.reading = NO_STEP
+            self._released_s = time.monotonic()
+
+    def _written(self, step: int, checkpoint: Checkpoint, *, started: float) -> None:
+        self._overwrites = 0
         self._saved = max(self._saved, step)
         self._due = DueStep(self._options.every, max(self._saved, self._newest()))
         self._last_reason, self._page.failed = "", False
         self._page.write_s = time.monotonic() - started
         path, nbytes = checkpoint.root, sum(facts.nbytes for facts in checkpoint.files.values())
-        seconds = {"seconds": round(time.monotonic() - started, 3), "copy_seconds": round(copied - started, 3)}
+        seconds = {
+            "seconds": round(time.monotonic() - started, 3),
+            "copy_seconds": round(self._released_s - started, 3),
+        }
         self._report({"event": "checkpoint_written", "step": step, "path": str(path), "bytes": nbytes, **seconds})
         self._tidy(step)
 
-    def _write(self, step: int, taken: list[Taken], *, last: bool) -> Checkpoint:
+    def _write(self, step: int, taken: list[Taken], reading: Reading, *, last: bool) -> Checkpoint:
         composed = compose(taken, job=self._options.job, time_s=time.time())
+        details = partial(self._details, composed, step, last=last)
         self._prepare_folder()
         try:
-            details = composed.rated(self._metric(composed, step, last=last))
             try:
-                return self._store.save(step, composed.parts, details)
+                return self._store.save(step, composed.parts, reading, details)
             except StorageError as error:
                 if not self._made_room(error):
                     raise
-            return self._store.save(step, composed.parts, details)
+            return self._store.save(step, composed.parts, reading, details)
         finally:
             composed.parts.clear()  # views of memory that is about to be freed
+
+    def _details(self, composed: Composed, step: int, *, last: bool) -> Details:
+        """Return what the commit needs. Call it once all tensors are written, because it may wait for a validation."""
+        self._release()
+        return composed.rated(self._metric(composed, step, last=last))
 
     def _metric(self, composed: Composed, step: int, *, last: bool) -> float | None:
         """Return the checkpoint's metric: the validation loss if the job validates, otherwise the step's loss."""
@@ -310,7 +357,8 @@ class Saver:
         while page.validation(step, trainer) is None and time.monotonic() < deadline:
             if page.validated_after(step, trainer) or self._stopping.wait(RETRY_S):
                 break
-        return page.validation(step, trainer)
+        self._collect_loss()
+        return self._losses[step]
 
     def _newest(self) -> int:
         try:
@@ -326,6 +374,7 @@ class Saver:
         if isinstance(error, SnapshotIncomplete):
             log.info("step %d is incomplete: %s", step, error)
             self._due.step = step + 1
+            self._overwrites += isinstance(error, Overwritten)
             return False
         self._page.due, self._page.failed = NO_STEP, True
         self._due = DueStep(self._options.every, max(step, self._newest()))

@@ -1,4 +1,4 @@
-"""Describe a copied share without its tensor data, so that every host can compose the full checkpoint. No I/O.
+"""Describe a share without its tensor data, so that every host can compose the full checkpoint. No I/O.
 
     Taken (memory) ── describe() ──▶ JSON ──▶ Description ── compose() ──▶ parts whose data is RemoteBytes
 
@@ -10,12 +10,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from itertools import chain
 from typing import TYPE_CHECKING, Any, Final
 
+from ..memory.parallel import map_spans
 from ..memory.table import ArenaEntry
 from ..selection import from_json, to_json
 from ..universal.chunks import Buffer
-from .snapshot_copy import Taken
+from .local_share import Taken
 
 if TYPE_CHECKING:
     from .decoded_share import DecodedShare
@@ -26,7 +28,7 @@ SETTING_BYTES_MAX: Final = 4096
 
 @dataclass(frozen=True, slots=True)
 class RemoteBytes:
-    """Placeholder for an entry's bytes, which are in the memory of the host that copied the slot's share."""
+    """Placeholder for an entry's bytes, which are in the memory of the host that has the slot's share."""
 
     slot: int
     entry: ArenaEntry
@@ -81,10 +83,13 @@ def is_setting(entry: ArenaEntry) -> bool:
 
 def describe(taken: Taken | DecodedShare) -> dict[str, Any]:
     """Describe a share as JSON."""
+    entries = taken.entries
+    spans = map_spans(lambda span: [taken.digest(entries[index]) for index in span], range(len(entries)))
     rows = []
-    for e in taken.entries:
+    for e, digest in zip(entries, chain.from_iterable(spans), strict=True):
         scalar = (e.state == "step" and e.nbytes <= STEP_BYTES_MAX) or is_setting(e)
         small = taken.view(e).hex() if scalar else None
         place = [e.name, e.state, e.dtype, e.shape, e.start, e.stop, e.offset]
-        rows.append([*place, taken.digest(e).hex(), small, *to_json(e.selection)])
-    return {"slot": taken.slot, "step": taken.step, "metadata": taken.metadata, "entries": rows}
+        rows.append([*place, digest.hex(), small, *to_json(e.selection)])
+    in_place = isinstance(taken, Taken) and taken.source is not None
+    return {"slot": taken.slot, "step": taken.step, "metadata": taken.metadata, "entries": rows, "in_place": in_place}

@@ -2,6 +2,7 @@
 
     writer  words                meaning
     saver   DUE, BEAT_NS         first step for which a checkpoint is due; heartbeat
+    saver   READING, BUSY_NS     the step that it reads in place; the time of its last progress
     rank 0  LOSSES               validation loss of a step, which is known only after its snapshot has started
     rank 0  RESERVED             the step that is complete on every rank and retained for the saver
     saver   FAILED               the last attempt to write a checkpoint failed
@@ -49,6 +50,8 @@ class SaverWord(IntEnum):
     FAILED = 6
     LISTED = 7  # the trainer whose checkpoints follow; 0 until the store has answered
     CHECKPOINTS = 8  # LISTED_STEPS words, newest first: step + 1, or 0
+    READING = 12  # step + 1; 0 if none
+    BUSY_NS = 13  # monotonic clock
     PAUSED = 14
     WRITE_MS = 15  # 0 until a checkpoint is written
     LOSSES = 16  # a ring of VALIDATIONS pairs: the key of a trainer's step, or 0, and the bits of a double
@@ -95,6 +98,24 @@ class SaverPage:
     @beat_ns.setter
     def beat_ns(self, now_ns: int) -> None:
         self._words[SaverWord.BEAT_NS] = now_ns & _MASK
+
+    @property
+    def reading(self) -> int:
+        """The step of a checkpoint that is being written straight from the snapshots, or NO_STEP."""
+        return self._words[SaverWord.READING] - 1
+
+    @reading.setter
+    def reading(self, step: int) -> None:
+        self._words[SaverWord.READING] = step + 1
+
+    @property
+    def busy_ns(self) -> int:
+        """Monotonic time up to which the write counts as making progress."""
+        return self._words[SaverWord.BUSY_NS]
+
+    @busy_ns.setter
+    def busy_ns(self, until_ns: int) -> None:
+        self._words[SaverWord.BUSY_NS] = until_ns & _MASK
 
     @property
     def reserved(self) -> int:

@@ -15,6 +15,7 @@ from ..universal.model import Checkpoint
 from ..universal.write.save import Part
 from ..universal.write.writer import Details
 from .attempt import Attempt
+from .local_share import Reading
 from .local_store import LocalStore
 from .object_store import ObjectStore
 from .parts import Work
@@ -38,10 +39,10 @@ class CheckpointStore(Protocol):
     def needs_room(self, *, was_full: bool) -> bool:
         """Whether old checkpoints should be pruned before the next one is written."""
 
-    def save(self, step: int, parts: Sequence[Part], details: Details) -> Checkpoint:
-        """Write and commit a checkpoint from one host."""
+    def save(self, step: int, parts: Sequence[Part], reading: Reading, details: Callable[[], Details]) -> Checkpoint:
+        """Write and commit a checkpoint from one host. `details` is called once the reading has finished."""
 
-    def write_part(self, attempt: Attempt, step: int, parts: Sequence[Part], writer: int) -> None:
+    def write_part(self, attempt: Attempt, step: int, parts: Sequence[Part], reading: Reading, writer: int) -> None:
         """Make one host's part of a checkpoint durable, and then publish it. `writer` numbers the hosts."""
 
     def commit_parts(self, attempt: Attempt, step: int, work: Work, details: Details) -> Checkpoint:

@@ -124,7 +124,7 @@ class Disk:
         """Set the file's size and reserve its blocks where supported, so that a full disk is detected early."""
         if nbytes:
             with if_supported():
-                os.posix_fallocate(fd, 0, nbytes)
+                _fallocate(fd, nbytes)
         os.ftruncate(fd, nbytes)
 
     def pwrite(self, fd: int, data: memoryview, offset: int) -> None:
@@ -214,6 +214,16 @@ def write_back(fd: int, offset: int, nbytes: int) -> None:
     call = _sync_file_range()
     if call is not None:
         call(fd, offset, nbytes, _SYNC_FILE_RANGE_WRITE)
+
+
+def _fallocate(fd: int, nbytes: int) -> None:
+    """Unlike posix_fallocate(), this does not write every block where the file system lacks the call, as NFS 3 does."""
+    import ctypes
+
+    call = getattr(ctypes.CDLL(None, use_errno=True), "fallocate", None)
+    while call is not None and call(fd, 0, ctypes.c_int64(0), ctypes.c_int64(nbytes)):
+        if (number := ctypes.get_errno()) != errno.EINTR:
+            raise OSError(number, os.strerror(number))
 
 
 @functools.cache

@@ -18,6 +18,8 @@ from ..messages.rank import Keep
 
 STEP_MAX: Final = 1 << 52
 """A step limit that a float64 represents exactly. It marks a host that has no parity to store."""
+HELD_FOR_SAVER: Final = "its other buffer is retained until a checkpoint has been written from it"
+"""The obstacle to protection that a rank reports during each long write."""
 
 
 class Holdings(NamedTuple):
@@ -50,7 +52,7 @@ class Durability:
     placement: int = 0
     """Number of the placement of that parity; 0: the job has none."""
     due: int = NO_STEP
-    """The first step at or after this one that all ranks hold must be retained until the saver has copied it."""
+    """The first step at or after this one that all ranks hold must be retained until the saver has read it."""
     stalled: bool = False
     """Whether no host's parity is making progress."""
     every: int = 0

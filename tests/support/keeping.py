@@ -11,7 +11,7 @@ from pathlib import Path
 
 from holdfast.ckpt.memory.client import ManagerClient
 from holdfast.ckpt.saver.compose import compose
-from holdfast.ckpt.saver.snapshot_copy import free, take
+from holdfast.ckpt.saver.local_share import free, take
 from holdfast.ckpt.saver.step_selection import name_of
 from holdfast.ckpt.universal.write.save import save_universal
 from holdfast.proto.messages.rank import Fetched, Form, Participant, Source

@@ -11,7 +11,7 @@ thread when the bytes are needed. This runs in one process, so parts on other ho
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import partial
@@ -67,10 +67,8 @@ def save_universal(
     disk: Disk | None = None,
 ) -> Checkpoint:
     """Write the parts as one checkpoint at `root`. If they leave a gap, raise IncompleteError before writing."""
-    chosen = choose_parts(parts)
     with Writer(root, options, disk) as writer:
-        writer.begin(chosen)
-        _put_all(writer, chosen.values())
+        put_parts(writer, parts)
         return writer.commit(details)
 
 
@@ -121,16 +119,26 @@ def _in_rows(plan: TensorState, parts: Sequence[Part]) -> list[Part]:
     return found
 
 
-def _put_all(writer: Writer, chosen: Iterable[Chosen]) -> None:
-    """Write several tensors concurrently, so that digesting overlaps with disk I/O. The first error aborts the rest."""
+def put_parts(writer: Writer, parts: Sequence[Part], on_block: Callable[[], None] = lambda: None) -> None:
+    """Begin a write, and put several tensors at once. An error, also from `on_block`, aborts the rest."""
 
     def put(ranges: Chosen) -> None:
         for part, start, stop in ranges:
             if any(low < stop and start < high for low, high in writer.missing(part.name, part.state)):
-                writer.put(part.name, part.state, bytes_of(part, start, stop), (start, stop))
+                data = bytes_of(part, start, stop)
+                item = ITEM_BYTES[part.dtype]
+                for low in range(start, stop, GATHERED_BYTES // item):
+                    on_block()
+                    block = data[(low - start) * item :][:GATHERED_BYTES]
+                    writer.put(part.name, part.state, block, (low, low + len(block) // item))
 
+    chosen = choose_parts(parts)
+    writer.begin(chosen)
+    # A file takes one write at a time, so all files advance together.
+    placed = writer.stage.layout.states
+    order = sorted(chosen, key=lambda plan: placed[plan.key].slabs[0].span.offset)
     with ThreadPoolExecutor(writer.options.jobs, thread_name_prefix="checkpoint-save") as pool:
-        list(pool.map(put, chosen))
+        list(pool.map(put, [chosen[plan] for plan in order]))
 
 
 def _disjoint(plan: TensorState, parts: list[Part]) -> Chosen:

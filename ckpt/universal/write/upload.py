@@ -53,7 +53,13 @@ def stream_count(nbytes: int, available_bytes: int) -> int:
 
 
 def upload_payload(
-    target: Location, parts: Sequence[Part], *, checkpoint_id: str, writer: int = 0, archive: bool = False
+    target: Location,
+    parts: Sequence[Part],
+    *,
+    checkpoint_id: str,
+    writer: int = 0,
+    archive: bool = False,
+    on_block: Callable[[], None] = lambda: None,
 ) -> Checkpoint:
     """Upload the tensors, and describe them and their files. The first error stops all uploads.
 
@@ -63,6 +69,7 @@ def upload_payload(
         checkpoint_id: Identifies this attempt. See object_commit.new_id().
         writer: Distinguishes the hosts that upload files for one attempt.
         archive: Compress the chunks with zstd.
+        on_block: Called from any thread before each chunk. It may raise to stop the uploads.
     """
     chosen = choose_parts(parts)
     limit = COMPRESSED_FILE_BYTES_MAX if archive else FILE_BYTES_MAX
@@ -80,6 +87,7 @@ def upload_payload(
         for chunk in _chunks(ranges[tensor.key], size):
             if errors:
                 raise errors[0]
+            on_block()
             yield chunk
 
     def upload(file: PlannedFile) -> None:

@@ -16,6 +16,7 @@ from holdfast.ckpt.parity.placement.redundancy import Placement
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages.agent import Announce
 from holdfast.proto.messages.rank import Committed
+from holdfast.proto.recovery.durability import HELD_FOR_SAVER
 
 from ..state.actions import Action, Record
 
@@ -40,6 +41,7 @@ class ProtectionMonitor:
         """The warning that is in force; empty if there is none."""
         self.lapse: dict[str, object] | None = None
         """The facts of that warning, kept up to date for the status."""
+        self._has_named_saver = False
         self._obstacles: dict[int, Committed] = {}
         self._safe = self._best = NO_STEP  # the protected step now, and the newest that ever was
         self._behind: tuple[int, int] | None = None  # time and step of the first report since which `_safe` is behind
@@ -95,6 +97,11 @@ class ProtectionMonitor:
             return actions
         if placement is not None and seconds < LAPSE_S + allowance_s(_largest_host_bytes(placement)):
             return actions
+        if report.obstacle == HELD_FOR_SAVER:
+            if self._has_named_saver:  # It is the same at every checkpoint.
+                self._behind = None
+                return actions
+            self._has_named_saver = True
         cause = "snapshots" if placement is None or report.sealed_step <= safe else "parity"
         reason = self._reason(report.generation)
         advice = f"Reported by {reason}" if reason else "No rank reports an error; try taking snapshots less often"

@@ -2,7 +2,7 @@
 
     sealed     newest step that is complete on every rank: a lost process resumes from it
     protected  newest step whose parity is also on every host: a lost host resumes from it
-    due        a checkpoint is due from this step on: the first snapshot since is retained until the saver copies it
+    due        a checkpoint is due from this step on: the first snapshot since is retained until the saver has read it
 
     a rank's two  ── protected == sealed ──▶ the other buffer is free
     buffers       ── protected < sealed  ──▶ both are needed, so this snapshot goes to a spare buffer
@@ -24,7 +24,6 @@ from dataclasses import replace
 from typing import Final
 
 from holdfast.ckpt.memory.arena import BUFFERS, SPARES
-from holdfast.ckpt.memory.deadlines import allowance_s
 from holdfast.ckpt.saver.shared_page import SaverPage
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.ids import NO_STEP
@@ -33,8 +32,8 @@ from holdfast.proto.recovery.durability import STEP_MAX, Durability, decide_keep
 
 log = logging.getLogger(__name__)
 
-HOLD_NS: Final = 60_000_000_000
-"""Longest time that snapshots are skipped while the saver copies, before the allowance for the state's size."""
+HOLD_NS: Final = 30_000_000_000
+"""Longest time that snapshots are skipped for a saver that makes no progress, as while its storage pauses."""
 SILENT_NS: Final = 3_000_000_000
 """A live saver sends two heartbeats a second. Nothing is retained for one that is silent for this long."""
 
@@ -84,9 +83,9 @@ def former(held: Sequence[tuple[int, int]], now: int, resumed: tuple[int, int], 
     return min(others)[1] if others else None
 
 
-def patient(*, beat_age_ns: int, held_ns: int, nbytes: int = 0) -> bool:
-    """Whether to keep retaining a buffer for a saver with this heartbeat age and `nbytes` to copy."""
-    return beat_age_ns <= SILENT_NS and held_ns <= HOLD_NS + allowance_s(nbytes) * 1e9
+def patient(*, beat_age_ns: int, held_ns: int) -> bool:
+    """Whether to keep retaining a buffer for a saver with this heartbeat age, which has not advanced for `held_ns`."""
+    return beat_age_ns <= SILENT_NS and held_ns <= HOLD_NS
 
 
 def choose_buffer(steps: Sequence[int], keep: int) -> int:
@@ -142,32 +141,42 @@ class BufferTable:
 
 
 class SaverReservation:
-    """Retains the buffer of a due step for the saver until it is copied, for a bounded time.
+    """Retains the buffer of a due step for the saver for as long as its write makes progress.
 
-    Reads two words of the saver's page per step, and nothing if there is no saver. Main thread only.
+    Reads three words of the saver's page per step, and nothing if there is no saver. Main thread only.
     """
 
     def __init__(self, path: str) -> None:
         """`path` is the saver's page, or empty if there is no saver."""
         self._page: SaverPage | None = None
         self._since = (NO_STEP, 0)  # the reserved due step, and since when (ns)
+        self.is_waived = False
+        """Whether the job's last step needs the buffer, and comes first."""
         if path:
             try:
                 self._page = SaverPage(path)
             except ConfigError as error:
                 log.warning("no checkpoints will be written: %s", error)
 
-    def due(self, steps: Sequence[int], nbytes: int = 0) -> int:
+    def due(self, steps: Sequence[int]) -> int:
         """Return the first step due for a checkpoint. NO_STEP if none is, or if `steps` were retained too long."""
-        if self._page is None:
+        if self._page is None or self.is_waived:
             return NO_STEP
         due, now_ns = self._page.due, time.monotonic_ns()
         if due == NO_STEP:
             return due
         if max(steps) < due or self._since[0] != due:
             self._since = (due, now_ns)
-        beat_age_ns, held_ns = now_ns - self._page.beat_ns, now_ns - self._since[1]
-        return due if patient(beat_age_ns=beat_age_ns, held_ns=held_ns, nbytes=nbytes) else NO_STEP
+        held_ns = now_ns - max(self._since[1], self._page.busy_ns)
+        return due if patient(beat_age_ns=now_ns - self._page.beat_ns, held_ns=held_ns) else NO_STEP
+
+    def fallback(self, steps: Sequence[int], durability: Durability) -> int:
+        """Return the step that a stop must not overwrite (any thread).
+
+        A checkpoint in progress comes before the newest complete step, because the final one may not fit in the time.
+        """
+        step = reserved(steps, durability)
+        return step if self._page is not None and self._page.reading == step != NO_STEP else durability.sealed
 
     def publish(self, rank: int, steps: Sequence[int], durability: Durability) -> None:
         """On rank 0, publish the step that all ranks retain, or NO_STEP. Multi-host savers rely on it."""

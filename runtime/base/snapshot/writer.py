@@ -11,7 +11,7 @@ and protect/snapshot/retention.py receives it. schedule.py chooses the steps, an
 in between. buffer.py copies, and recovery/memory.py reads. Invariants:
 
 * The buffers with the newest step that all ranks hold, and the newest step with parity, are never overwritten. Only a
-host that is being stopped gives up the latter, or the step retained for the saver, to store its last step.
+host that is being stopped retains just one step that all ranks hold, to store its last step.
 * A buffer is marked FILLING before its first byte changes, and COPIED only after its last byte is in place.
 """
 
@@ -38,7 +38,7 @@ from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import HELD, LET_GO, RESCUE_S, Word
 from holdfast.proto.log import terminal
 from holdfast.proto.messages.rank import Keep
-from holdfast.proto.recovery.durability import Durability, Holdings
+from holdfast.proto.recovery.durability import HELD_FOR_SAVER, Durability, Holdings
 from holdfast.proto.recovery.interval import Every
 
 from ..device.backend import Device
@@ -130,7 +130,9 @@ class Snapshots:
         self._session.obstacle = self._copy_error or self.redundancy.obstacle()
         known = self.durability.protected if self.durability.placement == self.redundancy.placement else NO_STEP
         one, other = self._reported_steps()
-        due = self.saver.due(self.arenas.steps(), self.arenas.host_bytes)
+        due = self.saver.due(self.arenas.steps())
+        if NO_STEP < due <= min(one, other) and not self._session.obstacle:
+            self._session.obstacle = HELD_FOR_SAVER
         stalled = self.redundancy.is_stalled((one, other), self.arenas.host_bytes)
         return Holdings(one, other, placement, parity, due, known, int(stalled), self.schedule.proposal)
 
@@ -280,13 +282,13 @@ class Snapshots:
         return False
 
     def _stopped(self) -> None:
-        """On a stop, copy the live state for the final checkpoint; the sealed step is the fallback (any thread)."""
+        """On a stop, copy the live state for the final checkpoint, and retain one complete step (any thread)."""
         self._on_planned_end()
         with self._lock:
             job = self._waiting
             sealed = self.durability.sealed
             if job is not None and NO_STEP < sealed == max(steps := self._reported_steps()):
-                buffer = choose_buffer(steps, sealed)
+                buffer = choose_buffer(steps, self.saver.fallback(steps, self.durability))
                 self._given_up[buffer] = steps[buffer]
                 self._start(buffer, job)
                 self._waiting = None

@@ -37,6 +37,8 @@ from .quiet_steps import QuietSteps
 
 log = logging.getLogger(__name__)
 FINISH_S: Final = 30.0
+SAVER_S: Final = 10.0
+"""How long the last step waits for a buffer that an earlier checkpoint is written from."""
 PAUSE_S: Final = 0.05
 POLL_S: Final = 0.002
 SOON_S: Final = 0.25
@@ -224,6 +226,7 @@ class ScriptRetention:
         """After the last step, wait until all ranks hold the final state, since the script may now modify it."""
         step = self._state.step
         until = time.monotonic() + FINISH_S + allowance_s(self.snapshots.arenas.host_bytes)
+        saver_until = time.monotonic() + SAVER_S
         schedule = self.snapshots.schedule
         self._end_quiet()
         self.snapshots.just_in_time.save_own()
@@ -241,6 +244,7 @@ class ScriptRetention:
                 continue
             if waiting is None:
                 self.snapshots.wait_for_copy()
+            self.snapshots.saver.is_waived = time.monotonic() > saver_until
             self.reporter.holds(self._holds(step if waiting is None else waiting.step - 1, last=True))
             with self._decisions:
                 while self._keep is before and not self.interrupted() and (left_s := until - time.monotonic()) > 0:
@@ -250,6 +254,7 @@ class ScriptRetention:
                     break
                 if self.snapshots.waiting is not None:  # it waits for parity or for the saver
                     self._decisions.wait(PAUSE_S)
+        self.snapshots.saver.is_waived = False
         self.flush()
 
     def wait_before_update(self) -> None:

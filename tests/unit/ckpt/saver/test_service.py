@@ -17,10 +17,10 @@ import pytest
 
 from holdfast.ckpt.memory.client import BufferInfo
 from holdfast.ckpt.saver.compose import compose
+from holdfast.ckpt.saver.local_share import take
 from holdfast.ckpt.saver.service import metric_of
 from holdfast.ckpt.saver.share_description import Description, describe
 from holdfast.ckpt.saver.shared_page import SaverPage
-from holdfast.ckpt.saver.snapshot_copy import take
 from holdfast.ckpt.saver.step_selection import committed_steps, name_of, next_due, pick, pick_last
 from holdfast.ckpt.universal.disk import Disk
 from holdfast.ckpt.universal.open import open_checkpoint

@@ -9,6 +9,7 @@ from holdfast.ckpt.parity.placement.redundancy import HostInfo, Redundancy, Slot
 from holdfast.launcher.coordinator.placement.protection_monitor import ProtectionMonitor
 from holdfast.launcher.coordinator.state.actions import Record
 from holdfast.proto.messages.rank import Committed
+from holdfast.proto.recovery.durability import HELD_FOR_SAVER
 
 
 def mirror(nbytes=4096):
@@ -98,3 +99,15 @@ def test_a_script_that_learns_of_a_rare_snapshot_at_the_next_one_is_warned_only_
     assert not events(range(1, 4000), sealed=known, protected=known, due=due, placement=placement)
     (found,) = events(range(1, 4000), sealed=failing, protected=failing, due=due, placement=placement)
     assert 1100 < found[2] < 1130
+
+
+def test_long_checkpoint_writes_are_named_once():
+    monitor = ProtectionMonitor()
+    warnings = set()
+    for step in range(1, 200):
+        report = Committed(1, step, 0.0, False, sealed_step=step // 50 * 50, due_step=step, obstacle=HELD_FOR_SAVER)
+        monitor.note_obstacle(0, report)
+        monitor.observe(step * 10**9, report, None)
+        warnings.add(monitor.warning)
+    (warning,) = warnings - {""}
+    assert warning.endswith(HELD_FOR_SAVER)

@@ -29,7 +29,6 @@ from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages.rank import Form
 from holdfast.proto.recovery.durability import STALL_S, Durability, Holdings
 from holdfast.runtime.base.snapshot import parity_client
-from holdfast.runtime.base.snapshot.double_buffer import HOLD_NS, patient
 from holdfast.runtime.base.state.optimizer import OptimizerState
 from holdfast.runtime.base.state.owner import Entry
 from holdfast.runtime.protect.state.script_state import ScriptState
@@ -289,7 +288,6 @@ def test_deadlines_grow_with_the_state(host: Host) -> None:
     before_s = host.writer._working_s()
     host.writer.expect(0, 500 * SLOWEST_BYTES_PER_S)
     assert host.writer._working_s() == pytest.approx(before_s + 1000 * 129 / 128)  # Buffers have a margin.
-    assert patient(beat_age_ns=0, held_ns=2 * HOLD_NS, nbytes=100 * SLOWEST_BYTES_PER_S)
 
 
 @pytest.mark.parametrize("kind", [torch.optim.AdamW, torch.optim.RMSprop, torch.optim.Adagrad, torch.optim.NAdam])

@@ -102,6 +102,23 @@ def test_a_rank_reports_the_due_step_while_the_saver_is_alive(tmp_path: Path, mo
     assert hold.due([10, 11]) == NO_STEP, "the saver is alive, but the buffer was held for too long"
     page.due = 20
     assert hold.due([11, 12]) == 20, "the next one gets its time"
+    for _ in range(100):
+        now[0] += HOLD_NS
+        page.beat_ns = now[0]
+        assert hold.due([20, 21]) == 20, "a write of any length keeps its buffer while it makes progress"
+        page.busy_ns = now[0]
+    hold.is_waived = True
+    assert hold.due([20, 21]) == NO_STEP
+
+
+def test_a_stop_does_not_overwrite_the_checkpoint_in_progress(tmp_path: Path) -> None:
+    SaverPage.create(tmp_path / "page")
+    page = SaverPage(tmp_path / "page")
+    hold = SaverReservation(str(tmp_path / "page"))
+    assert hold.fallback([10, 11], kept(11, due=10)) == 11
+    page.reading = 10
+    assert hold.fallback([10, 11], kept(11, due=10)) == 10
+    assert hold.fallback([10, 11], kept(11)) == 11, "other ranks may have given it up"
 
 
 def test_only_rank_0_publishes_the_retained_step(tmp_path: Path) -> None:
