@@ -10,6 +10,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import importlib
+import inspect
 import io
 import logging
 import os
@@ -25,6 +26,7 @@ from ..scheduler_env import MASTER_PORT
 _LAUNCHER: Final = "torch.distributed.launcher.api"
 _MULTIPROCESSING: Final = "torch.distributed.elastic.multiprocessing.api"
 _RENDEZVOUS: Final = "torch.distributed.elastic.rendezvous"
+_NUMA: Final = "torch.numa.binding"
 SIGNALS: Final = "TORCHELASTIC_SIGNALS_TO_HANDLE"
 NEWER_OPTIONS: Final = {
     "--duplicate-stderr-filters": "2.10",
@@ -42,7 +44,7 @@ def add_missing_options(parser: argparse.ArgumentParser) -> None:
     """Give an older torchrun's parser the options and defaults that Holdfast relies on."""
     if not TORCH.at_least("2.12") and "PET_MASTER_PORT" not in os.environ:
         parser.set_defaults(master_port=None)  # see default_to_free_port()
-    if not TORCH.at_least("2.10"):  # Slurm's SIGUSR1 is handled through this option
+    if "--signals-to-handle" not in parser._option_string_actions:  # Slurm's SIGUSR1 is handled through this option
         parser.add_argument(
             *("--signals-to-handle", "--signals_to_handle"),
             default=os.environ.get("PET_SIGNALS_TO_HANDLE", "SIGTERM,SIGINT,SIGHUP,SIGQUIT"),
@@ -146,22 +148,29 @@ def numa_bound(command: tuple[str, ...], local_rank: int, options: Any) -> Itera
     if options is None:
         yield command
         return
-    binding: Any = importlib.import_module("torch.numa.binding")
-    given = {"device_index" if TORCH.at_least("2.14") else "gpu_index": local_rank, "numa_options": options}
-    if TORCH.at_least("2.11"):
-        yield tuple(binding._maybe_wrap_command_args_with_numa_binding(command, **given))
-    elif TORCH.at_least("2.10"):
-        yield tuple(binding.maybe_wrap_command_args_with_numa_binding(command, **given))
+    wrap = _numa_wrapper()
+    bind = wrap or importlib.import_module(_NUMA).maybe_temporarily_apply_numa_binding_to_current_thread
+    index = "device_index" if "device_index" in inspect.signature(bind).parameters else "gpu_index"
+    given = {index: local_rank, "numa_options": options}
+    if wrap is not None:
+        yield tuple(wrap(command, **given))
     else:  # The rank inherits this thread's CPUs.
-        with binding.maybe_temporarily_apply_numa_binding_to_current_thread(**given):
+        with bind(**given):
             yield command
+
+
+def _numa_wrapper() -> Any:
+    """torch's function that puts numactl before a command. None in torch 2.9."""
+    names = vars(importlib.import_module(_NUMA))
+    public = "maybe_wrap_command_args_with_numa_binding"
+    return names.get(f"_{public}") or names.get(public)
 
 
 def numa_cpus(local_rank: int, options: Any) -> list[int]:
     """The CPUs to which torch binds this rank under --numa-binding. Empty if it binds none."""
     cpus: list[int] = []
     with numa_bound((), local_rank, options) as command:
-        if options is not None and not TORCH.at_least("2.10"):
+        if options is not None and _numa_wrapper() is None:
             cpus += sorted(os.sched_getaffinity(0))
     for word in command:
         if word.startswith("--physcpubind="):

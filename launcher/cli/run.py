@@ -38,6 +38,7 @@ from holdfast.proto.log import LEVELS, apply_level, job_log
 from holdfast.proto.unfinished_line import line_break
 from holdfast.runtime.base.compat import features
 from holdfast.runtime.base.compat.library import untested
+from holdfast.runtime.base.compat.other_names import INTERPRETER
 from holdfast.runtime.base.compat.torch_table import PYTHON, TORCH
 
 from .. import job_registry, scheduler_env
@@ -147,7 +148,11 @@ def parse(argv: Sequence[str]) -> tuple[argparse.Namespace, LocalRun]:
 
 def _check_versions(arguments: argparse.Namespace) -> None:
     """Check that torch has what the options need, and warn about untested versions of it and of Python."""
+    import torch
+
     TORCH.require(features.RUN)
+    if torch.version.hip or torch.version.cuda:
+        TORCH.require(features.AMD_GPUS if torch.version.hip else features.NVIDIA_GPUS)
     if arguments.numa_binding:
         TORCH.require(features.NUMA_BINDING)
     if arguments.keep_ranks or arguments.warm_standbys:
@@ -482,6 +487,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         os.environ.pop(name, None)
     fork_server = run = None
     try:
+        INTERPRETER.require(features.RUN)
         command = resolve_command(sys.argv[1:] if argv is None else argv)
         argv, handover = command.argv, Handover(command)
         # With a shared store, ranks that torchrun restarts read the dead ranks' addresses and fail with gloo.

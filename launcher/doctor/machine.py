@@ -40,7 +40,7 @@ def versions() -> Result:
     problems = [untested(name, found[name], *tested[name]).partition(";")[0] for name in tested if name in found]
     try:
         for feature in (features.RUN, features.TRAINER, features.PROTECT):
-            TORCH.require(feature)
+            TORCH.require(feature, classes={"DistributedDataParallel"})  # as in the trial jobs
     except ConfigError as error:
         problems.append(str(error))
     return {"versions": found, "problems": list(filter(None, problems)), "platform": platform.platform()}

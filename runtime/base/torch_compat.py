@@ -218,11 +218,11 @@ def _reset_root(module: Any) -> None:
     for group in _parameter_groups(root):
         group._all_gather_result = None  # torch would wait for it, which raises after an abort.
         for parameter in group.fsdp_params:
-            if not TORCH.at_least("2.15"):  # Later releases accumulate in the unsharded parameter's gradient.
+            if hasattr(parameter, "unsharded_accumulated_grad"):  # From 2.15 on, the gradient below accumulates.
                 parameter.unsharded_accumulated_grad = None
             if hasattr(parameter, "_unsharded_param"):  # The first all-gather creates it.
                 parameter._unsharded_param.grad = None
-    if TORCH.at_least("2.13"):
+    if hasattr(module, "reset_iter_state"):
         module.reset_iter_state()
     else:
         _end_iteration(root)
@@ -230,7 +230,7 @@ def _reset_root(module: Any) -> None:
 
 def _parameter_groups(root: Any) -> list[Any]:
     states = root._state_ctx.all_states
-    if TORCH.at_least("2.12"):
+    if hasattr(root, "_fsdp_param_groups"):
         return [group for state in states for group in state._fsdp_param_groups]
     return [state._fsdp_param_group for state in states if state._fsdp_param_group is not None]
 
@@ -241,7 +241,7 @@ def _end_iteration(root: Any) -> None:
     idle, communication, context = type(root._training_state).IDLE, root._comm_ctx, root._state_ctx
     communication.all_gather_state = None
     communication.post_forward_order.clear()
-    if TORCH.at_least("2.12"):
+    if hasattr(communication, "reduce_scatter_states"):
         communication.reduce_scatter_states.clear()
     else:
         communication.reduce_scatter_state = None
@@ -501,9 +501,9 @@ def _unregister(group: Any) -> None:
 
 def _stop_recording(group: Any) -> None:
     """Remove the flight recorder's hook from a group that is being replaced, because it keeps the group alive."""
-    if TORCH.at_least("2.16"):
+    if hasattr(_c10d, "_remove_flight_recorder_hook"):
         _c10d._remove_flight_recorder_hook(group)
-    elif TORCH.at_least("2.15"):
+    elif hasattr(_c10d._world, "pg_flight_recorder_hooks"):
         _c10d._world.pg_flight_recorder_hooks.pop(group, None)
 
 
@@ -526,9 +526,12 @@ def keep_batches_coalesced(inner_of: Callable[[Any], Any]) -> None:
         device = first.tensor.device
         if inner is None or not inner._get_backend(device).supports_coalescing:
             return original(p2p_op_list)
+        _c10d._check_p2p_op_list(p2p_op_list)
         inner._start_coalescing(device)
         try:
-            original(p2p_op_list)
+            for operation in p2p_op_list:  # In a pre-release of 2.14, the original might coalesce them again.
+                peer = {"group_dst" if operation.op is _c10d.isend else "group_src": operation.group_peer}
+                operation.op(operation.tensor, group=operation.group, tag=operation.tag, **peer)
         finally:
             work = inner._end_coalescing(device)
         return [work] if work else []
@@ -575,7 +578,7 @@ def flight_records(*, entries: bool) -> list[dict[str, Any]]:
     """The dump of each of torch's flight recorders. Without `entries`, only the process groups' counters."""
     c10d: Any = torch._C._distributed_c10d
     dumps = [c10d._dump_fr_trace_json(entries, False)]
-    if TORCH.at_least("2.16"):  # The newer NCCL backends have a recorder each.
+    with suppress(TypeError):  # From 2.16 on, the newer NCCL backends have a recorder each, which has a name.
         dumps += [c10d._dump_fr_trace_json(entries, False, name) for name in ("nccl", "nccl2", "nccl-lazy")]
     if hasattr(c10d, "_dump_nccl_trace_json"):  # only in builds with NCCL
         dumps.append(c10d._dump_nccl_trace_json(entries, False))

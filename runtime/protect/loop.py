@@ -36,6 +36,7 @@ from ..base.device.backend import device_of
 from ..base.drill.rehearsal import DrilledLoop, Rehearsal
 from ..base.inventory.coverage import Protection
 from ..base.repeat import setup
+from ..base.requirements import torch_classes_in
 from ..base.state.optimizer_wrappers import layers_of
 from ..base.trace.unprotected import Advice
 from ..base.trace.writer import Tracer
@@ -50,6 +51,7 @@ from .pace import ScriptPace
 from .refusal import refuse_unless_supported
 from .restart.import_reporter import ImportReporter
 from .restart.keeper import RankKeeper
+from .restart.pipelining import schedules
 from .restorer import Restorer
 from .snapshot.checkpointing import CheckpointRequest
 from .snapshot.external_launcher import connect, launch_of
@@ -76,6 +78,14 @@ NOT_FOUND: Final = Advice(
 """For a framework's loop, whose script has neither protect() nor run.memory."""
 
 
+def _check_torch(objects: list[Any]) -> None:
+    """Refuse the script if torch lacks a private name for something that it trains with."""
+    layers = [layer for value in objects if isinstance(value, torch.optim.Optimizer) for layer in layers_of(value)]
+    refuse_unless_supported(features.PROTECT, TORCH, classes=torch_classes_in([*objects, *layers]))
+    if TORCH.missing(features.PIPELINING) and schedules():  # The search for schedules is slow.
+        refuse_unless_supported(features.PIPELINING, TORCH)
+
+
 class ProtectedLoop:
     """The protected state of one rank, and the loop over its steps. Main thread only."""
 
@@ -88,9 +98,9 @@ class ProtectedLoop:
         """
         self.readers: list[Any] = []
         """A framework's iterators over protected objects, which have no position of their own."""
-        refuse_unless_supported(features.PROTECT, TORCH)
         given = objects.values()
         objects = without_containers(objects)
+        _check_torch(list(objects.values()))
         early = startup.end_setup(given, lambda: register_in_advance(objects))
         self._turn = Turn(disk or CheckpointRequest())
         self._session = session = self._turn.session

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import NoReturn
 
 from holdfast.proto.errors import ConfigError
@@ -16,10 +17,10 @@ def refuse(reason: str) -> NoReturn:
     (Session.latest or Session.from_environment(own_loop=True)).refuse(ConfigError(reason))
 
 
-def refuse_unless_supported(feature: str, *libraries: Library) -> None:
+def refuse_unless_supported(feature: str, *libraries: Library, classes: Collection[str] | None = None) -> None:
     """Refuse the script if one of the libraries lacks a private name that `feature` needs."""
     try:
         for library in libraries:
-            require(library, feature)
+            require(library, feature, classes)
     except ConfigError as error:
         refuse(str(error))

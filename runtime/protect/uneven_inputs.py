@@ -16,8 +16,11 @@ from torch.distributed.algorithms.join import Join
 
 from holdfast.proto.errors import ConfigError
 
+from ..base.compat.features import JOIN
+from ..base.compat.torch_table import TORCH
 from ..base.data.loaders import length_of
 from ..base.rank.session import Session
+from .refusal import refuse_unless_supported
 
 UNEVEN: Final = (
     "torch's Join with uneven inputs is not supported: the ranks have {} to {} {}, so a recovery would combine states "
@@ -77,6 +80,7 @@ def _observe(name: str, observer: Callable[..., None]) -> None:
 
     @functools.wraps(original)
     def observed(join: Join, *given: Any, **named: Any) -> Any:
+        refuse_unless_supported(JOIN, TORCH)
         result = original(join, *given, **named)
         watch = JoinWatch._latest
         if watch is not None and join._enable and not join._throw_on_early_termination:

@@ -26,6 +26,7 @@ from holdfast.runtime.base.compat.library import INSTANCE, Library, Use, minor_v
 from holdfast.runtime.base.compat.torch_table import TORCH
 from holdfast.runtime.protect.frameworks.lightning.table import LIGHTNING_PACKAGES
 from holdfast.runtime.protect.frameworks.transformers.table import TRANSFORMERS, TRL
+from holdfast.runtime.protect.loop import _check_torch
 from holdfast.runtime.protect.restart.groups.rebuildable import OPERATIONS
 from holdfast.runtime.protect.restart.keeper import RankKeeper
 from holdfast.runtime.protect.state.deepspeed_engine import engine_among
@@ -175,6 +176,35 @@ def test_a_feature_checks_its_names_before_it_does_anything(library, feature, st
             start()
     finally:
         object.__setattr__(library, "uses", before)
+
+
+def test_a_missing_name_refuses_only_the_jobs_that_use_its_part_of_torch(monkeypatch):
+    from torch.distributed.fsdp import FullyShardedDataParallel, _runtime_utils
+    from torch.distributed.pipelining.schedules import PipelineScheduleSingle, ScheduleGPipe
+
+    monkeypatch.delattr(_runtime_utils, "_reshard")
+    monkeypatch.delattr(PipelineScheduleSingle, "_initialize_stage")
+    monkeypatch.delattr(torch.nn.parallel.DistributedDataParallel, "_pre_forward")
+    _check_torch([torch.nn.Linear(1, 1)])
+    for kind, name in ((FullyShardedDataParallel, "_reshard"), (torch.nn.parallel.DistributedDataParallel, "_pre_for")):
+        torch.nn.Module.__init__(wrapper := object.__new__(kind))
+        with pytest.raises(ConfigError, match=name):
+            holdfast.protect(torch.nn.Sequential(wrapper))
+    _schedule = object.__new__(ScheduleGPipe)
+    with pytest.raises(ConfigError, match="_initialize_stage"):
+        holdfast.protect(torch.nn.Linear(1, 1))
+    del _schedule
+
+
+def test_without_a_name_for_skipping_weights_they_are_loaded_with_a_warning(monkeypatch, capsys):
+    from holdfast.runtime.protect.frameworks.transformers import initial_weights
+
+    accelerator = SimpleNamespace(is_fsdp2=True)
+    trainer = SimpleNamespace(accelerator=accelerator, is_deepspeed_enabled=False, model=torch.nn.Linear(1, 1))
+    monkeypatch.setattr(initial_weights, "_is_sharded_by_fsdp2", lambda _: True)
+    monkeypatch.delattr(torch.utils._python_dispatch, "_get_current_dispatch_mode")
+    assert not initial_weights.InitialWeights(trainer, contextlib.ExitStack()).are_skipped
+    assert "recoveries will be slower, because" in capsys.readouterr().err
 
 
 def test_holdfast_run_prints_the_error_alone_and_exits_with_2(monkeypatch, capfd):

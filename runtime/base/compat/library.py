@@ -1,6 +1,7 @@
 """Checks that an installed library has the private names that a feature needs, before the feature starts.
 
 Only a missing name refuses a feature. A version outside the tested range that has every name gets a warning.
+A pre-release, such as NGC's torch, may have either side of a change in its release, so callers test for the feature.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import inspect
 import operator
 import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from types import CodeType
 from typing import Any, Final
@@ -29,6 +30,11 @@ def minor_version(text: str) -> Version:
     return tuple(int(number) for number in re.findall(r"\d+", text)[:2])
 
 
+def is_prerelease(text: str) -> bool:
+    """Whether a version precedes its minor release, as "2.10.0a0+nv25.11" does."""
+    return re.match(r"\d+\.\d+(\.0)?\.?(a|b|rc|dev)", text) is not None
+
+
 @dataclass(frozen=True, slots=True)
 class Use:
     """One row of a library's table: the names that some features need in one module or class."""
@@ -40,6 +46,14 @@ class Use:
     """Separated by spaces. "self.name" is an attribute of instances. "name>=2.10<2.13" is only in those releases."""
     if_imported: str = ""
     """The names are needed only if the script has imported this module."""
+    if_used: str = ""
+    """The names are needed only if the job trains with an instance of the library's class that has this name."""
+
+    def applies(self, feature: str, classes: Collection[str] | None) -> bool:
+        """Whether a job needs this row. See Library.missing()."""
+        if feature not in self.features or (self.if_imported and self.if_imported not in sys.modules):
+            return False
+        return not self.if_used or classes is None or self.if_used in classes
 
     def names_in(self, version: Version) -> Iterator[str]:
         """The names that this version must have."""
@@ -73,24 +87,37 @@ class Library:
         return str(importlib.import_module(self.name).__version__)
 
     def at_least(self, version: str) -> bool:
-        """Whether the installed version is this minor release or a later one."""
-        return minor_version(self.installed) >= minor_version(version)
+        """Whether the installed version has every change of this minor release. A pre-release of it may lack some."""
+        return self._complete_release() >= minor_version(version)
 
-    def require(self, feature: str) -> None:
-        """Raise ConfigError if the installed version lacks a name that `feature` needs."""
+    def _complete_release(self) -> Version:
+        version = minor_version(self.installed)
+        return (version[0], version[1] - 1) if is_prerelease(self.installed) else version
+
+    def missing(self, feature: str, classes: Collection[str] | None = None) -> str:
+        """Describe a name that `feature` needs and the installed version lacks. Empty if there is none.
+
+        `classes` names the library's classes that the job trains with. None stands for all.
+        """
         installed = self.installed
-        version = minor_version(installed)
         for use in self.uses:
-            if feature not in use.features or (use.if_imported and use.if_imported not in sys.modules):
+            if not use.applies(feature, classes):
                 continue
-            names = list(use.names_in(version))
+            certain = set(use.names_in(self._complete_release()))
+            names = [name for name in use.names_in(minor_version(installed)) if name in certain]
             owner = use.find_owner() if names else None
             if missing := next((name for name in names if owner is None or not _defines(owner, name)), None):
                 path = f"{use.owner.replace(':', '.')}.{missing.removeprefix(INSTANCE)}"
-                raise ConfigError(
+                return (
                     f"{feature} needs {path}, which {self.name} {installed} does not have: install a version of "
                     f"{self.name} from {self.oldest} to {self.newest}"
                 )
+        return ""
+
+    def require(self, feature: str, classes: Collection[str] | None = None) -> None:
+        """Raise ConfigError if a name is missing()."""
+        if missing := self.missing(feature, classes):
+            raise ConfigError(missing)
 
     def warning(self) -> str:
         """The warning about the installed version. Empty if that version is tested."""

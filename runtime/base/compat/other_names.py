@@ -1,18 +1,43 @@
-"""The private names that Holdfast uses in libraries without a table. No check at run time covers them."""
+"""The private names that Holdfast uses in Python, and in libraries that have no range of tested versions."""
 
+import platform
 from typing import Final
 
-OTHER_NAMES: Final = {
-    # `make test-versions` tries Python at both ends of its range.
-    "sys: the stacks of threads and imports": "_getframe _current_frames",
-    "os: exiting without cleanup, and the environment without the C library's copy": "_exit _data",
-    "namedtuple: documented despite the underscore": "_fields _make _replace _asdict",
-    "atexit, runpy and weakref: starting and ending a script in a fork": "_run_exitfuncs _run_module_as_main _registry",
-    "argparse: extending torchrun's parser": (
-        "_actions _action_groups _group_actions _AppendAction _option_string_actions"
+from .features import RUN
+from .library import Library, Use
+from .torch_table import PYTHON
+
+
+class _Interpreter(Library):
+    @property
+    def installed(self) -> str:
+        return platform.python_version()
+
+
+INTERPRETER: Final = _Interpreter(
+    "Python",
+    *PYTHON,
+    tuple(
+        Use((RUN,), owner, names)
+        for owner, names in {
+            "sys": "_getframe _current_frames",
+            "os:environ": "_data",
+            "random": "_inst",
+            "atexit": "_run_exitfuncs",
+            "runpy": "_run_module_as_main",
+            "threading": "_shutdown",
+            "weakref:finalize": "_registry",
+            "argparse": "_AppendAction",
+            "argparse:ArgumentParser": "self._actions self._action_groups self._option_string_actions",
+            "argparse:_ArgumentGroup": "self._group_actions",
+        }.items()
     ),
-    "numpy: the global generator": "_rand",
-    "fsspec: its asynchronous methods": "_call _call_s3",
-    "wandb: changing the configuration of a resumed run": "_sanitize",
+)
+
+OTHER_NAMES: Final = {
+    "os and namedtuple: documented despite the underscore": "_exit _fields _make _replace _asdict",
+    "fsspec: its asynchronous methods, without which a bucket is refused": "_call _call_s3",
+    "wandb: changing the configuration of a resumed run, or else a warning": "_sanitize",
+    "TRL: the metrics since the last log entry, or else a warning": "_metrics",
 }
-"""Library and purpose -> names, separated by spaces."""
+"""Library and purpose -> names, separated by spaces. The code that uses such a name checks it."""

@@ -6,17 +6,22 @@ A caller may test for a name with hasattr() or getattr() only if it is listed he
 from typing import Final
 
 from .features import (
+    AMD_GPUS,
     CUDA,
     GLOO,
+    JOIN,
     KEEP_RANKS,
     NCCL,
     NUMA_BINDING,
+    NVIDIA_GPUS,
+    PIPELINING,
     PLUGIN,
     PROTECT,
     REBUILDABLE_GROUPS,
     RUN,
     SKIPPED_WEIGHTS,
     TRAINER,
+    WRAPPERS,
 )
 from .library import Library, Use
 
@@ -30,6 +35,8 @@ _DTENSOR: Final = "torch.distributed.tensor"
 _ZERO: Final = "torch.distributed.optim"
 _CHECKPOINTED: Final = "torch.distributed.algorithms._checkpoint.checkpoint_wrapper"
 _SCHEDULES: Final = "torch.distributed.pipelining.schedules"
+_FSDP1: Final = "FullyShardedDataParallel"
+_REPLICATED: Final = "DistributedDataParallel"
 _BOTH: Final = (TRAINER, PROTECT)
 
 _LAUNCHER: Final = (
@@ -48,7 +55,8 @@ _LAUNCHER: Final = (
     Use((RUN,), f"{_ELASTIC}.rendezvous.dynamic_rendezvous:DynamicRendezvousHandler", "_stop_heartbeats"),
     Use((RUN,), f"{_ELASTIC}.rendezvous.utils", "_matches_machine_hostname"),
     Use((RUN,), "torch.distributed.rendezvous", "_create_c10d_store"),
-    Use((RUN,), "torch.cuda", "_device_count_nvml _device_count_amdsmi _raw_device_uuid_nvml"),
+    Use((NVIDIA_GPUS,), "torch.cuda", "_device_count_nvml _raw_device_uuid_nvml"),
+    Use((AMD_GPUS,), "torch.cuda", "_device_count_amdsmi"),
     Use((NUMA_BINDING,), "torch.numa.binding", "_maybe_wrap_command_args_with_numa_binding>=2.11"),
 )
 
@@ -58,7 +66,7 @@ _TENSORS_AND_MODULES: Final = (
     Use((PROTECT,), "torch:Tensor", "_backward_hooks"),
     Use((PROTECT,), "torch.nn:Module", "self._backward_hooks"),
     Use(
-        (PROTECT,),
+        (JOIN,),
         "torch.distributed.algorithms.join:Join",
         "__enter__ __exit__ self._enable self._throw_on_early_termination self._device self._process_group",
     ),
@@ -84,7 +92,7 @@ _TENSORS_AND_MODULES: Final = (
         "tree_leaves tree_map_only tree_flatten tree_unflatten treespec_dumps treespec_loads",
     ),
     Use(_BOTH, "torch.optim.lr_scheduler:LRScheduler", "self._last_lr"),
-    Use(_BOTH, "torch._dynamo.eval_frame:OptimizedModule", "self._orig_mod", if_imported="torch._dynamo"),
+    Use((PROTECT, WRAPPERS), "torch._dynamo.eval_frame:OptimizedModule", "self._orig_mod", if_used="OptimizedModule"),
     Use((TRAINER,), "torch:UntypedStorage", "_cdata"),
     Use((TRAINER,), "torch._C:_autograd", "_get_sequence_nr _top_saved_tensors_default_hooks"),
     Use((TRAINER,), "torch._C:_FunctionBase", "_sequence_nr"),
@@ -95,20 +103,23 @@ _TENSORS_AND_MODULES: Final = (
     Use((TRAINER,), "torch.optim.optimizer", "_global_optimizer_pre_hooks _global_optimizer_post_hooks"),
     Use((TRAINER,), "torch.optim:Optimizer", "self._optimizer_step_pre_hooks self._optimizer_step_post_hooks"),
     Use((PROTECT,), "torch.optim:Optimizer", "self._optimizer_step_pre_hooks self._optimizer_state_dict_post_hooks"),
-    Use((PROTECT,), f"{_DTENSOR}:DTensor", "_local_tensor", if_imported=_DTENSOR),
-    Use((PROTECT,), f"{_DTENSOR}.placement_types", "_StridedShard", if_imported=_DTENSOR),
-    Use((PROTECT,), f"{_ZERO}:ZeroRedundancyOptimizer", "self._overlap_with_ddp", if_imported=_ZERO),
+    Use((PROTECT,), f"{_DTENSOR}:DTensor", "_local_tensor", if_used="DTensor"),
+    Use((PROTECT,), f"{_DTENSOR}.placement_types", "_StridedShard", if_used="DTensor"),
+    Use((PROTECT,), f"{_DTENSOR}.placement_types:_StridedShard", "_split_tensor<2.10", if_used="DTensor"),
+    Use((PROTECT,), f"{_ZERO}:ZeroRedundancyOptimizer", "self._overlap_with_ddp", if_used="ZeroRedundancyOptimizer"),
     Use(
         (PROTECT,),
         f"{_FSDP}:FullyShardedDataParallel",
         "self._use_orig_params self._fsdp_wrapped_module self._handle",
-        if_imported=_FSDP,
+        if_used=_FSDP1,
     ),
-    Use((PROTECT,), f"{_FSDP}._runtime_utils", "_reshard", if_imported=_FSDP),
-    Use((PROTECT,), f"{_FSDP}._flat_param:FlatParamHandle", "self._local_shard", if_imported=_FSDP),
-    Use((PROTECT,), f"{_SCHEDULES}:PipelineScheduleSingle", "_initialize_stage", if_imported=_SCHEDULES),
-    Use((PROTECT,), f"{_SCHEDULES}:PipelineScheduleMulti", "_initialize_stages", if_imported=_SCHEDULES),
-    Use((PROTECT,), f"{_CHECKPOINTED}:ActivationWrapper", "self._checkpoint_wrapped_module", if_imported=_CHECKPOINTED),
+    Use((PROTECT,), f"{_FSDP}._runtime_utils", "_reshard", if_used=_FSDP1),
+    Use((PROTECT,), f"{_FSDP}._flat_param:FlatParamHandle", "self._local_shard", if_used=_FSDP1),
+    Use((PIPELINING,), f"{_SCHEDULES}:PipelineScheduleSingle", "_initialize_stage", if_imported=_SCHEDULES),
+    Use((PIPELINING,), f"{_SCHEDULES}:PipelineScheduleMulti", "_initialize_stages", if_imported=_SCHEDULES),
+    Use(
+        (PROTECT,), f"{_CHECKPOINTED}:ActivationWrapper", "self._checkpoint_wrapped_module", if_used="ActivationWrapper"
+    ),
     Use((CUDA,), "torch._C", "_cuda_hasPrimaryContext"),
 )
 
@@ -128,23 +139,25 @@ _DATA_PARALLEL: Final = (
         "_ddp_init_helper _remove_autograd_hooks _register_builtin_comm_hook "
         "self._use_python_reducer self._delay_all_reduce_all_params self._static_graph_delay_allreduce_enqueued "
         "self._has_rebuilt_buckets self._comm_hooks",
+        if_used=_REPLICATED,
     ),
     Use(
         (PROTECT,),
         "torch.distributed:Reducer",
         "_push_all_rebuilt_params _rebuild_buckets _get_zeros_like_grad_buckets _set_static_graph "
         "_set_mixed_precision_param_dtype _set_optimizer_in_backward",
+        if_used=_REPLICATED,
     ),
 )
 
 _INTERRUPTED_STEP: Final = (
-    Use((KEEP_RANKS,), "torch.distributed:Reducer", "_reset_state _get_local_used_map"),
-    Use((PROTECT,), "torch.amp:GradScaler", "self._scale"),
+    Use((KEEP_RANKS,), "torch.distributed:Reducer", "_reset_state _get_local_used_map", if_used=_REPLICATED),
+    Use((PROTECT,), "torch.amp:GradScaler", "self._scale", if_used="GradScaler"),
     Use((KEEP_RANKS,), "torch.distributed._composable_state", "_module_state_mapping"),
     *(
-        Use((KEEP_RANKS,), f"{_FSDP2}.{owner}", names, if_imported=_FSDP)
+        Use((KEEP_RANKS,), f"{_FSDP2}.{owner}", names, if_used="FSDPModule")
         for owner, names in {
-            "_fully_shard:FSDPModule": "_get_fsdp_state",
+            "_fully_shard:FSDPModule": "_get_fsdp_state reset_iter_state>=2.13",
             "_fsdp_param:FSDPParam": "self._unsharded_param self.unsharded_accumulated_grad<2.15",
             "_fsdp_state:FSDPState": (
                 "self._is_root self._state_ctx self._fsdp_param_groups>=2.12 self._fsdp_param_group<2.12 "
@@ -165,7 +178,7 @@ _PROCESS_GROUPS: Final = (
         (REBUILDABLE_GROUPS,),
         _C10D,
         "_new_process_group_helper _unregister_process_group _add_ephemeral_timeout_for_all_pgs "
-        "batch_isend_irecv<2.14 _tensor_to_object rendezvous "
+        "batch_isend_irecv<2.14 _check_p2p_op_list<2.14 _tensor_to_object rendezvous "
         "_remove_flight_recorder_hook>=2.16",
     ),
     Use(

@@ -51,7 +51,8 @@ def _set_state(generator: Any, state: bytes) -> None:
 
 def of_process(device: torch.device) -> dict[str, Any]:
     """The global generators of Python, numpy, torch and the device, by name."""
-    return {"python": vars(random)["_inst"], "numpy": np.random.mtrand._rand, **generators(device)}
+    method: Any = np.random.set_state  # numpy's functions are methods of its global generator.
+    return {"python": vars(random)["_inst"], "numpy": method.__self__, **generators(device)}
 
 
 class Generators:

@@ -208,6 +208,11 @@ def _resume_wandb(init: Callable[..., Any], **named: Any) -> Any:
     run = init(**named | {"resume": "allow", "allow_val_change": True})
     if (sanitize := getattr(type(run.config), "_sanitize", None)) is not None:
         type(run.config)._sanitize = lambda config, key, val, *_, **__: sanitize(config, key, val, True)
+    else:
+        terminal.warning(
+            "warning: this version of wandb lacks Config._sanitize, so the continued run may refuse a new value in its "
+            "config: pass allow_val_change=True to config.update()"
+        )
     return run
 
 

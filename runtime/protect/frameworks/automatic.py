@@ -68,7 +68,12 @@ class AutomaticProtection:
             if self._inside or _is_protected():
                 return method(trainer, *given, **named)
             with rng.preserved(torch.device("cpu")):  # Imports may draw random numbers.
-                run = importlib.import_module(integration)._automatically
+                try:
+                    run = importlib.import_module(integration)._automatically
+                except ImportError as error:
+                    refuse(
+                        f"cannot protect {type(trainer).__name__}: {error}; `holdfast doctor` names untested versions"
+                    )
             self._inside = True
             try:
                 return run(method, trainer, *given, **named)

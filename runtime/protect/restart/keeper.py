@@ -39,6 +39,7 @@ from ...base.compat import features
 from ...base.compat.torch_table import TORCH
 from ...base.rank.excepthook import follows_loss
 from ...base.rank.session import Session
+from ...base.requirements import torch_classes_in
 from ...base.snapshot.buffer import CopyJob
 from ..snapshot.retention import ScriptRetention
 from ..state.script_state import ScriptState
@@ -90,7 +91,7 @@ class RankKeeper:
         self._objects = objects
         if self._groups is None:
             return
-        TORCH.require(features.KEEP_RANKS)
+        TORCH.require(features.KEEP_RANKS, torch_classes_in(objects))
         self._patience_s, self._param_groups = rejoin_timeout_s(), len(state.param_groups)
         if self._session.trainer > 1:
             self.refuse("has finished its first training loop")

@@ -25,7 +25,10 @@ from holdfast.ckpt.universal.model_names import unwrapped
 from holdfast.proto.errors import ConfigError, is_device_error
 from holdfast.proto.planning.plan import Plan
 
+from ...base.compat.features import WRAPPERS
+from ...base.compat.torch_table import TORCH
 from ...base.device import rng
+from ...base.requirements import torch_classes_in
 from ...base.state.optimizer import OptimizerState
 from ...base.state.optimizer_wrappers import Counters, state_of
 from ...base.state.owner import MODEL_STATES, Entry, Region, Tensors, is_selection, needed, view_of
@@ -132,6 +135,7 @@ class ModelState:
         self.modules = dict(sorted(modules.items()))
         for layer, module in self.modules.items():
             _check_trainable(layer, module)
+        TORCH.require(WRAPPERS, torch_classes_in(modules.values()))
         self._own = {
             f"{layer}.{path}": part
             for layer, module in self.modules.items()

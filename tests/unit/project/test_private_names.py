@@ -8,7 +8,7 @@ from pathlib import Path
 
 from holdfast.runtime.base.compat import framework_tables, torch_table
 from holdfast.runtime.base.compat.library import Library
-from holdfast.runtime.base.compat.other_names import OTHER_NAMES
+from holdfast.runtime.base.compat.other_names import INTERPRETER, OTHER_NAMES
 from holdfast.runtime.protect.frameworks import tables
 
 ROOT = Path(__file__).parents[3]
@@ -37,7 +37,8 @@ def test_every_private_name_of_another_library_is_in_its_table():
     paths = [path for top in ("runtime", "launcher", "ckpt") for path in (ROOT / top).rglob("*.py")]
     found = [private_names(ast.parse(path.read_text(encoding="utf-8"))) for path in paths]
     used, defined = (set().union(*column) for column in zip(*found, strict=True))
-    listed = {word for one in LIBRARIES for use in one.uses for word in re.findall(r"\w+", f"{use.owner} {use.names}")}
+    uses = [use for library in (*LIBRARIES, INTERPRETER) for use in library.uses]
+    listed = {word for use in uses for word in re.findall(r"\w+", f"{use.owner} {use.names}")}
     assert "_pre_forward" in used
     assert used - defined - listed - OUTSIDE_THE_TABLES == set()
 

@@ -13,6 +13,7 @@ from functools import partial
 from itertools import chain, islice
 from typing import Any
 
+from ...compat.features import STREAMS
 from ...compat.framework_tables import DATASETS
 from ..hugging_face import forget_loaded_state, streams_in
 from ..loaders import has_state, name_of
@@ -90,6 +91,8 @@ def why_no_cursor(dataset: Any) -> str:
     for stream in streams_in(dataset):
         if DATASETS.warning():
             return f"positions are known for the streams of datasets {DATASETS.newest}, not {DATASETS.installed}"
+        if missing := DATASETS.missing(STREAMS):
+            return missing
         if type(stream).__iter__.__module__ != "datasets.iterable_dataset":
             return f"{name_of(stream)} overrides __iter__()"
         if stream._starting_state_dict and stream._starting_state_dict["epoch"] == stream.epoch:

@@ -18,13 +18,16 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.fsdp import CPUOffloadPolicy, FSDPModule
 from torch.utils import _pytree as pytree
-from torch.utils._python_dispatch import TorchDispatchMode, _get_current_dispatch_mode
+from torch.utils._python_dispatch import TorchDispatchMode
 
 from holdfast.proto import env
 
+from ....base.compat.features import SKIPPED_WEIGHTS
 from ....base.compat.framework_tables import ACCELERATE
+from ....base.compat.torch_table import TORCH
 from ....base.rank.session import Session
 from ....base.repeat import setup
+from ....base.requirements import warn_at_start
 from ....base.state.dtensor import local_of
 from ...restart import deferred_load
 from ...state.deepspeed_layout import stored
@@ -33,6 +36,7 @@ from ..driver import Driver
 from ..framework_state import replace_until
 from . import pretrained
 from .skip_permission import SkipPermission, is_switched_off
+from .table import TRANSFORMERS
 
 
 class _UseWatch(TorchDispatchMode):
@@ -67,6 +71,7 @@ class InitialWeights:
         self._watching = undo.enter_context(ExitStack())
         self.loads_checkpoint = True
         """Whether the Trainer may load a checkpoint of its own after prepare(), which does not count as a use."""
+        _warn_if_unavailable(trainer)
         self._shards = not is_switched_off() and _is_sharded_by_fsdp2(trainer)
         self._permission = pretrained.permission_of(trainer.model) if trainer.is_deepspeed_enabled else None
         if self._shards:
@@ -103,7 +108,7 @@ class InitialWeights:
 
         def on_forward(*_: Any) -> None:
             # A compiled model must not run under the mode. One of the script's own may be above it.
-            if _get_current_dispatch_mode() is mode:
+            if torch.utils._python_dispatch._get_current_dispatch_mode() is mode:
                 self.pause()
             permission.on_use()
 
@@ -134,6 +139,15 @@ class InitialWeights:
         if self._awaits_snapshot and self._permission is not None and run.safe_step > 0:
             self._awaits_snapshot = False
             self._permission.leave(has_snapshot=True)
+
+
+def _warn_if_unavailable(trainer: Any) -> None:
+    libraries = [TORCH] if trainer.accelerator.is_fsdp2 else []
+    if trainer.is_deepspeed_enabled and any(stored(weight) is not weight for weight in trainer.model.parameters()):
+        libraries = [TORCH, TRANSFORMERS]
+    for library in libraries:
+        if missing := library.missing(SKIPPED_WEIGHTS):
+            warn_at_start(f"recoveries will be slower, because {missing}")
 
 
 def _is_sharded_by_fsdp2(trainer: Any) -> bool:

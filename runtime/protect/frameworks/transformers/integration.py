@@ -148,7 +148,7 @@ class _Integration(Integration, TrainerCallback, RestoresHistories):  # type: ig
         self.weights = InitialWeights(trainer, undo)
         self._original_run_epoch = replace_until(undo, trainer, "_run_epoch", self._run_epoch)
         self._original_fetch = replace_until(undo, trainer, "get_batch_samples", self._fetch)
-        if TRANSFORMERS.at_least("5.25"):
+        if hasattr(Trainer, "get_resumed_dataloader"):
             replace_until(undo, trainer, "get_resumed_dataloader", self._skip_batches)
         else:  # The Trainer calls Accelerate's function directly.
             replace_until(undo, sys.modules[Trainer.__module__], "skip_first_batches", self._skip_batches)

@@ -17,6 +17,8 @@ import torch.distributed as dist
 from holdfast.proto import env
 from holdfast.proto.errors import HoldfastError
 
+from ....base.compat.features import SKIPPED_WEIGHTS
+from ....base.compat.torch_table import TORCH
 from ....base.repeat import setup
 from ...restart.groups.registry import ProcessGroups
 from ...snapshot.sequence import repeats_script
@@ -24,8 +26,8 @@ from ...state.script_state import KEEPS_INITIAL_WEIGHTS
 
 
 def is_switched_off() -> bool:
-    """Whether the user wants every process to load its weights, unobserved. It must be the same on all ranks."""
-    return os.environ.get(env.SKIP_LOADING) == "off"
+    """Whether every process must load its weights, unobserved. It must be the same on all ranks."""
+    return os.environ.get(env.SKIP_LOADING) == "off" or bool(TORCH.missing(SKIPPED_WEIGHTS))
 
 
 class WeightsSkipped(HoldfastError):

@@ -6,6 +6,9 @@ import math
 from itertools import filterfalse
 from typing import Any
 
+from ....base.requirements import warn_at_start
+from .table import TRL
+
 Sums = dict[str, tuple[float, int, bool]]
 """For each metric: the sum and the count of its numbers, and whether it has a NaN, which some trainers skip."""
 
@@ -14,6 +17,11 @@ def _collected(trainer: Any) -> dict[str, list[float]]:
     is_trls = any(kind.__module__.startswith("trl.") for kind in type(trainer).__mro__)
     by_mode = vars(trainer).get("_metrics") if is_trls else None
     training = by_mode.get("train") if isinstance(by_mode, dict) else None
+    if is_trls and not isinstance(training, dict):
+        warn_at_start(
+            f"{type(trainer).__name__} lacks the _metrics of TRL {TRL.newest}, so the first means that it logs after a "
+            "recovery omit the earlier steps; the weights are not affected"
+        )
     return training if isinstance(training, dict) else {}
 
 
