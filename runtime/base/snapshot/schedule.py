@@ -14,6 +14,8 @@ from dataclasses import dataclass
 from statistics import fmean, median
 from typing import Final
 
+from holdfast.proto import env
+from holdfast.proto.ids import NO_STEP
 from holdfast.proto.recovery.durability import Durability
 from holdfast.proto.recovery.interval import AUTO, Every, best_interval, failure_rate, fallback_fraction
 
@@ -22,6 +24,9 @@ COST_SAMPLES: Final = 7
 EXPENSIVE: Final = 0.05
 WORTH_SAYING_S: Final = 10.0
 """A fixed interval is reported as expensive only once its snapshots have cost this much in total."""
+LAGGING_SNAPSHOTS: Final = 4
+LAGGING_S: Final = 2.0
+"""Parity lags if it needs this many intervals and this long for a step. The ranks' agreement alone can take three."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +49,37 @@ class _Window:
     seconds: float = 0.0
 
 
+class _ParityPace:
+    """Measures how often the protected step advances. The network's work is not in the time that a rank is charged."""
+
+    def __init__(self) -> None:
+        self._protected = NO_STEP
+        self._since_s = 0.0
+        self._snapshots = 0
+        self._rounds: deque[tuple[int, float]] = deque(maxlen=COST_SAMPLES)  # snapshots and seconds for each advance
+
+    def snapshot(self, protected: int, now_s: float) -> None:
+        self._snapshots += 1
+        if protected == self._protected:
+            return
+        if NO_STEP != self._protected < protected:
+            self._rounds.append((self._snapshots, now_s - self._since_s))
+        self._protected = protected
+        self._since_s = now_s
+        self._snapshots = 0
+
+    def lag(self) -> str:
+        if len(self._rounds) < COST_SAMPLES:
+            return ""
+        snapshots, seconds = sorted(self._rounds)[COST_SAMPLES // 2]
+        if snapshots < LAGGING_SNAPSHOTS or seconds < LAGGING_S:
+            return ""
+        return (
+            f"parity takes {seconds:.0f} s and covers only one snapshot in {snapshots} "
+            f"({env.PARITY_SOCKET_IFNAME} can select a faster network)"
+        )
+
+
 class Schedule:
     """One rank's snapshot schedule. Main thread only, unless noted."""
 
@@ -62,6 +98,7 @@ class Schedule:
         self._updates: deque[float] = deque(maxlen=STEP_SAMPLES)  # fractions of a step
         self._costs: deque[float] = deque(maxlen=COST_SAMPLES)
         self._shares: deque[float] = deque(maxlen=COST_SAMPLES)  # of a window's time
+        self._parity = _ParityPace()
 
     @property
     def proposal(self) -> int:
@@ -81,6 +118,7 @@ class Schedule:
     def resumed(self, step: int) -> None:
         """Continue after `step`. The time of the recovery is not measured."""
         self._resumed = step
+        self._parity = _ParityPace()
         self._commits = (step, step)
         self._committed_s = self._updating_s = self._window = None
 
@@ -123,7 +161,10 @@ class Schedule:
                 window.steps += steps
                 window.seconds += seconds
         if window is not None and (snapshot or (self.auto and reached >= window.first)):
-            self._measure(window, exposure())
+            known = exposure()
+            self._measure(window, known)
+            if known.several_hosts and not self.auto:
+                self._parity.snapshot(reached, now_s)
             self._window = None
         if snapshot:
             self._window = _Window(step)
@@ -149,12 +190,13 @@ class Schedule:
         self._proposal = min(best_interval(step_s, median(self._costs), rate), 2 * max(1, self.every))
 
     def advice(self) -> str:
-        """A line for the user if a fixed interval is expensive; otherwise empty."""
+        """A line for the user if a fixed interval is expensive, or too short for parity; otherwise empty."""
+        if not (problem := self._expense() or self._parity.lag()):
+            return ""
+        return f"{problem}; `holdfast run --snapshot-every auto` chooses the interval with the best expected goodput"
+
+    def _expense(self) -> str:
         if self._total_s < WORTH_SAYING_S or len(self._shares) < COST_SAMPLES:
             return ""
-        if (share := min(1.0, median(self._shares))) <= EXPENSIVE:
-            return ""
-        return (
-            f"snapshots take {share:.0%} of the training time; `holdfast run --snapshot-every auto` chooses the "
-            "interval with the best expected goodput"
-        )
+        share = min(1.0, median(self._shares))
+        return f"snapshots take {share:.0%} of the training time" if share > EXPENSIVE else ""

@@ -72,3 +72,28 @@ def test_an_expensive_fixed_interval_names_the_option(every, charged_s, steps, s
 def test_nothing_is_said_about_a_cheap_interval_a_short_job_or_auto(every, charged_s, steps):
     train(schedule := Schedule(every), range(1, steps), charged_s=charged_s)
     assert schedule.advice() == ""
+
+
+def advice_with_parity(every, step_s, protected):
+    schedule = Schedule(every)
+    lines = set()
+    for step in range(1, 200):
+        due = schedule.is_due(step, Durability(), has_snapshot=True)
+        schedule.committed(step, step * step_s, protected(step), lambda: Exposure(1e4, 0, 0, False, True), snapshot=due)
+        lines.add(schedule.advice())
+    return "".join(lines)
+
+
+def test_parity_that_always_lags_is_reported_although_the_rank_never_waits():
+    line = advice_with_parity(1, 3.0, lambda step: (step - 1) // 5 * 5)
+    assert line.startswith("parity takes 15 s and covers only one snapshot in 5")
+    assert "--snapshot-every auto" in line
+
+
+@pytest.mark.parametrize(("every", "step_s", "steps"), [(1, 30.0, 3), (1, 0.01, 9), (5, 3.0, 5), ("auto", 3.0, 5)])
+def test_nothing_is_said_about_parity_that_keeps_up_or_takes_little_time(every, step_s, steps):
+    assert advice_with_parity(every, step_s, lambda step: (step - 1) // steps * steps) == ""
+
+
+def test_one_pause_of_parity_is_not_a_lag():
+    assert advice_with_parity(1, 3.0, lambda step: 48 if 50 <= step < 150 else step - 2) == ""
