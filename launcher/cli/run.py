@@ -42,7 +42,7 @@ from holdfast.runtime.base.compat.other_names import INTERPRETER
 from holdfast.runtime.base.compat.torch_table import PYTHON, TORCH
 
 from .. import job_registry, scheduler_env
-from ..agent import memlock, torch_compat
+from ..agent import memlock, oom_group, torch_compat
 from ..agent.exit_code import JobInterrupted, after_finish, after_interruption, after_stop
 from ..agent.forkserver.standby_pool import begin_early
 from ..agent.host_daemons import parity_address
@@ -141,6 +141,8 @@ def parse(argv: Sequence[str]) -> tuple[argparse.Namespace, LocalRun]:
     admission = plan_admission(arguments, os.environ, several=most > 1 and not local)
     if problem := memlock.problem():
         job_log.warning(f"warning: {problem}; {memlock.REMEDY}")
+    if oom_group.is_set():
+        job_log.warning(f"warning: {oom_group.WARNING}")
     if unused:
         job_log.warning(f"warning: {'; '.join(unused)}")
     return arguments, LocalRun(options=options, admission=admission, local=local, saving=saving, end_time=end_time)

@@ -21,7 +21,7 @@ from typing import Final
 from holdfast.ckpt.memory.memfd import room
 from holdfast.proto.redaction import redacted
 
-from ..agent import memlock
+from ..agent import memlock, oom_group
 from ..check.runs import RUN_COMMAND, complete_lines, started
 from . import collectives, jobs, machine, network, storage, verdicts
 from .peers import POLL_S, Peers
@@ -54,7 +54,8 @@ def examine(peers: Peers, settings: Settings, folder: Path) -> Generator[Check]:
             return
         yield Check("hosts", "pass", f"all {peers.count} hosts have arrived", hosts=hosts)
     yield verdicts.versions(peers.gather(machine.versions))
-    yield verdicts.memory(peers.gather(lambda: asdict(room()) | {"ranks": settings.ranks}), settings.state_bytes)
+    hosts = peers.gather(lambda: asdict(room()) | {"ranks": settings.ranks, "oom_group": oom_group.is_set()})
+    yield verdicts.with_warning(verdicts.memory(hosts, settings.state_bytes), "oom_group", oom_group.WARNING)
     yield verdicts.locked_memory(peers.gather(machine.locked_memory), memlock.REMEDY)
     hosts = peers.gather(lambda: machine.devices(folder, settings.timeout_s))
     yield (devices := verdicts.devices(hosts))

@@ -7,7 +7,7 @@ Each function takes the hosts' results in the order of their numbers. A result h
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final, Literal
 
 from holdfast.ckpt.parity.placement.redundancy import Redundancy
@@ -52,6 +52,13 @@ def failure(name: str, hosts: Results, remedy: str, problem: Callable[[Result], 
     found = [f"{one['host']}: {text}" for one in hosts if (text := one.get("error") or problem(one))]
     more = f"; and {len(found) - NAMED_MAX} more hosts" if len(found) > NAMED_MAX else ""
     return Check(name, "fail", "; ".join(found[:NAMED_MAX]) + more, remedy, hosts) if found else None
+
+
+def with_warning(check: Check, key: str, warning: str) -> Check:
+    """Add a warning if `key` is true for a host. The status stays, because jobs can run there."""
+    if not (count := sum(bool(host.get(key)) for host in check.hosts)):
+        return check
+    return replace(check, detail=f"{check.detail}; warning for {count} of {len(check.hosts)} hosts: {warning}")
 
 
 def versions(hosts: Results) -> Check:
