@@ -16,6 +16,7 @@ import torch
 
 from ...base.inventory.parts import ZERO_COUNTERS
 from ...base.state.dtensor import like, local_of
+from ...base.state.extra_state import is_derived_flag
 from ...base.state.optimizer import MASTER_MARK, OptimizerState
 from ...base.state.subclasses import plain_like
 from .adapters import parameters_of
@@ -69,6 +70,7 @@ class Attributes:
             for number, module in enumerate(modules)
             for key, value in vars(module).items()
             if type(value) in _NUMBERS and key not in ("training", *ZERO_COUNTERS) and not key.startswith("_")
+            if not is_derived_flag(module, key)
         }
         self._ordered = list(self._first.items())
 

@@ -42,6 +42,7 @@ from ...base.repeat import launch
 from ...base.repeat.setup import remember
 from ...base.snapshot.mutation_check import Watch
 from ...base.state.dtensor import local_of, placement_of
+from ...base.state.extra_state import extra_state_of, load_extra_state
 from ...base.state.optimizer import is_frozen, local_optimizer
 from ...base.state.owner import MODEL_STATES, Entry, Region, Tensors, needed
 from ...base.state.script import OPTIMIZER, InitialSettings, ScriptSetup
@@ -455,7 +456,7 @@ class ScriptState:
         self.metrics = (step, metadata.get("metrics", {}))
         extra = self._extra_histories.restored(metadata["extra"])
         for name in self._named.with_extra_state.keys() & extra.keys():
-            self._named.with_extra_state[name].set_extra_state(extra[name])
+            load_extra_state(self._named.with_extra_state[name], extra[name])
         for name, value in self.others.items():
             if name not in metadata["user"] and isinstance(value, Implicit):
                 continue
@@ -494,7 +495,7 @@ class ScriptState:
 
     def extra_states(self) -> dict[str, Any]:
         """Return get_extra_state() of each module that defines it, by name."""
-        return {name: module.get_extra_state() for name, module in self._named.with_extra_state.items()}
+        return {name: extra_state_of(module) for name, module in self._named.with_extra_state.items()}
 
     def mark(self) -> None:
         """Remember what was loaded, for changed()."""

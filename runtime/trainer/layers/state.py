@@ -29,6 +29,7 @@ from ...base.compat.features import WRAPPERS
 from ...base.compat.torch_table import TORCH
 from ...base.device import rng
 from ...base.requirements import torch_classes_in
+from ...base.state.extra_state import extra_state_of, load_extra_state
 from ...base.state.optimizer import OptimizerState
 from ...base.state.optimizer_wrappers import Counters, state_of
 from ...base.state.owner import MODEL_STATES, Entry, Region, Tensors, is_selection, needed, view_of
@@ -416,14 +417,14 @@ class ModelState:
 
     def extra(self) -> dict[str, Any]:
         """Return get_extra_state() of each module that defines it, by name. A forward pass may change this state."""
-        return {name: module.get_extra_state() for name, module in self._own.items()}
+        return {name: extra_state_of(module) for name, module in self._own.items()}
 
     # ---- restore ------------------------------------------------------------------------------------
 
     def load_extra(self, extra: Mapping[str, Any]) -> None:
         """Load the output of extra(). Modules that it does not mention are unchanged."""
         for name in self._own.keys() & extra.keys():
-            self._own[name].set_extra_state(extra[name])
+            load_extra_state(self._own[name], extra[name])
 
     def load(self, tensors: Tensors, metadata: Mapping[str, Any], *, moments: bool = True) -> None:
         """Copy a snapshot into the state. If `moments` is false, the caller must call load_moments() afterwards.

@@ -13,6 +13,7 @@ from typing import Any
 
 from torch import nn
 
+from ...base.state.extra_state import extra_state_of, load_extra_state
 from .traced_layout import ModelParts, Trace, join
 
 
@@ -33,10 +34,10 @@ class _ExtraState(ModelLayer):
         self._real = (real,)  # in a tuple, so that it is not a submodule
 
     def get_extra_state(self) -> Any:
-        return self._real[0].get_extra_state()
+        return extra_state_of(self._real[0])
 
     def set_extra_state(self, state: Any) -> None:
-        self._real[0].set_extra_state(state)
+        load_extra_state(self._real[0], state)
 
 
 def make_layers(parts: ModelParts, traces: Iterable[Trace]) -> list[ModelLayer]:

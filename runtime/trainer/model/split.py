@@ -15,6 +15,7 @@ from torch import nn
 
 from holdfast.proto.errors import ConfigError, is_device_error
 
+from ...base.state.extra_state import load_extra_state
 from ...base.state.model_configs import configs_of
 from ..comm.activations import Tensors
 from ..layers.state import ModelState, is_out_of_memory, one_line
@@ -221,7 +222,7 @@ class SplitModel:
             if identities[name] in shared:
                 module._buffers[key] = values.get(name, shared[identities[name]])
         for path, state in collected.extra.items():
-            self.parts.modules[path].set_extra_state(state)
+            load_extra_state(self.parts.modules[path], state)
 
 
 def _describe(parts: ModelParts, saved: SavedNames) -> dict[str, Any]:
