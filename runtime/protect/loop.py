@@ -387,6 +387,11 @@ class ProtectedLoop:
         self._guard.updating()
         self._warnings.updating(in_loop=not self._first or self.progress.announces_start)
 
+    def note_update(self) -> None:
+        """Record that all optimizers have stepped without calling their hooks."""
+        for optimizer in self._state.optimizers:
+            self._state.gradients.note_update(optimizer)
+
     @property
     def epoch(self) -> int:
         """See Protected.epoch."""

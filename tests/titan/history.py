@@ -1,12 +1,15 @@
-"""A torchtitan job of support/histories.py. Only its recipe and the observation of its steps are the test's."""
+"""A torchtitan job of support/histories.py. The test supplies its recipe, observers and a stand-in for a CUDA graph."""
 
 import os
 import sys
+from unittest import mock
 
 import preload  # noqa: F401
 import recipes
 from torchtitan import train
 from torchtitan.trainer import Trainer
+
+from holdfast.runtime.protect.loop import ProtectedLoop
 
 from support import history_script as history
 from support.history_script import settings
@@ -31,6 +34,8 @@ def observed_step(trainer, batches, step=Trainer.train_step):
     history.step_begins(number)
     history.record(number, next(iter(trainer.engine.optim.optimizers)).param_groups[0]["lr"])
     step(trainer, batches)
+    while waits:
+        assert list(waits.pop()._state.gradients.stepped().values()) == [True], "used gradients would be snapshotted"
 
 
 def observed_close(trainer, close=Trainer.close):
@@ -38,6 +43,29 @@ def observed_close(trainer, close=Trainer.close):
     close(trainer)
 
 
+def with_replayed_update(trainer, *given, create=Trainer.__init__, **named):
+    """The mock GPUs have no graphs. Like a replay, this update calls none of the optimizer's hooks."""
+    create(trainer, *given, **named)
+    optim = trainer.engine.optim
+    (optimizer,) = optim.optimizers
+
+    def replay(loss):
+        assert bool(waits) == bool(settings.holdfast), "the update has not waited for the snapshot"
+        with mock.patch.multiple(optimizer, _optimizer_step_pre_hooks={}, _optimizer_step_post_hooks={}):
+            return optim._update(loss)
+
+    optim.config.enable_cuda_graph = True
+    optim._run_update = replay
+
+
+def observed_wait(loop, *_, wait=ProtectedLoop.wait_for_copy):
+    wait(loop)
+    waits.append(loop)
+
+
+waits = []
+ProtectedLoop.wait_for_copy = observed_wait
+Trainer.__init__ = with_replayed_update
 recipes.history = recipe
 Trainer.train_step = observed_step
 Trainer.close = observed_close

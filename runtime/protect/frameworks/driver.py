@@ -204,13 +204,17 @@ class Driver:
     # ---- what a framework may declare -----------------------------------------------------------------
 
     def updates_inside_step(self) -> None:
-        """Declare that forward and backward run inside optimizer.step(). The integration then calls before_update()."""
+        """Declare that an update does not begin with optimizer.step(). The integration then calls before_update()."""
         for hook in self._run.copy_hooks:
             hook.remove()
 
     def before_update(self) -> None:
         """Wait for the snapshot's copy."""
         self._run.wait_for_copy()
+
+    def after_replay(self) -> None:
+        """Call after a CUDA graph has updated the weights."""
+        self._run.note_update()
 
     def caches_loaders(self) -> None:
         """Declare that the framework reuses a loader for evaluation that it has created during training."""

@@ -136,9 +136,10 @@ class WaitingGradients:
         self._serials = itertools.count()
         self._used: dict[int, tuple[list[torch.Tensor], list[tuple[int, ...]]]] = {}
         for optimizer in optimizers:
-            optimizer.register_step_post_hook(self._stepped)
+            optimizer.register_step_post_hook(self.note_update)
 
-    def _stepped(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
+    def note_update(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
+        """Record that an optimizer has used its gradients."""
         self.has_uncommitted_update = True
         if self.probes:
             groups = [group["params"] for group in optimizer.param_groups]

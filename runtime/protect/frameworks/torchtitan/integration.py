@@ -2,6 +2,7 @@
 
 load_checkpoint()             protects the states that the checkpointer has; a recovery restores them instead of loading
 should_continue_training()    commits the previous step, which has been logged, saved and validated by then
+optim.step()                  waits for the snapshot's copy if the update is a CUDA graph, whose replay calls no hooks
 """
 
 from __future__ import annotations
@@ -88,6 +89,7 @@ class _Integration(Integration):
         self._save = replace_until(undo, self._engine, "save_checkpoint", self._save_checkpoint)
         self._continues = replace_until(undo, trainer, "should_continue_training", self._between_steps)
         self._microbatches = replace_until(undo, trainer, "microbatch_generator", self._read)
+        self._undo = undo
         self._saved_step = 0  # Of the last asynchronous save.
 
     # ---- the Integration interface --------------------------------------------------------------------
@@ -148,6 +150,9 @@ class _Integration(Integration):
         self.driver.end_setup([*engine.model_parts, *engine.optim.optimizers])
         is_loaded = not may_restore() and self._load()
         self.driver.begin(restarts_because="trains with torchtitan")
+        if engine.optim.config.enable_cuda_graph:
+            self.driver.updates_inside_step()  # A hook would also wait for the device during the capture.
+            self._update = replace_until(self._undo, engine.optim, "step", self._update_by_graph)
         if self.driver.step:
             self._repeat_save()
             return True
@@ -165,6 +170,12 @@ class _Integration(Integration):
         for optimizer, state in zip(ema.optimizers, states, strict=True):
             optimizer.state.update(state)
         return is_loaded
+
+    def _update_by_graph(self, *given: Any, **named: Any) -> Any:
+        self.driver.before_update()
+        norm = self._update(*given, **named)
+        self.driver.after_replay()
+        return norm
 
     def _read(self, loader: Any) -> Any:
         microbatches = self._microbatches(loader)

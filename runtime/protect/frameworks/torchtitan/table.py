@@ -19,6 +19,12 @@ TORCHTITAN: Final = Library(
             "torchtitan.trainer:TrainingEngine",
             "load_checkpoint save_checkpoint self.checkpointer self.optim self.model_parts self.num_completed_steps",
         ),
+        Use(
+            _TRAINER,
+            "torchtitan.components.optim:Optim",
+            "step self.config self.optimizers self.lr_schedulers self.ema",
+        ),
+        Use(_TRAINER, "torchtitan.components.optim:Optim.Config", "self.enable_cuda_graph"),
     ),
 )
 
@@ -32,8 +38,8 @@ PATCHES: Final = (
     Patch(
         "runtime/protect/frameworks/torchtitan/integration.py",
         "Trainer.should_continue_training Trainer.microbatch_generator TrainingEngine.load_checkpoint "
-        "TrainingEngine.save_checkpoint",
-        "Restore instead of loading, commit between steps, and notice asynchronous saves.",
+        "TrainingEngine.save_checkpoint Optim.step",
+        "Restore instead of loading, commit between steps, wait before a graph's update, and notice asynchronous saves.",
         "titan/test_titan_resume.py",
     ),
 )
