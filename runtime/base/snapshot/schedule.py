@@ -38,6 +38,7 @@ class Exposure:
     age_s: float
     replicated: bool
     several_hosts: bool
+    has_parity: bool = False
 
 
 @dataclass(slots=True)
@@ -76,7 +77,7 @@ class _ParityPace:
             return ""
         return (
             f"parity takes {seconds:.0f} s and covers only one snapshot in {snapshots} "
-            f"({env.PARITY_SOCKET_IFNAME} can select a faster network)"
+            f"({env.PARITY_IFNAME} can select a faster network)"
         )
 
 
@@ -163,7 +164,7 @@ class Schedule:
         if window is not None and (snapshot or (self.auto and reached >= window.first)):
             known = exposure()
             self._measure(window, known)
-            if known.several_hosts and not self.auto:
+            if known.has_parity and not self.auto:
                 self._parity.snapshot(reached, now_s)
             self._window = None
         if snapshot:

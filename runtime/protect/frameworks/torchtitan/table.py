@@ -39,7 +39,7 @@ PATCHES: Final = (
         "runtime/protect/frameworks/torchtitan/integration.py",
         "Trainer.should_continue_training Trainer.microbatch_generator TrainingEngine.load_checkpoint "
         "TrainingEngine.save_checkpoint Optim.step",
-        "Restore instead of loading, commit between steps, wait before a graph's update, and notice asynchronous saves.",
+        "Restore instead of loading, commit between steps, wait before a replay, and notice asynchronous saves.",
         "titan/test_titan_resume.py",
     ),
 )

@@ -76,10 +76,11 @@ def test_nothing_is_said_about_a_cheap_interval_a_short_job_or_auto(every, charg
 
 def advice_with_parity(every, step_s, protected):
     schedule = Schedule(every)
+    exposure = Exposure(3600.0, 0, 0.0, replicated=False, several_hosts=True, has_parity=True)
     lines = set()
     for step in range(1, 200):
         due = schedule.is_due(step, Durability(), has_snapshot=True)
-        schedule.committed(step, step * step_s, protected(step), lambda: Exposure(1e4, 0, 0, False, True), snapshot=due)
+        schedule.committed(step, step * step_s, protected(step), lambda: exposure, snapshot=due)
         lines.add(schedule.advice())
     return "".join(lines)
 
