@@ -39,6 +39,8 @@ def translated(error: Exception) -> OSError:
 
 
 def _connect() -> Any:
+    if not hasattr(core.GCSFileSystem, "_call"):
+        raise OSError(errno.ENOSYS, "this version of gcsfs lacks GCSFileSystem._call: install an earlier one")
     try:
         return core.GCSFileSystem(skip_instance_cache=True, use_listings_cache=False)
     except (ValueError, GoogleAuthError) as error:

@@ -57,6 +57,8 @@ def translated(error: BaseException) -> OSError:
 
 
 def _connect() -> Any:
+    if not hasattr(s3fs.S3FileSystem, "_call_s3"):
+        raise OSError(errno.ENOSYS, f"s3fs {s3fs.__version__} lacks S3FileSystem._call_s3: install an earlier version")
     config = {
         "max_pool_connections": _CONNECTIONS,
         **fsspec.config.conf.get("s3", {}).get("config_kwargs", {}),
