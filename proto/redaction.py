@@ -7,44 +7,63 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
+from itertools import pairwise
 from typing import Any, Final
 
 MASK: Final = "***"
-_VARIABLE: Final = re.compile("TOKEN|SECRET|PASSWORD|KEY", re.IGNORECASE)
-_KEYS: Final = r"(?:api|access|secret|private|wandb)[-_.]?key"
-_NAME: Final = rf"[\w.+-]{{0,64}}(?:token|secret|password|passwd|credentials?|signature|{_KEYS})"
-_ASSIGNED: Final = re.compile(rf"((?:^|[?&,\s]){_NAME}=|[?&]sig=).+", re.IGNORECASE | re.DOTALL)
-_QUOTED: Final = re.compile(rf"""(["']{_NAME}["']\s*:\s*["'])[^"']*""", re.IGNORECASE)
-_HEADER: Final = re.compile(r"(\bAuthorization:\s*(?:Bearer\s+|Basic\s+|Token\s+)?|\bBearer\s+)[^\s\"']+")
-_USER: Final = re.compile(r"://[^\s/]*@")
+_VARIABLE: Final = re.compile(
+    r"(TOKEN|SECRET|PASSWORD|PASSWD|PASSPHRASE|CREDENTIAL|KEY)S?(?![A-Z])|_(PASS|PWD|PAT|AUTH)$", re.IGNORECASE
+)
+_NEVER_A_SETTING: Final = ("PASSWORD", "ACCESS_KEY")
+_IDENTIFIERS: Final = ("event", "job")
+"""Fields by which a log is read back. They stay even if a variable such as RUN_KEY has the same value."""
+_KEYS: Final = r"(?:api|access|account|secret|private|wandb|hf|auth|license)[-_.]?key"
+_TOKEN: Final = r"(?<!(?:bos|eos|pad|unk|sep|cls)[-_])token"
+_WORD: Final = rf"(?:{_TOKEN}|secret|password|passwd|passphrase|credentials?|signature|authorization|cookie|{_KEYS})"
+_NAME: Final = rf"[\w.+-]{{0,64}}{_WORD}"
+_ASSIGNED: Final = re.compile(rf"({_WORD}=|[?&](?:sig|key)=).+", re.IGNORECASE | re.DOTALL)
+_IN_TEXT: Final = re.compile(rf"""({_WORD}=["']?|--{_NAME}(?:["'],)? ["']?)[^\s"']+""", re.IGNORECASE)
+_QUOTED: Final = re.compile(rf"""({_WORD}\\?["']\s*:\s*\\?["'])[^"']*""", re.IGNORECASE)
+_HEADER: Final = re.compile(
+    rf"""((?:authorization|cookie|password|{_KEYS}|-token|[{{,]\s?{_NAME}):\s*(?:(?:bearer|basic|token)\s+)?["']?"""
+    r"""|\bbearer\s+)[^\s"']+""",
+    re.IGNORECASE,
+)
+_ISSUED: Final = re.compile(r"\b(?:hf_|gh[opsu]_)[A-Za-z0-9]{30,}|\b(?:github_pat_|glpat-|wandb_v1_)[\w-]{20,}")
+_USER: Final = re.compile(r"://(?:[^\s/]*|[^\s/:\[]*:(?!\d+/)[^\s@]*)@")
 _QUERY: Final = re.compile(r"(://[^\s?]*\?)\S+")
 
 
-def redacted(value: Any, environment: Mapping[str, str]) -> Any:
-    """Copy a JSON value without the secrets in `environment`, and without the credentials and queries of URLs."""
-    return _without(value, [text for name, text in environment.items() if _is_secret(name, text)])
+def redacted(value: Any, environment: Mapping[str, str], arguments: Sequence[str] = ()) -> Any:
+    """Copy a JSON value without the secrets in `environment` and `arguments`, credentials, and the queries of URLs."""
+    pairs = [*pairwise(arguments), *(word.partition("=")[::2] for word in arguments)]
+    options = [(name, text) for name, text in pairs if re.fullmatch(_NAME, name, re.IGNORECASE) and text[:2] != "--"]
+    variables = [(name, text) for name, text in environment.items() if _VARIABLE.search(name)]
+    secrets = [text for name, text in (*variables, *options) if not _is_setting(name, text)]
+    return _without(value, sorted(secrets, key=len, reverse=True))  # One secret may contain another.
 
 
-def _is_secret(name: str, text: str) -> bool:
+def _is_setting(name: str, text: str) -> bool:
     """Short values are switches, and a path or a number is a setting, such as TOKEN_FILE or MAX_TOKENS."""
-    is_setting = len(text) <= len("false") or text.startswith("/") or text.isdecimal()
-    return not is_setting and _VARIABLE.search(name) is not None
+    if len(text) <= len("false"):
+        return True
+    return (text.startswith("/") or text.isdecimal()) and not name.upper().endswith(_NEVER_A_SETTING)
 
 
 def _without(value: Any, secrets: Sequence[str]) -> Any:
     if isinstance(value, dict):
-        return {key: _without(item, secrets) for key, item in value.items()}
+        return {key: _without(item, () if key in _IDENTIFIERS else secrets) for key, item in value.items()}
     if isinstance(value, list | tuple):
         return [_without(item, secrets) for item in value]
     if not isinstance(value, str):
         return value
     for secret in secrets:
         value = value.replace(secret, MASK)
-    return _QUERY.sub(rf"\1{MASK}", _without_credentials(value, MASK))
+    return _QUERY.sub(rf"\1{MASK}", _IN_TEXT.sub(rf"\1{MASK}", _without_credentials(value, MASK)))
 
 
 def _without_credentials(text: str, mask: str) -> str:
-    text = _USER.sub(f"://{mask}@", text)
+    text = _USER.sub(f"://{mask}@", _ISSUED.sub(mask, text))
     return _HEADER.sub(rf"\1{mask}", _QUOTED.sub(rf"\1{mask}", text))
 
 

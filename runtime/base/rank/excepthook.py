@@ -21,6 +21,7 @@ from holdfast.proto.errors import DeviceFault, is_device_error, with_causes
 from holdfast.proto.log import terminal
 from holdfast.proto.lost_peer import news_patience_s
 from holdfast.proto.messages.bad_device import error_kind
+from holdfast.proto.redaction import redacted
 
 OURS: Final = str(Path(os.path.abspath(__file__)).parents[3]) + os.sep
 LINE_LIMIT: Final = 300
@@ -47,6 +48,8 @@ def describe_error(error: BaseException) -> dict[str, str]:
     name, lines = type(error).__name__, str(error).strip().splitlines()
     place = "".join(f" at {os.path.basename(frame.filename)}:{frame.lineno}" for frame in (users or frames)[-1:])
     what = f"{name}: {lines[0]}" if lines else name
+    # The line reaches other hosts, which lack this one's variables. Cutting it first could leave part of a secret.
+    what = redacted(what[:TRACE_LIMIT], os.environ, sys.argv[1:])
     found = {"what": what[:LINE_LIMIT], "where": name + place, "trace": "".join(exception.format())[-TRACE_LIMIT:]}
     found["origin"] = "".join(f"{frame.filename}:{frame.lineno}" for frame in frames[-1:])
     if (cause := _device_error(error)) is not None:
