@@ -9,8 +9,19 @@ import warnings
 from collections.abc import Mapping
 from typing import Final
 
+from holdfast.runtime.base.compat import features
+from holdfast.runtime.base.compat.torch_table import TORCH
+
 VISIBLE: Final = "CUDA_VISIBLE_DEVICES"
 UUID_PREFIXES: Final = ("GPU-", "MIG-")
+
+
+def check_gpu_names() -> None:
+    """Raise ConfigError if torch lacks a private name for counting the GPUs that it was built for."""
+    import torch
+
+    if torch.version.hip or torch.version.cuda:
+        TORCH.require(features.AMD_GPUS if torch.version.hip else features.NVIDIA_GPUS)
 
 
 def gpu_count() -> int:

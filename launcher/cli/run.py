@@ -45,6 +45,7 @@ from .. import job_registry, scheduler_env
 from ..agent import memlock, oom_group, torch_compat
 from ..agent.exit_code import JobInterrupted, after_finish, after_interruption, after_stop
 from ..agent.forkserver.standby_pool import begin_early
+from ..agent.gpus import check_gpu_names
 from ..agent.host_daemons import parity_address
 from ..agent.rendezvous.bootstrap import Bootstrap, await_name, own_address, place
 from ..agent.rendezvous.loopback import LOOPBACK, UNSHARED_STORE, bound_store, is_local_job
@@ -150,11 +151,8 @@ def parse(argv: Sequence[str]) -> tuple[argparse.Namespace, LocalRun]:
 
 def _check_versions(arguments: argparse.Namespace) -> None:
     """Check that torch has what the options need, and warn about untested versions of it and of Python."""
-    import torch
-
     TORCH.require(features.RUN)
-    if torch.version.hip or torch.version.cuda:
-        TORCH.require(features.AMD_GPUS if torch.version.hip else features.NVIDIA_GPUS)
+    check_gpu_names()
     if arguments.numa_binding:
         TORCH.require(features.NUMA_BINDING)
     if arguments.keep_ranks or arguments.warm_standbys:
