@@ -189,6 +189,7 @@ class Snapshots:
             age_s=max(0.0, time.time() - identity.training_since),
             replicated=status.is_protected,
             several_hosts=identity.world_size > identity.local_ranks and not status.covers_hosts,
+            has_parity=bool(self.durability.placement),
         )
 
     def capture(self, step: int) -> LiveState:
