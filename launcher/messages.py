@@ -35,7 +35,7 @@ from holdfast.proto.messages.agent import (
 )
 from holdfast.proto.messages.bad_device import PLACE, BadDevice
 from holdfast.proto.messages.drill import DrillState
-from holdfast.proto.messages.rank import HeldBefore, PlannedEnd, RestartPolicy, local
+from holdfast.proto.messages.rank import HeldBefore, HeldParity, PlannedEnd, RestartPolicy, local
 from holdfast.proto.messages.stalls import CheckDevice, KillRank, Stalls
 from holdfast.proto.net.codec import of_proto, to_proto
 from holdfast.proto.planning.plan import Partition
@@ -89,6 +89,11 @@ class Host:
     device: str = ""  # what its ranks train on: "cpu" or "gpu"; empty until one has chosen
     bad_devices: tuple[BadDevice, ...] = ()
     excluded: int = 0  # how many of the drained places were drained because its links keep failing
+    parity: tuple[HeldParity, ...] = ()  # its parity when its ranks left after a stop notice
+    awaits_checkpoint: bool = False  # it was released, but the remaining hosts can have no parity
+    release: str = ""  # its version of Holdfast
+    is_new: bool = False  # it has joined a running job, and none of its ranks has committed a step
+    unfit: str = ""  # why it was turned away; empty if it was not
 
     @property
     def all_places(self) -> int:
@@ -100,7 +105,7 @@ class Host:
     def places(self) -> int:
         """How many ranks it can run."""
         healthy = min(self.capacity, self.all_places - len(self.bad_devices)) if self.bad_devices else self.capacity
-        return max(0, healthy - self.drained)
+        return 0 if self.unfit else max(0, healthy - self.drained)
 
     @property
     def answers(self) -> bool:

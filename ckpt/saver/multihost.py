@@ -32,7 +32,6 @@ from typing import Any, Final
 
 from holdfast.proto.errors import HoldfastError, PeerLost, SnapshotIncomplete
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.recovery.save_duty import SaveDuty
 
 from ..dtypes import ITEM_BYTES
 from ..memory.client import BufferInfo, ManagerClient
@@ -113,7 +112,7 @@ class MultiHostSaver(Saver):
 
     def _turn(self, buffers: tuple[BufferInfo, ...]) -> bool:
         leads = self._leading(holdings(self._under(buffers)))
-        ready = leads and self._outage is None and self._page.duty is SaveDuty.NONE
+        ready = leads and self._outage is None and self._page.duty.trains
         self._page.due = self._due.step if ready else NO_STEP
         due = ready and self._page.reserved >= self._due.step
         if not due and time.monotonic() < self._look_at:
@@ -153,7 +152,7 @@ class MultiHostSaver(Saver):
 
     def _is_overtaken(self) -> bool:
         """Whether the job that this attempt was to save has resumed, and overwrites the step."""
-        return self._is_unscheduled and self._page.duty is SaveDuty.NONE
+        return self._is_unscheduled and self._page.duty.trains
 
     def _last(self) -> bool:
         """Save the newest step for which every rank's snapshot is complete on some host, or can be decoded."""
@@ -345,7 +344,7 @@ class MultiHostSaver(Saver):
                 raise SnapshotIncomplete("another host started an attempt that takes precedence")
             if self._stopping.is_set() and not last:
                 raise SnapshotIncomplete("the job is ending")
-            if self._is_overtaken() or (not last and self._page.duty is not SaveDuty.NONE):
+            if self._is_overtaken() or (not last and not self._page.duty.trains):
                 raise SnapshotIncomplete("the job has lost or regained a host")
             if attempt.waited_s() > deadline:
                 ranks = [slot for slot in self._slots if not any(step in one.get(slot, ()) for one in held.values())]

@@ -27,6 +27,7 @@ from typing import Any, Final
 
 from holdfast.proto.errors import HoldfastError, PeerLost, SnapshotError, SnapshotIncomplete
 from holdfast.proto.ids import NO_STEP
+from holdfast.proto.recovery.save_duty import SaveDuty
 
 from ..memory.client import BufferInfo, ManagerClient
 from ..memory.deadlines import allowance_s
@@ -129,6 +130,7 @@ class Saver:
         self._released_s = 0.0
         self._losses: dict[int, float | None] = {}
         """The step that is being saved, with its validation loss once that has been seen."""
+        self._duty = SaveDuty.NONE
 
     def stop(self) -> None:
         """Make run() write the newest state and return (any thread)."""
@@ -177,6 +179,10 @@ class Saver:
         """Update the due step. If a write may outlast the grace period, the first is early, in order to measure it."""
         newest = self._newest_of(buffers)
         self._due.observe(newest, time.monotonic())
+        duty = self._page.duty
+        if duty is SaveDuty.HANDED_OVER and duty is not self._duty:
+            self._due.bring_forward(newest)
+        self._duty = duty
         if newest > max(self._saved, 0) and not self._page.write_s and not self._page.failed:
             share = max(buffer.nbytes for buffer in buffers if buffer.slot in self._slots)
             if allowance_s(share * len(self._slots)) > self._options.grace_s / 2:

@@ -23,7 +23,7 @@ from holdfast.proto.errors import ConfigError, HoldfastError, PeerLost
 from holdfast.proto.log import job_log
 from holdfast.proto.messages.agent import JobDone
 from holdfast.proto.net.channel import verified
-from holdfast.proto.net.tls.credentials import check_tls, tls_options
+from holdfast.proto.net.tls.credentials import check_accepted, check_tls, tls_options
 from holdfast.proto.recovery.save_duty import SaveDuty
 
 from .. import job_registry
@@ -40,7 +40,7 @@ from .forkserver.standby_pool import StandbyPool
 from .forkserver.warm_standbys import WarmStandbys
 from .gpus import gpu_names, nccl_variables
 from .host_daemons import HostDaemons
-from .host_spec import Site
+from .host_spec import Site, own_release
 from .memory_dir.folder import MemoryFolder
 from .memory_dir.lifecycle import HostMemory
 from .preemption import Preemption, TimeLimit
@@ -80,6 +80,8 @@ class HostServices:
         os.environ[env.SEED] = run.seed  # The coordinator passes it to the hosts that use --join.
         self.token = token = bootstrap.token if bootstrap is not None else run.admission.token
         check_tls(site.address, bootstrap.tls_options if bootstrap is not None else None)
+        if bootstrap is not None:
+            check_accepted(bootstrap.coordinator)
         run.admission.warn()
         if bootstrap is None and site.several:  # Any other host may belong to the job that owns the folder.
             run.saving = run.saving.once_free(run.seed)
@@ -298,6 +300,7 @@ class HostServices:
             gpus=len(devices.gpus),
             bad_devices=devices.load(),
             domain=self.run.options.domain,
+            release=own_release(),
         )
         hooks = Hooks(
             on_order=lambda order: self.supervisor.on_order(order),
@@ -369,7 +372,7 @@ class HostServices:
         ).start(parts.loop)
         self.session.start(self._first_leader)
         parts.loop.later(1.0, self._restore_directory)
-        if parts.daemons.parity_service is not None:
+        if self.site.several:
             parts.loop.later(DUTY_S, partial(self._pass_save_duty, time.monotonic()))
         parts.loop.start()
 
@@ -384,9 +387,11 @@ class HostServices:
         """Have the saver save a job that lacks hosts, once the ranks have snapshotted their last step."""
         duty = self.session.save_duty()
         saver = self._parts.daemons.saver
-        if duty is SaveDuty.NONE:
+        if duty.trains:
             since_s = time.monotonic()
             duty = SaveDuty.STOPPING if self.shutdown.awaits_ranks else duty
+        if self._parts.daemons.parity_service is None and not duty.trains:
+            duty = SaveDuty.NONE  # Nothing can be decoded.
         is_early = duty is SaveDuty.WAITING and self.supervisor.awaits_rescue(time.monotonic() - since_s)
         if saver is not None and not is_early:
             saver.set_duty(duty)

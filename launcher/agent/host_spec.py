@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib.metadata
 from dataclasses import dataclass
 
 
@@ -38,3 +39,11 @@ class Site:
     def several(self) -> bool:
         """Whether the job has other hosts or may gain some. If not, every server listens on loopback."""
         return max(self.hosts, self.max_hosts) > 1 or self.index < 0
+
+
+def own_release() -> str:
+    """The version of Holdfast on this host."""
+    try:
+        return importlib.metadata.version("holdfast")
+    except importlib.metadata.PackageNotFoundError:
+        return "from a source tree"

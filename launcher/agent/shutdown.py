@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import contextlib
 import signal
+import threading
 import time
 from dataclasses import dataclass
 from typing import Final
 
 from holdfast.ckpt.memory.deadlines import allowance_s
+from holdfast.ckpt.universal.errors import CheckpointError
 from holdfast.proto import env
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.log import job_log
@@ -24,6 +26,7 @@ from .. import job_registry
 from ..processes import kill_leaders
 from .control.client import CoordinatorSession
 from .control.liveness_port import LivenessPort
+from .control.protocol import SERVE_FRACTION, Departure
 from .event_loop import Loop
 from .exit_code import JobInterrupted, unsaved_steps
 from .host_daemons import HostDaemons
@@ -39,10 +42,7 @@ SETTLE_FRACTION: Final = 0.25
 """Fraction of the grace period in which the ranks may finish a step that has already been reported."""
 SCRIPT_EXIT_FRACTION: Final = 0.5
 """Fraction of the grace period for scripts that handle the signal and exit by themselves."""
-DRAIN_FRACTION: Final = 0.5
-"""Fraction of the grace period in which other hosts must take this host's ranks. Otherwise the rest is for saving."""
-SERVE_FRACTION: Final = 0.4
-"""Additional fraction in which a host whose ranks were taken serves their state to the other hosts."""
+CHECKPOINT_POLL_S: Final = 0.25
 
 
 @dataclass(slots=True)
@@ -92,7 +92,35 @@ class HostShutdown:
         grace_s = self._parts.daemons.saving.grace_s
         self._begin_grace()
         supervisor.keep_training()
-        self._handed_over = session.leave(grace_s * DRAIN_FRACTION, grace_s * SERVE_FRACTION)
+        until_s = time.monotonic() + grace_s * SERVE_FRACTION
+        departure = session.leave(grace_s)
+        self._handed_over = departure is not Departure.FAILED
+        lacks_parity = any(host.awaits_checkpoint for host in session.cluster.hosts if host.index == session.index)
+        if lacks_parity and self._parts.daemons.saver is None:
+            job_log.warning("warning: the remaining hosts have no parity, and the job has no --checkpoint-dir")
+        elif departure is Departure.UNCOVERED or (lacks_parity and not self._await_checkpoint(until_s)):
+            job_log.warning(
+                f"warning: the grace period of {grace_s:g} s ends before parity or a checkpoint covers the state that "
+                "this host has handed over. Until then, a further lost host may lose it; raise --checkpoint-grace"
+            )
+
+    def _await_checkpoint(self, until_s: float) -> bool:
+        """Whether the other hosts save this host's last step or a later one in time, even if storage blocks."""
+        daemons = self._parts.daemons
+        saver = daemons.saver
+        assert saver is not None
+        step = max((buffer.step for buffer in daemons.manager.buffers()), default=NO_STEP)
+
+        def poll() -> None:
+            while not self.closed:
+                with contextlib.suppress(OSError, CheckpointError):  # The saving hosts report storage errors.
+                    if saver.on_disk(NO_STEP).step >= step:
+                        return saved.set()
+                time.sleep(CHECKPOINT_POLL_S)
+
+        saved = threading.Event()
+        threading.Thread(target=poll, name="holdfast-handover", daemon=True).start()
+        return saved.wait(until_s - time.monotonic())
 
     def settle(self, number: signal.Signals, *, stopped: bool) -> int:
         """Before the ranks are terminated, let them snapshot the last step that they reported.
@@ -173,7 +201,7 @@ class HostShutdown:
             if saver is not None:
                 saver.child.end(0.0)
                 run.disk = saver.on_disk(NO_STEP)
-        elif self._handed_over:
+        elif self._handed_over or (self._parts.session is not None and self._parts.session.me.unfit):
             run.saved = True  # the other hosts have the state
             if saver is not None:
                 saver.child.end(0.0)

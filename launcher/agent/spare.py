@@ -16,6 +16,7 @@ from typing import Any, Final
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError, PeerLost, TryAgain
 from holdfast.proto.log import job_log
+from holdfast.proto.net.tls.credentials import check_accepted
 
 from ..coordinator_client import ControlClient
 from .host import HostServices
@@ -65,6 +66,7 @@ def _ask(coordinator: str, admission: Admission) -> Bootstrap:
     if admission.secret.origin != "given":
         raise ConfigError(f"--join needs {env.TOKEN} or --token-file, the secret with which the job was started")
     token = admission.token
+    check_accepted(coordinator)
     try:
         with ControlClient(coordinator, token) as client:
             state = client.status(JOIN_S, wait=True)  # it may be about to take over

@@ -7,6 +7,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from holdfast.proto import exit_codes
 from holdfast.proto.messages.agent import (
     Acknowledged,
     AgentFailed,
@@ -46,6 +47,7 @@ from ..messages import AgentMessage, Host, WarmRanks
 from .events import bad_devices, bad_links, drain, elastic, host_events, rank_events
 from .generation import forming, start
 from .job import Job
+from .state import newcomers
 from .state.actions import Action, Record
 from .state.ranks import unfinished
 from .state.status import host_rows, rank_rows, stage_rows
@@ -131,18 +133,21 @@ def on_agent_message(job: Job, host: int, message: AgentMessage, now_ns: int, *,
             return rank_events.on_rank_exited(job, now_ns, message)
         case AgentFailed(device=device) if device is not None:
             return bad_devices.on_failed(job, now_ns, host, message)
+        case AgentFailed(reason, rank=-1) if newcomers.is_on_trial(job.book, host):
+            actions = newcomers.turn_away(job.book.all[host], reason, exit_codes.FAILED)
+            return [job.publisher.publish(), *actions]
         case AgentFailed(reason, _, rank, held) if rank >= 0:
             return host_events.on_rank_failed(job, now_ns, host, rank, reason, held)
         case AgentFailed(reason, waits):
             return host_events.on_agent_failed(job, host, reason, waits=waits)
         case Retired(held):
-            job.book.all[host].held = held
+            return drain.on_retired(job, host, held)
         case Beat():
             return host_events.on_beat(job, now_ns, host, message)
         case Stalls():
             return job.hangs.on_stalls(now_ns, host, message, partial(bad_links.restart_after_hang, job))
-        case Leaving():
-            return drain.on_leaving(job, now_ns, host)
+        case Leaving(urgent):
+            return drain.on_leaving(job, now_ns, host, urgent=urgent)
         case Acknowledged(term, number):
             return job.publisher.on_agent_acknowledged(host, term, number)
     return []
@@ -168,6 +173,10 @@ def on_agent_hello(
         actions.append(Record({"event": "host_joined", "host": host.index, "name": host.name}))
     if index != host.index:
         actions += bad_links.on_joined(job, now_ns, host)
+    if host.unfit:
+        actions.append(newcomers.order_to_exit(host))
+    elif index != host.index and (reason := newcomers.other_release(job.book, host)):
+        actions += newcomers.turn_away(host, reason)
     running: dict[int, int] = {}
     for rank, incarnation, pid in ranks:
         running[rank] = incarnation
@@ -190,13 +199,15 @@ def on_tick(job: Job, now_ns: int) -> list[Action]:
         actions += start.begin(job, now_ns, reason, {"rank": None, "reason": reason, "detected_ns": now_ns})
     if late := sorted(rank for rank, until in job.assignment.deadlines() if now_ns > until):
         reason = f"no host became available for rank {', '.join(map(str, late))}; add one or raise --host-wait"
-        actions.append(StopJob(1, "; ".join(filter(None, (bad_devices.summary(job), reason))), interrupted=True))
+        reasons = bad_devices.summary(job), newcomers.summary(job.book), reason
+        actions.append(StopJob(1, "; ".join(filter(None, reasons)), interrupted=True))
     return [*actions, *forming.on_tick(job, now_ns), *host_events.on_tick(job, now_ns)]
 
 
 def next_tick_ns(job: Job) -> int | None:
     """When `on_tick` is next due, if ever."""
     dues = [job.membership.suspicion_deadline_ns(), host_events.next_tick_ns(job), job.recoveries.redo.due_ns]
+    dues.append(job.handover.ask_ns)
     dues += (job.restart.kept.deadline() or ())[:1]
     dues += [until for _, until in job.assignment.deadlines()]
     return min((due for due in dues if due is not None), default=None)

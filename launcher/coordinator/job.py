@@ -10,6 +10,7 @@ from holdfast.proto.messages.agent import Term
 
 from ..messages import FIRST, LEASE_NS, ClusterState
 from .placement.cluster_publisher import ClusterPublisher
+from .placement.handover import Handover
 from .placement.parity_placement import ParityPlacements
 from .placement.planned_change import PlannedChange
 from .placement.rank_assignment import RankAssignment
@@ -66,14 +67,13 @@ class Job:
         self.drill = Drill(membership)
         self.parity = parity = ParityPlacements(membership, book, partitioner, redundancy)
         self.publisher = publisher = ClusterPublisher(membership, book, partitioner, assignment, parity)
+        self.handover = Handover(book, partitioner, assignment, parity)
         self.restart = ScriptRestart(membership, assignment, publisher)
         self.host_wait = HostWait(book)
         self.hangs = HangDetector(membership, book, assignment)
         self.waits = WaitReporter(membership, book, assignment)
         self.ranks = membership.ranks
         self.quorum = publisher.quorum
-        self.noticed_ns: dict[int, int] = {}
-        """When the stop notice of each host first arrived."""
         self.stopped = False
         """Whether a bad step has stopped the job. Other ranks may still report it."""
         self.skipped = (0, 0)

@@ -104,7 +104,7 @@ class Hello(_message.Message):
     def __init__(self, rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., pid: _Optional[int] = ..., host: _Optional[int] = ..., world_size: _Optional[int] = ..., generation: _Optional[int] = ..., live_step: _Optional[int] = ..., inexact_since: _Optional[int] = ..., trainer: _Optional[int] = ..., policy: _Optional[int] = ...) -> None: ...
 
 class Join(_message.Message):
-    __slots__ = ("rank", "live_step", "peers", "held", "disk", "generation", "incarnation", "plan", "compute", "until", "image_bytes", "parity", "trainer", "inexact_since", "partitions", "held_under", "before", "holds_steps", "of_trainer", "of_script", "drill", "code", "is_outdated")
+    __slots__ = ("rank", "live_step", "peers", "held", "disk", "generation", "incarnation", "plan", "compute", "until", "image_bytes", "parity", "trainer", "inexact_since", "partitions", "held_under", "before", "holds_steps", "of_trainer", "of_script", "drill", "code", "is_outdated", "libraries")
     RANK_FIELD_NUMBER: _ClassVar[int]
     LIVE_STEP_FIELD_NUMBER: _ClassVar[int]
     PEERS_FIELD_NUMBER: _ClassVar[int]
@@ -128,6 +128,7 @@ class Join(_message.Message):
     DRILL_FIELD_NUMBER: _ClassVar[int]
     CODE_FIELD_NUMBER: _ClassVar[int]
     IS_OUTDATED_FIELD_NUMBER: _ClassVar[int]
+    LIBRARIES_FIELD_NUMBER: _ClassVar[int]
     rank: int
     live_step: int
     peers: Ranks
@@ -151,7 +152,8 @@ class Join(_message.Message):
     drill: DrillState
     code: str
     is_outdated: bool
-    def __init__(self, rank: _Optional[int] = ..., live_step: _Optional[int] = ..., peers: _Optional[_Union[Ranks, _Mapping]] = ..., held: _Optional[_Union[Slots, _Mapping]] = ..., disk: _Optional[_Iterable[int]] = ..., generation: _Optional[int] = ..., incarnation: _Optional[int] = ..., plan: _Optional[str] = ..., compute: _Optional[str] = ..., until: _Optional[int] = ..., image_bytes: _Optional[int] = ..., parity: _Optional[_Union[Chunks, _Mapping]] = ..., trainer: _Optional[int] = ..., inexact_since: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[Partition, _Mapping]]] = ..., held_under: _Optional[int] = ..., before: _Optional[_Union[Earlier, _Mapping]] = ..., holds_steps: bool = ..., of_trainer: _Optional[_Union[TrainerJoin, _Mapping]] = ..., of_script: _Optional[_Union[ScriptJoin, _Mapping]] = ..., drill: _Optional[_Union[DrillState, _Mapping]] = ..., code: _Optional[str] = ..., is_outdated: bool = ...) -> None: ...
+    libraries: str
+    def __init__(self, rank: _Optional[int] = ..., live_step: _Optional[int] = ..., peers: _Optional[_Union[Ranks, _Mapping]] = ..., held: _Optional[_Union[Slots, _Mapping]] = ..., disk: _Optional[_Iterable[int]] = ..., generation: _Optional[int] = ..., incarnation: _Optional[int] = ..., plan: _Optional[str] = ..., compute: _Optional[str] = ..., until: _Optional[int] = ..., image_bytes: _Optional[int] = ..., parity: _Optional[_Union[Chunks, _Mapping]] = ..., trainer: _Optional[int] = ..., inexact_since: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[Partition, _Mapping]]] = ..., held_under: _Optional[int] = ..., before: _Optional[_Union[Earlier, _Mapping]] = ..., holds_steps: bool = ..., of_trainer: _Optional[_Union[TrainerJoin, _Mapping]] = ..., of_script: _Optional[_Union[ScriptJoin, _Mapping]] = ..., drill: _Optional[_Union[DrillState, _Mapping]] = ..., code: _Optional[str] = ..., is_outdated: bool = ..., libraries: _Optional[str] = ...) -> None: ...
 
 class TrainerJoin(_message.Message):
     __slots__ = ("ready_step", "partial_step", "reported_step", "layers", "all_layers", "recovery", "stages", "costs", "replicates", "sharded", "by_hand", "has_initial", "rejected", "tensor_parallel", "one_stage", "loop_step", "left_step", "passed_step", "can_start", "fewest_ranks", "address", "links", "address_since", "last_form")
@@ -698,7 +700,7 @@ class Fence(_message.Message):
     def __init__(self, generation: _Optional[int] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class Form(_message.Message):
-    __slots__ = ("generation", "members", "resume_step", "fresh", "solo", "placement", "inexact", "inexact_since", "overtaken", "partition", "kept", "spans", "addresses", "by_hand", "fallback_step", "superseded_step", "suspect_step", "skipped_steps", "store", "drill", "host_spans", "replays", "last_step")
+    __slots__ = ("generation", "members", "resume_step", "fresh", "solo", "placement", "inexact", "inexact_since", "overtaken", "partition", "kept", "spans", "addresses", "by_hand", "fallback_step", "superseded_step", "suspect_step", "skipped_steps", "store", "drill", "host_spans", "replays", "last_step", "handover_step")
     class AddressesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -736,6 +738,7 @@ class Form(_message.Message):
     HOST_SPANS_FIELD_NUMBER: _ClassVar[int]
     REPLAYS_FIELD_NUMBER: _ClassVar[int]
     LAST_STEP_FIELD_NUMBER: _ClassVar[int]
+    HANDOVER_STEP_FIELD_NUMBER: _ClassVar[int]
     generation: int
     members: _containers.RepeatedCompositeFieldContainer[Participant]
     resume_step: int
@@ -759,7 +762,8 @@ class Form(_message.Message):
     host_spans: _containers.ScalarMap[int, int]
     replays: bool
     last_step: int
-    def __init__(self, generation: _Optional[int] = ..., members: _Optional[_Iterable[_Union[Participant, _Mapping]]] = ..., resume_step: _Optional[int] = ..., fresh: bool = ..., solo: bool = ..., placement: _Optional[int] = ..., inexact: _Optional[str] = ..., inexact_since: _Optional[int] = ..., overtaken: bool = ..., partition: _Optional[_Union[Partition, _Mapping]] = ..., kept: _Optional[_Union[Partition, _Mapping]] = ..., spans: _Optional[_Iterable[int]] = ..., addresses: _Optional[_Mapping[int, bytes]] = ..., by_hand: _Optional[_Iterable[str]] = ..., fallback_step: _Optional[int] = ..., superseded_step: _Optional[int] = ..., suspect_step: _Optional[int] = ..., skipped_steps: _Optional[_Iterable[int]] = ..., store: _Optional[str] = ..., drill: _Optional[_Union[DrillState, _Mapping]] = ..., host_spans: _Optional[_Mapping[int, int]] = ..., replays: bool = ..., last_step: _Optional[int] = ...) -> None: ...
+    handover_step: int
+    def __init__(self, generation: _Optional[int] = ..., members: _Optional[_Iterable[_Union[Participant, _Mapping]]] = ..., resume_step: _Optional[int] = ..., fresh: bool = ..., solo: bool = ..., placement: _Optional[int] = ..., inexact: _Optional[str] = ..., inexact_since: _Optional[int] = ..., overtaken: bool = ..., partition: _Optional[_Union[Partition, _Mapping]] = ..., kept: _Optional[_Union[Partition, _Mapping]] = ..., spans: _Optional[_Iterable[int]] = ..., addresses: _Optional[_Mapping[int, bytes]] = ..., by_hand: _Optional[_Iterable[str]] = ..., fallback_step: _Optional[int] = ..., superseded_step: _Optional[int] = ..., suspect_step: _Optional[int] = ..., skipped_steps: _Optional[_Iterable[int]] = ..., store: _Optional[str] = ..., drill: _Optional[_Union[DrillState, _Mapping]] = ..., host_spans: _Optional[_Mapping[int, int]] = ..., replays: bool = ..., last_step: _Optional[int] = ..., handover_step: _Optional[int] = ...) -> None: ...
 
 class Participant(_message.Message):
     __slots__ = ("rank", "incarnation", "host", "source")
@@ -869,7 +873,7 @@ class AgentHello(_message.Message):
     def __init__(self, host: _Optional[_Union[Host, _Mapping]] = ..., ranks: _Optional[_Iterable[_Union[RankStarted, _Mapping]]] = ..., world_size: _Optional[int] = ..., cluster: _Optional[_Union[ClusterState, _Mapping]] = ..., promised: _Optional[_Union[Term, _Mapping]] = ..., outage_ns: _Optional[int] = ...) -> None: ...
 
 class Host(_message.Message):
-    __slots__ = ("index", "name", "address", "liveness_port", "coordinator", "parity_service", "capacity", "domain", "lost", "proven", "drained", "held", "notice", "drained_ranks", "gpus", "device", "excluded", "bad_devices")
+    __slots__ = ("index", "name", "address", "liveness_port", "coordinator", "parity_service", "capacity", "domain", "lost", "proven", "drained", "held", "notice", "drained_ranks", "gpus", "device", "excluded", "bad_devices", "parity", "release", "is_new", "unfit", "awaits_checkpoint")
     INDEX_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -888,6 +892,11 @@ class Host(_message.Message):
     DEVICE_FIELD_NUMBER: _ClassVar[int]
     EXCLUDED_FIELD_NUMBER: _ClassVar[int]
     BAD_DEVICES_FIELD_NUMBER: _ClassVar[int]
+    PARITY_FIELD_NUMBER: _ClassVar[int]
+    RELEASE_FIELD_NUMBER: _ClassVar[int]
+    IS_NEW_FIELD_NUMBER: _ClassVar[int]
+    UNFIT_FIELD_NUMBER: _ClassVar[int]
+    AWAITS_CHECKPOINT_FIELD_NUMBER: _ClassVar[int]
     index: int
     name: str
     address: str
@@ -906,7 +915,12 @@ class Host(_message.Message):
     device: str
     excluded: int
     bad_devices: _containers.RepeatedCompositeFieldContainer[BadDevice]
-    def __init__(self, index: _Optional[int] = ..., name: _Optional[str] = ..., address: _Optional[str] = ..., liveness_port: _Optional[str] = ..., coordinator: _Optional[str] = ..., parity_service: _Optional[str] = ..., capacity: _Optional[int] = ..., domain: _Optional[str] = ..., lost: _Optional[str] = ..., proven: bool = ..., drained: _Optional[int] = ..., held: _Optional[_Iterable[_Union[HeldBefore, _Mapping]]] = ..., notice: _Optional[str] = ..., drained_ranks: _Optional[_Iterable[int]] = ..., gpus: _Optional[int] = ..., device: _Optional[str] = ..., excluded: _Optional[int] = ..., bad_devices: _Optional[_Iterable[_Union[BadDevice, _Mapping]]] = ...) -> None: ...
+    parity: _containers.RepeatedCompositeFieldContainer[HeldParity]
+    release: str
+    is_new: bool
+    unfit: str
+    awaits_checkpoint: bool
+    def __init__(self, index: _Optional[int] = ..., name: _Optional[str] = ..., address: _Optional[str] = ..., liveness_port: _Optional[str] = ..., coordinator: _Optional[str] = ..., parity_service: _Optional[str] = ..., capacity: _Optional[int] = ..., domain: _Optional[str] = ..., lost: _Optional[str] = ..., proven: bool = ..., drained: _Optional[int] = ..., held: _Optional[_Iterable[_Union[HeldBefore, _Mapping]]] = ..., notice: _Optional[str] = ..., drained_ranks: _Optional[_Iterable[int]] = ..., gpus: _Optional[int] = ..., device: _Optional[str] = ..., excluded: _Optional[int] = ..., bad_devices: _Optional[_Iterable[_Union[BadDevice, _Mapping]]] = ..., parity: _Optional[_Iterable[_Union[HeldParity, _Mapping]]] = ..., release: _Optional[str] = ..., is_new: bool = ..., unfit: _Optional[str] = ..., awaits_checkpoint: bool = ...) -> None: ...
 
 class BadDevice(_message.Message):
     __slots__ = ("device", "place", "rank", "reason", "error", "suspected", "step")
@@ -949,8 +963,10 @@ class Acknowledged(_message.Message):
     def __init__(self, term: _Optional[_Union[Term, _Mapping]] = ..., number: _Optional[int] = ...) -> None: ...
 
 class Leaving(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+    __slots__ = ("urgent",)
+    URGENT_FIELD_NUMBER: _ClassVar[int]
+    urgent: bool
+    def __init__(self, urgent: bool = ...) -> None: ...
 
 class WarmRanks(_message.Message):
     __slots__ = ("ranks", "world_size", "private_bytes")

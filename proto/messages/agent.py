@@ -56,6 +56,9 @@ class Beat:
 class Leaving:
     """This host has a stop notice. Repeated with every heartbeat; the answer is `Host.notice` in the cluster state."""
 
+    urgent: bool = False
+    """Its ranks must move now, even if their last step has no parity."""
+
 
 @dataclass(frozen=True, slots=True)
 class Retired:
@@ -172,6 +175,8 @@ class StopJob:
     """The host that reported the failure, which is not sent the order."""
     interrupted: bool = False
     """Hosts or their state were lost, and the script is not at fault: a job with checkpoints can be run again."""
+    only: int = local(-1)
+    """If not negative, only this host is sent the order, and the job continues without it."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -194,6 +194,8 @@ class Join:
     """As JSON, the digest of each file of the program that it has imported."""
     is_outdated: bool = False
     """Whether one of those files has changed since."""
+    libraries: str = ""
+    """As JSON, the version of each library that it has imported."""
 
     def with_trainer(self, **changes: Any) -> Join:
         """A copy with other values in the Trainer's part."""
@@ -512,6 +514,8 @@ class Form:
     """`TrainerJoin.by_hand` of the ranks that have just left."""
     fallback_step: int = NO_STEP
     """The step that existing parity covers best. It is retained until this generation has protected a step."""
+    handover_step: int = NO_STEP
+    """A step with parity under an earlier partition, which is retained in the same way while a host leaves."""
     superseded_step: int = NO_STEP
     """Under --keep-ranks, the newest step after the resume step of which a snapshot exists or can be decoded."""
     suspect_step: int = 0

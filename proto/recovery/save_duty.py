@@ -18,6 +18,13 @@ class SaveDuty(IntEnum):
     STOPPING = 3
     """This host was stopped, but its ranks have not exited. They may be blocked by a host that is not yet declared
     lost, and the rest of the grace period would be too short to decode its state."""
+    HANDED_OVER = 4
+    """A host has handed over state that gets no parity, so the next periodic checkpoint is due now."""
+
+    @property
+    def trains(self) -> bool:
+        """Whether the job trains, so that periodic checkpoints continue."""
+        return self in (SaveDuty.NONE, SaveDuty.HANDED_OVER)
 
 
 def should_lead(duty: SaveDuty, *, is_senior: bool, must_decode: bool, is_saved: bool) -> bool:

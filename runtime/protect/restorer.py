@@ -192,6 +192,7 @@ class Restorer:
         self._keeper.connect(formed, self._device.device)
         self._snapshots.redundancy.placement = formed.placement
         self._snapshots.redundancy.keep(formed.fallback_step)
+        self._snapshots.handover_step = formed.handover_step
         self._state.partition = formed.partition.number
         if formed.fresh:
             self._state.step = 0

@@ -86,6 +86,7 @@ class BarrierRetention:
         self._snapshots.redundancy.keep(form.fallback_step)
         self._inherited = Durability(fallback=form.fallback_step)
         self._is_fresh = form.fresh
+        self._snapshots.handover_step = form.handover_step
 
     def resumed(
         self, step: int, holdings: Sequence[Holdings], before: int = 0, partition: int = 0, *, repeats: bool = True
@@ -118,6 +119,7 @@ class BarrierRetention:
         A rank that dies after this is replaced alone and restores that state. Raises Fenced or PeerLost.
         """
         self._snapshots.cancel()
+        self._snapshots.handover_step = NO_STEP  # The last step needs that buffer.
         for _ in range(TRIES):
             self._session.lease.renew(Phase.WAITING)
             self._snapshots.wait_for_copy()

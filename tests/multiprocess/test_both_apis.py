@@ -8,7 +8,6 @@ import itertools
 import os
 import re
 import signal
-import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -16,16 +15,14 @@ import psutil
 import pytest
 
 from long.host_losses import count, is_protected, options_of
-from support import jobs
 from support.hosts import Hosts, start_job
 from support.jobs import DEADLINE_S
 from support.loopback import LoopbackJob
-from support.protect_jobs import SCRIPTS
 from support.scenarios import Record, Scenarios, inject_in_turn
+from support.steered import SCRIPT, digests, unbroken
 from support.variants import LONG, long_except
 from support.waiting import wait_for
 
-SCRIPT = SCRIPTS / "steered.py"
 APIS = ("trainer", "ddp")
 VARIANTS = (*APIS, "fsdp", "ddp --keep-ranks")
 SAVING = ("--checkpoint-dir", "saved", "--checkpoint-every", "5")
@@ -33,19 +30,6 @@ TRACEBACK = re.compile(r"(?<!:\n\n)Traceback|frame #0")
 """The start of a Python traceback that is not part of a chain, or of a C++ one."""
 
 pytestmark = pytest.mark.slow("faults one after the other, and an unbroken run")
-
-
-def digests(folder: Path, ranks: int) -> list[str]:
-    return [(folder / f"digest-{rank}").read_text() for rank in range(ranks)]
-
-
-@functools.cache
-def unbroken(api: str, ranks: int, *flags: str) -> list[str]:
-    with tempfile.TemporaryDirectory() as folder:
-        Path(folder, "hurry").touch()
-        ended = jobs.job(Path(folder), ranks, SCRIPT, api, folder, *flags)
-        assert ended.code == 0, ended.err
-        return digests(Path(folder), ranks)
 
 
 class Steered(LoopbackJob):

@@ -79,17 +79,21 @@ def test_hosts_with_a_stop_notice_hand_over_one_after_the_other_and_no_step_is_l
     job.processes[0].send_signal(signal.SIGTERM)
     ended = job.wait(GRACE_S, only={0})
     assert ended.code == 75, ended.err
+    assert count(job, "placement") > 1, ended.err
+    assert is_protected(job), ended.err
     reached = max(map(int, re.findall(r"step (\d+)", ended.outs[0])))
     assert next(one for one in events(job, "formed") if len(one["members"]) == 2)["resume_step"] >= reached
     (job.folder / "host1" / "preempted").touch()
     assert job.wait(GRACE_S, only={1}).code == 75, job.tails()
+    (covering,) = committed_steps(hosts.folder / "saved")  # One host has no parity.
+    assert covering >= next(one for one in events(job, "formed") if len(one["members"]) == 1)["resume_step"]
     (hosts.folder / "hurry").touch()
     ended = job.wait(DEADLINE_S, only={2})
     assert ended.code == 0, ended.err
     assert compare(ended, alone) == []
     assert [one["state"] for one in events(job, "stop_notice")] == ["heard", "draining", "released"] * 2
     assert (count(job, "host_lost"), count(job, "recovery")) == (0, 0), ended.err
-    assert list(committed_steps(hosts.folder / "saved")) == [STEPS]
+    assert list(committed_steps(hosts.folder / "saved")) == [covering, STEPS]
 
 
 @pytest.mark.parametrize(

@@ -31,7 +31,7 @@ from holdfast.proto.net.tls.channels import call_metadata, open_channel, replies
 from holdfast.proto.recovery.save_duty import SaveDuty
 
 from ...messages import BEAT_NS, LEASE_NS, LONE_BEAT_NS, AgentMessage, AgentOrder, ClusterState, Host, HostOrder
-from .protocol import RETRY_NS, AgentProtocol, Deed, Dial, HangUp, Knock, Led, OwnWait, Pause, Ping, PingAll
+from .protocol import RETRY_NS, AgentProtocol, Deed, Departure, Dial, HangUp, Knock, Led, OwnWait, Pause, Ping, PingAll
 from .startup_deadlines import StartupDeadlines
 
 CONNECT_S: Final = 0.4
@@ -182,26 +182,19 @@ class CoordinatorSession:
             self._protocol.own_beat = beat
             self._protocol.me.device = beat.device or self._protocol.me.device  # for the next leader
 
-    def leave(self, drain_s: float, serve_s: float) -> bool:
-        """Ask the other hosts to continue without this one. If this returns False, the host must save its own state.
-
-        It waits `drain_s` seconds for its ranks to be taken, and `serve_s` more for the others to fetch their state.
-        """
+    def leave(self, grace_s: float) -> Departure:
+        """Ask the other hosts to continue without this one, and wait for that within the grace period."""
         protocol = self._protocol
-
-        def answered() -> bool:
-            return self._closed or protocol.notice() in ("released", "refused")
-
         with self._changed:
-            protocol.leaving = True
+            protocol.leave(time.monotonic_ns(), int(grace_s * 1e9))
             self._outbox.put(Leaving())
             self._changed.notify_all()
-            if not self._changed.wait_for(answered, drain_s) and self.index not in protocol.cluster.holders.values():
-                self._changed.wait_for(answered, serve_s)
+            while (departure := protocol.departure(time.monotonic_ns())) is None and not self._closed:
+                self._changed.wait(LEFT_POLL_S)
             protocol.leaving = False
-            if protocol.notice() == "draining":  # out of time; a generation without this host is sufficient
-                return self.index not in protocol.cluster.members.values()
-            return protocol.notice() == "released"
+            if departure is None:  # The job has finished.
+                return Departure.FAILED if self.index in protocol.cluster.members.values() else Departure.RELEASED
+            return departure
 
     def await_others(self, timeout_s: float) -> None:
         """After JobDone, wait until the other agents have closed their liveness ports, which shows that they got it.

@@ -20,11 +20,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable
 from dataclasses import dataclass, replace
+from enum import Enum, auto
 from itertools import accumulate, takewhile
 from typing import Final
 
 from holdfast.proto.messages.agent import (
     Acknowledged,
+    AgentFailed,
     AgentWelcome,
     Beat,
     Leaving,
@@ -72,6 +74,20 @@ NO_LEADER_S: Final = 120.0
 """A host that has no leader for this long exits."""
 MORE_PINGS: Final = 64
 """How many more it pings at once if none of those answers, or none is elected."""
+PATIENT_FRACTION: Final = 0.25
+"""Fraction of the grace period in which a leaving host's ranks may wait for parity before they move."""
+DRAIN_FRACTION: Final = 0.5
+"""Fraction of the grace period in which other hosts must take this host's ranks. Otherwise the rest is for saving."""
+SERVE_FRACTION: Final = 0.9
+"""Fraction of the grace period for which a host whose ranks were taken serves its snapshots and its parity."""
+
+
+class Departure(Enum):
+    """How a handover has ended."""
+
+    RELEASED = auto()
+    UNCOVERED = auto()  # The others train without this host, but time ran out before they had parity.
+    FAILED = auto()  # This host must save its state.
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,7 +169,7 @@ class AgentProtocol:
 
     def __init__(self, me: Host, world_size: int, chance: Callable[[], float], lease_ns: int = LEASE_NS) -> None:
         """`chance` returns random numbers between 0 and 1."""
-        self.me = me
+        self.me = replace(me, is_new=True) if me.index < 0 else me
         self.address = ""
         """The address at which the leader was last heard."""
         self.cluster = ClusterState()
@@ -166,10 +182,13 @@ class AgentProtocol:
         """The heartbeat that this agent sends."""
         self.ping_timeout_ns = ping_timeout_ns(lease_ns)
         self._sent_beat = Beat()
+        self._noticed_ns = 0
+        self._grace_ns = 0
         self._world_size = world_size
         self._chance = chance
         self._lease_ns = lease_ns
         self._warm = WarmRanks()
+        self._failures: list[AgentFailed] = []  # the one whose answer this host awaits
         self._live: dict[int, RankStarted] = {}
         self._finished: dict[int, RankExited] = {}
         self._began_ns = 0
@@ -221,12 +240,34 @@ class AgentProtocol:
         own = answers.get(self.me.index, "refused")
         return "refused" if own != "released" and "refused" in answers.values() else own
 
+    def leave(self, now_ns: int, grace_ns: int) -> None:
+        """Begin to hand over, after a stop notice."""
+        self.leaving = True
+        self._noticed_ns = now_ns
+        self._grace_ns = grace_ns
+
+    def departure(self, now_ns: int) -> Departure | None:
+        """How the handover has ended, or None while this host should stay."""
+        notice = self.notice()
+        if notice == "released":
+            return Departure.RELEASED
+        has_ranks = self.me.index in self.cluster.holders.values()
+        if notice != "refused" and not self._has_used(now_ns, DRAIN_FRACTION if has_ranks else SERVE_FRACTION):
+            return None
+        is_replaced = notice == "draining" and self.me.index not in self.cluster.members.values()
+        return Departure.UNCOVERED if is_replaced else Departure.FAILED
+
+    def _has_used(self, now_ns: int, fraction: float) -> bool:
+        return now_ns - self._noticed_ns >= self._grace_ns * fraction
+
     def save_duty(self, now_ns: int) -> SaveDuty:
         """Whether this host's saver should save now. In a job that waits, that falls to the first surviving member."""
         if self.silence_ns(now_ns) > CUT_OFF_LEASES * self._lease_ns:
             return SaveDuty.CUT_OFF
         if not self.last_beat.lacks_hosts:
-            return SaveDuty.NONE
+            is_awaited = any(host.awaits_checkpoint and not host.lost for host in self.cluster.hosts)
+            is_due = is_awaited and self.me.index in self.cluster.members.values()
+            return SaveDuty.HANDED_OVER if is_due else SaveDuty.NONE
         numbers = set(self.cluster.members.values())
         members = {host.liveness_port for host in self.cluster.hosts if host.index in numbers}
         survivors = [host.index for host in self.cluster.hosts if not host.lost and host.liveness_port in members]
@@ -327,6 +368,8 @@ class AgentProtocol:
                 self._finished[rank] = message  # it stays in the hello, because a missing rank would be reassigned
             case RankExited(rank):
                 self._live.pop(rank, None)
+            case AgentFailed(waits=True):
+                self._failures = self._failures or [message]
             case WarmRanks():
                 self._warm = message
 
@@ -350,7 +393,7 @@ class AgentProtocol:
         warm = [self._warm] if self._warm.ranks else []
         outage_ns = now_ns - self._leased_ns + self._outage_ns
         hello = AgentHello(self.me, ranks, self._world_size, self.cluster, self.promised, outage_ns)
-        return [hello, *late, *finished, *warm]
+        return [hello, *late, *finished, *warm, *(failed for failed in self._failures if failed not in late)]
 
     # ---- incoming orders----------------------------------------------------------------------------
 
@@ -402,12 +445,14 @@ class AgentProtocol:
         return [order]
 
     def _learn(self, cluster: ClusterState) -> list[Deed]:
-        """Store a cluster state. The host's bad devices go into its next hello, in case it gets a new number."""
+        """Store a cluster state. The verdicts on this host go into its next hello, in case it gets a new number."""
         news = [cluster.drill] if cluster.drill.phase > self.cluster.drill.phase else []
         self.cluster = cluster
         for host in cluster.hosts:
             if host.index == self.me.index and host.bad_devices != self.me.bad_devices:
                 self.me = replace(self.me, bad_devices=host.bad_devices)
+            if host.index == self.me.index and self.me.is_new:
+                self.me = replace(self.me, is_new=host.is_new, unfit=host.unfit)
         return [Acknowledged(cluster.term, cluster.number), *news]
 
     def rests(self) -> bool:
@@ -424,7 +469,9 @@ class AgentProtocol:
         if self.rests():
             return []
         self._sent_beat = self.own_beat
-        messages: list[Deed] = [self.own_beat, Leaving()] if self.leaving else [self.own_beat]
+        messages: list[Deed] = [self.own_beat]
+        if self.leaving:
+            messages.append(Leaving(urgent=self._has_used(now_ns, PATIENT_FRACTION)))
         if self._several() and (self._is_silent(now_ns) or self._knows_better()):
             return [*messages, HangUp()]
         if self._welcomed or not self._asked or len(self._order) < 2:

@@ -70,10 +70,12 @@ class Replacer:
     def __post_init__(self) -> None:
         self._may_shrink = self.options.min_ranks > 0
         self._used = 0
+        self._has_given_up = False
         self._trainer = 1
         self._furthest: ScriptPosition = (1, Milestone.NONE)  # of this host's processes so far
         self._rejoining: dict[int, int] = {}  # local rank -> the incarnation that another rank's loss has interrupted
         self._raised = Raised()
+        self._last_error = ""  # the exception of the last lost process, with its message
         self._oom = OomKills()
         self._checks = DeviceChecks(self.options, self.devices, self.processes.gpus, self.processes.reclaim.is_over)
         self._listed: tuple[BadDevice, ...] | None = None  # the bad devices that the files were last updated for
@@ -151,6 +153,7 @@ class Replacer:
             return
         self.processes.disconnect(slot)
         in_setup = self.spawner.setup_failure(slot)
+        self._last_error = self._raised.describe(slot.rank)
         raised = self._raised.take(slot.rank) or (in_setup.partition(": ")[0] if verdict.reason == "exit 1" else "")
         if slot.page.lease.get(Word.DEVICE_BROKEN):
             self._checks.injected.add(slot.local_rank)
@@ -190,6 +193,8 @@ class Replacer:
         """Whether the process has ended because of another loss, which has been counted."""
         rejoining = self._rejoining.get(slot.local_rank) == slot.incarnation
         if self.policy.coordinated:
+            # Each host that is turned away leaves the others in the same collective of the setup.
+            rejoining |= self.session.last_beat.lacks_hosts and any(host.unfit for host in self.session.cluster.hosts)
             return rejoining or any(other.state is SlotState.LOST for other in self.watcher.slots.values())
         # Processes that have never trained count, or they could end each other for ever.
         return rejoining and verdict.reason == STUCK_ABORT and not raised and bool(slot.page.lease.get(Word.COMMITS))
@@ -236,7 +241,13 @@ class Replacer:
         return verdict
 
     def _give_up(self, slot: Slot, reason: str, *, raised: bool) -> None:
-        """Continue without the rank if the job may shrink, and fail the job otherwise."""
+        """Continue without the rank if the job may shrink, and fail the job otherwise. A newcomer only leaves."""
+        if self.session.me.is_new:
+            self._retire(slot)
+            self._has_given_up = True
+            message = self._last_error.partition(": ")[2]
+            self.session.send(AgentFailed(reason if message in reason else f"{reason} ({message})", waits=True))
+            return
         if self._may_shrink:
             job_log.warning(reason)
             self._retire(slot)
@@ -310,6 +321,8 @@ class Replacer:
         death = slot.deaths[-1]
         blames = death.raised.startswith(DeviceFault.__name__) or death.reason == DEVICE_GONE
         insists = not death.injected and (blames or self._is_being_tried(signature(death)))
+        if self.session.me.is_new and not (device_error or insists):
+            return None  # the entire host is under suspicion
         return suspect_device(slot.rank, slot.deaths, device_error=device_error, insists=insists, refusal=refusal)
 
     def _may_move(self, bad: BadDevice, error: str) -> bool:
@@ -354,7 +367,7 @@ class Replacer:
         known = next((slot for slot in slots if slot.rank == rank and slot.state is not SlotState.RETIRED), None)
         if template is None or (known is not None and known.incarnation >= incarnation):
             return
-        if self.status.error is not None or any(slot.state is SlotState.REFUSED for slot in slots):
+        if self.status.error or self._has_given_up or any(slot.state is SlotState.REFUSED for slot in slots):
             return  # the job is ending, but a restart was already under way
         self._note_positions()
         if order.policy.coordinated:

@@ -243,7 +243,9 @@ class Supervisor:
         return None
 
     def _on_message(self, local_rank: int, message: dict[str, Any]) -> None:  # noqa: C901
-        if "config_error" in message:
+        if "config_error" in message and self._session.me.is_new:
+            self.refuse(str(message["config_error"]))
+        elif "config_error" in message:
             self.status.fail(ConfigError(str(message["config_error"])))
         slot = self.watcher.slots[local_rank]
         if "raised" in message:
@@ -385,7 +387,7 @@ class Supervisor:
             lost = dict(self.watcher.verdicts(own_loop=not self.replacer.policy.owns_step))
             for slot, verdict in (self.replacer.misplaced() | lost).items():
                 self._link.drain(slot.local_rank)  # the rank's last message may say why it exited
-                if self.status.error is None:
+                if self.status.error is None and not (self.status.refusal and self._session.me.is_new):
                     self.replacer.on_lost(slot, verdict, now_ns)
             self.replacer.follow_checks()
             self.replacer.retry_pending()

@@ -1,6 +1,8 @@
 """Moves ranks off a host without losing a step, for `holdfast drain` or after a stop notice (preemption). No I/O.
 
 stop notice ─▶ heard ─▶ draining ─▶ released     or refused, if the job cannot continue without the host
+
+placement/handover.py keeps the state under parity until the release.
 """
 
 from __future__ import annotations
@@ -9,6 +11,7 @@ from typing import Final
 
 from holdfast.proto.messages.agent import Announce
 from holdfast.proto.messages.bad_device import BadDevice
+from holdfast.proto.messages.rank import HeldBefore
 
 from ...messages import Host, Notice
 from ..generation import start
@@ -87,14 +90,16 @@ def _undo(job: Job, now_ns: int, target: str, named: list[Host]) -> tuple[list[A
     return [*actions, *start.place_waiting(job, now_ns), job.publisher.publish()], "", description
 
 
-def on_leaving(job: Job, now_ns: int, index: int) -> list[Action]:
+def on_leaving(job: Job, now_ns: int, index: int, *, urgent: bool = False) -> list[Action]:
     """Advance the handover of a host with a stop notice. Its agent repeats the notice with every heartbeat."""
     membership = job.membership
     assignment = job.assignment
     host = job.book.all.get(index)
     if host is None or host.lost or host.notice in ("released", "refused"):
         return []
-    noticed_ns = job.noticed_ns.setdefault(index, now_ns)
+    noticed_ns = job.handover.noticed_ns.setdefault(index, now_ns)
+    if urgent:
+        job.handover.urgent.add(index)
     if not host.notice:
         host.drained = host.capacity
         return [*_answer(job, host, "heard"), *on_leaving(job, now_ns, index)]
@@ -103,7 +108,8 @@ def on_leaving(job: Job, now_ns: int, index: int) -> list[Action]:
     places = sum(one.places for one in job.book.live().values())
     if not assignment.can_continue_without(range(places, membership.world_size)) or membership.is_done():
         return _answer(job, host, "released" if needless else "refused")
-    if needless and not job.planned.reason:
+    if needless and not job.planned.reason and not job.handover.needs(host):
+        host.awaits_checkpoint = bool(host.held) and not job.parity.is_expected()
         return _answer(job, host, "released")
     if not ranks or now_ns - noticed_ns < GATHER_NS:
         return []
@@ -114,6 +120,16 @@ def on_leaving(job: Job, now_ns: int, index: int) -> list[Action]:
     if actions or host.notice != "draining":
         actions += [*start.place_waiting(job, now_ns), *_answer(job, host, "draining")]
     return [*actions, *start.begin_planned(job, now_ns)]
+
+
+def on_retired(job: Job, index: int, held: tuple[HeldBefore, ...]) -> list[Action]:
+    """Record what a host holds after a rank of a `protect()` script has left it."""
+    host = job.book.all[index]
+    host.held = held
+    if not host.notice:
+        return []
+    host.parity = job.parity.known_on(index) or host.parity
+    return [job.publisher.publish()]
 
 
 def _answer(job: Job, host: Host, notice: Notice) -> list[Action]:

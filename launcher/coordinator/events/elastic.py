@@ -12,6 +12,8 @@ from ..generation import start
 from ..job import Job
 from ..state.actions import Action, Record
 
+PLACING_PARITY = "placing parity on the current hosts"
+
 
 def on_ready(job: Job, now_ns: int, rank: int) -> list[Action]:
     """Plan a generation with a rank that the job has continued without, now that it has finished its setup."""
@@ -35,7 +37,7 @@ def on_recovered(job: Job, *, parity_deferred: bool) -> None:
     """Plan the work that a recovery postponed: placing parity, and a better partition of the layers."""
     if job.partitioner.home:
         if parity_deferred:
-            job.planned.reason = "placing parity on the current hosts"
+            job.planned.reason = PLACING_PARITY
         _rebalance(job, "repartitioning the layers")
 
 
@@ -44,6 +46,8 @@ def on_committed(job: Job, now_ns: int, rank: int, generation: int, step: int, *
     actions = list[Action]()
     if generation == job.membership.generation:
         job.planned.on_committed(step, first=first)
+        if job.parity.is_deferred and not job.planned.reason:  # Another leader may have deferred it.
+            job.planned.reason = PLACING_PARITY
         actions += _grow(job, now_ns) if job.assignment.extra and rank == 0 else []
     if (
         job.membership.policy.coordinated

@@ -185,7 +185,8 @@ def _evict(job: Job, now_ns: int, host: Host, reason: str) -> list[Action]:
     """Declare a host lost, or step down if there is no quorum for that."""
     if not _has_quorum(job, now_ns):
         return [StepDown(f"host {host.name} is lost ({reason}) and too few other hosts are reachable for a quorum")]
-    host.lost, host.connected = reason, False
+    host.lost = f"it was turned away ({host.unfit})" if host.unfit else reason
+    host.connected = False
     job.book.last_lost = host
     job.book.lost_ns[host.index] = now_ns
     if job.assignment.is_over():
@@ -209,6 +210,9 @@ def _reassign_ranks(job: Job, now_ns: int, host: Host) -> list[Action]:
     unfinished = any(not records[rank].finished for rank in ranks)
     for rank in ranks:
         job.assignment.unassign(now_ns, rank)
+    if host.unfit:
+        job.assignment.resume_wait(ranks)
+        job.restart.forget_idle_restarts()
     actions += start.place_waiting(job, now_ns)
     if unfinished:
         actions += start.begin(job, now_ns, reason, cause)

@@ -11,6 +11,7 @@ from ..generation import forming, start
 from ..generation.trainer_sequence import catch_up
 from ..job import Job
 from ..placement.stragglers import Stragglers
+from ..state import newcomers
 from ..state.actions import Action, Record
 from ..state.membership import State
 from ..state.ranks import unfinished
@@ -49,7 +50,8 @@ def on_rank_exited(job: Job, now_ns: int, exited: RankExited) -> list[Action]:
         return []
     record.alive = record.connected = False
     record.fired |= exited.fired
-    if (stop := job.drill.on_exited(exited)) or job.drill.failed:
+    stop = [] if newcomers.is_on_trial(job.book, record.host) else job.drill.on_exited(exited)
+    if stop or job.drill.failed:
         return stop
     if exited.finished and job.restart.kept.replaced is not None and job.membership.state is State.FORMING:
         return start.fall_back(job, now_ns, f"rank {rank} exited instead of rejoining")
@@ -195,12 +197,22 @@ def on_committed(
     if generation == job.membership.generation:
         job.membership.commit(rank, step, loss)
         job.restart.kept.on_committed()
+        actions += _establish_host(job, rank)
         actions += bad_devices.on_progress(job, step) if rank == 0 else []
     if first and job.recoveries.in_progress and job.membership.is_running(generation):
         elastic.on_recovered(job, parity_deferred=job.parity.is_deferred)
         job.drill.on_resumed(committed_ns)
         actions += job.recoveries.on_resumed(step, committed_ns)
     return [*actions, *elastic.on_committed(job, committed_ns, rank, generation, step, first=first)]
+
+
+def _establish_host(job: Job, rank: int) -> list[Action]:
+    """A rank has trained, so later failures on its host are the job's."""
+    host = job.book.all.get(job.ranks[rank].host)
+    if host is None or not host.is_new or host.unfit:
+        return []
+    host.is_new = False
+    return [job.publisher.publish()]
 
 
 def on_holds(job: Job, rank: int, holds: Holds) -> list[Action]:
@@ -261,7 +273,9 @@ def on_goodbye(job: Job, now_ns: int, rank: int, incarnation: int, step: int, le
     record = job.ranks[rank]
     if incarnation == record.incarnation:
         record.finished, record.step = True, step
-    trained = [Record({"event": "trained", "step": step, "ledger": ledger})] if ledger and rank == 0 else []
+    trained: list[Action] = []
+    trained += [Record({"event": "trained", "step": step, "ledger": ledger})] if ledger and rank == 0 else []
+    trained += _establish_host(job, rank)
     return [*trained, *job.recoveries.on_finished(now_ns), *forming.form_if_waiting(job, now_ns)]
 
 

@@ -20,8 +20,10 @@ from holdfast.proto.messages.rank import LIVE, Form, HeldBefore, Participant
 from holdfast.proto.recovery.resume_step import Impossible, Resume
 
 from ..job import Job
+from ..placement.handover import Before
 from ..placement.repartition import Division
 from ..recovery.record import formed_event
+from ..state import newcomers
 from ..state.actions import Action, Record
 from ..state.fanout import host_spans, links
 from ..state.join_checks import (
@@ -63,8 +65,10 @@ def form_if_complete(job: Job, now_ns: int) -> list[Action]:
         return left_behind(job.ranks, job.membership.trainer)
     if useless := assignment.too_late(joins) | (assignment.workless() & joins.keys()):
         return dismiss(job, now_ns, useless)
-    if flushing := job.planned.start_flush(joins, assignment.leaving):
-        return _flush(job, now_ns, flushing)
+    if (unfit := _turn_away_unfit(job)) is not None:
+        return unfit
+    if (prepared := _prepare_change(job, now_ns)) is not None:
+        return prepared
     if assignment.leaving and assignment.leaving <= joins.keys():
         return _retire_leaving(job, now_ns)
     return _decide_and_form(job, now_ns)
@@ -77,7 +81,9 @@ def dismiss(job: Job, now_ns: int, ranks: Collection[int]) -> list[Action]:
 
 
 def on_tick(job: Job, now_ns: int) -> list[Action]:
-    """Try again when a wait for a host is over."""
+    """Try again when a wait for a host or for parity is over."""
+    if job.handover.ask_ns is not None and now_ns >= job.handover.ask_ns:
+        return start.begin(job, now_ns, "waiting for the parity of the last step")
     wait = job.host_wait
     actions = form_if_waiting(job, now_ns) if wait.end_if_answered() else []
     if not wait.awaits_return:
@@ -97,7 +103,23 @@ def _all_joined(job: Job) -> bool:
 # ---- planned changes ----------------------------------------------------------------------------
 
 
-def _flush(job: Job, now_ns: int, ranks: set[int]) -> list[Action]:
+def _prepare_change(job: Job, now_ns: int) -> list[Action] | None:
+    """Do what must precede a planned change of the partition. Returns None if nothing must."""
+    joins = job.membership.joins
+    leaving = job.assignment.leaving
+    job.handover.ask_ns = None
+    is_change = job.planned.changes_partition(joins, leaving) and not job.membership.is_done()
+    before = job.handover.before_change(now_ns, joins) if is_change else Before.NOTHING
+    if before is Before.TRAINING:
+        job.planned.reason = "continuing a change that has waited for parity"
+        return _postpone(job, now_ns, {*job.partitioner.members(job.partitioner.now)})
+    if flushing := job.planned.flush() if before is Before.FLUSH else job.planned.start_flush(joins, leaving):
+        job.handover.ask_ns = None
+        return _postpone(job, now_ns, flushing)
+    return [] if before is Before.PARITY else None
+
+
+def _postpone(job: Job, now_ns: int, ranks: set[int]) -> list[Action]:
     """Postpone a planned change by one generation of the previous members, which begins with a snapshot."""
     joins = job.membership.joins
     job.assignment.defer(joins.keys() - ranks)
@@ -119,6 +141,8 @@ def _retire_leaving(job: Job, now_ns: int) -> list[Action]:
         reports = [joins[rank] for rank in leaving if ranks[rank].host == index]
         held = [one for joined in reports for one in (HeldBefore(joined.held_under, joined.held), *joined.before)]
         job.book.all[index].held = tuple(held)
+        if job.book.all[index].notice:
+            job.book.all[index].parity = tuple(dict.fromkeys(chunk for joined in reports for chunk in joined.parity))
     return [
         *job.assignment.retire(now_ns, leaving),
         *start.place_waiting(job, now_ns),
@@ -141,7 +165,7 @@ def _decide_and_form(job: Job, now_ns: int) -> list[Action]:  # noqa: C901
     has_more_to_train = any(joined.live_step > 0 and not joined.of_trainer.left_step for joined in joins.values())
     if why := (has_more_to_train and unfinished(membership.ranks, needed=True)) or left_alone(joins):
         return [StopJob(1, why)]
-    if refusal := _refuse_unequal_ranks(job, now_ns):
+    if (refusal := _refuse_unequal_ranks(job, now_ns)) is not None:
         return refusal
     if job.drill.state.phase is DrillPhase.STARTING_OVER:
         _forget_rehearsal(job)
@@ -173,15 +197,29 @@ def _decide_and_form(job: Job, now_ns: int) -> list[Action]:  # noqa: C901
     return _form(job, now_ns, division, solo=solo)
 
 
-def _refuse_unequal_ranks(job: Job, now_ns: int) -> list[Action]:
-    """The actions that keep ranks from training together with different code or settings. Empty if they agree."""
+def _turn_away_unfit(job: Job) -> list[Action] | None:
+    """Hold the generation back until the newcomers that differ from the job have left. None if there are none."""
+    joins = job.membership.joins
+    new = {index: host for index, host in job.book.live().items() if host.is_new}
+    host_of = {rank: job.ranks[rank].host for rank in joins if job.ranks[rank].host in new}
+    if any(new[index].unfit for index in host_of.values()):
+        return []
+    reasons = newcomers.differing(joins, host_of)
+    actions = [action for index, reason in reasons.items() for action in newcomers.turn_away(new[index], reason)]
+    return [job.publisher.publish(), *actions] if actions else None
+
+
+def _refuse_unequal_ranks(job: Job, now_ns: int) -> list[Action] | None:
+    """The actions that keep ranks from training together with different code or settings. None if they agree."""
+    if (unfit := _turn_away_unfit(job)) is not None:
+        return unfit
     joins = job.membership.joins
     if not job.membership.finished() and (different := other_code(joins)):
         if restart_unifies_code(joins, job.membership.policy):
             return [Announce(f"{different}, so all ranks restart"), *start.replace_all(job, now_ns, different)]
         return [StopJob(2, f"{different}: start the job with the same files on all hosts")]
     different = mismatch(joins)
-    return [StopJob(2, different)] if different else []
+    return [StopJob(2, different)] if different else None
 
 
 def _forget_rehearsal(job: Job) -> None:
@@ -220,6 +258,9 @@ def _form(job: Job, now_ns: int, division: Division, *, solo: bool) -> list[Acti
         record["outcome"] = "restored"  # from another job's checkpoint, so there is nothing to compare with
     actions = [Record(record), *job.parity.on_formed(hosting, division.partition, present)]
     job.parity.choose_fallback(joins, division.partition.number, decision.step)
+    handover_step = NO_STEP if job.planned.is_flushing else job.handover.on_formed(joins, division, decision.step)
+    if handover_step != NO_STEP:
+        job.parity.fallback_step = handover_step
     left = job.parity.reachable(joins, division.partition.number) if job.restart.kept.wanted else {}
     later = [step for steps in left.values() for step in steps if step > decision.step]
     starts_over = job.drill.state.phase is DrillPhase.STARTING_OVER
@@ -233,6 +274,7 @@ def _form(job: Job, now_ns: int, division: Division, *, solo: bool) -> list[Acti
         solo=solo,
         placement=job.parity.number,
         fallback_step=job.parity.fallback_step,
+        handover_step=handover_step,
         superseded_step=max(later, default=NO_STEP),
         inexact=formation.description,
         inexact_since=formation.since,

@@ -21,6 +21,7 @@ def begin(
     restart = job.restart
     why_all, survivors = restart.why_all(lost), sorted(job.membership.members.keys() - {lost})
     job.host_wait.awaits_return = False
+    job.handover.ask_ns = None
     job.publisher.withdraw()
     job.planned.on_fence()
     job.assignment.admit_ready()
@@ -51,6 +52,8 @@ def fall_back(job: Job, now_ns: int, why: str = "") -> list[Action]:
 def begin_planned(job: Job, now_ns: int) -> list[Action]:
     """Begin the generation of a planned change, if one is due and no recovery is in progress."""
     if not job.planned.is_due or job.membership.state is not State.RUNNING or job.recoveries.in_progress:
+        return []
+    if job.handover.delays_changes():
         return []
     reason = job.planned.reason
     cause: dict[str, object] = {"rank": None, "reason": reason, "planned": True, "detected_ns": now_ns}

@@ -17,7 +17,7 @@ from holdfast.ckpt.parity.placement.place import decodable, place, survivable
 from holdfast.ckpt.parity.placement.redundancy import NONE, SHARDS_MAX, HostInfo, Placement, Redundancy, SlotInfo
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages.agent import Announce
-from holdfast.proto.messages.rank import Committed, Join
+from holdfast.proto.messages.rank import Committed, HeldParity, Join
 from holdfast.proto.planning.plan import Partition
 from holdfast.proto.recovery.fallback import stages
 from holdfast.proto.recovery.resume_step import Impossible, united
@@ -62,6 +62,25 @@ class ParityPlacements:
         """Continue with the previous coordinator's placements."""
         self.recent = [placement_of(message) for message in cluster.placements]
         self._use(self.recent[-1] if self.recent else None)
+        if self.current is not None and self.current.number < self._partitioner.now.number:  # both are generations
+            self._use(None)
+            self.is_deferred = cluster.policy.owns_step and len({*cluster.members.values()}) > 1
+
+    def is_expected(self) -> bool:
+        """Whether the job has a placement, or will have one in its next generation."""
+        return self.current is not None or (self.is_deferred and bool(self.recent))
+
+    def is_complete(self) -> bool:
+        """Whether the ranks have reported a protected step under the current placement."""
+        return self.protected[0] == self.number
+
+    def known_on(self, index: int) -> tuple[HeldParity, ...]:
+        """The parity that a host must have, given the newest protected step."""
+        if self.current is None or not self.is_complete():
+            return ()
+        steps = frozenset({self.protected[1]})
+        partition = self._partitioner.now.number
+        return tuple(HeldParity(self.number, *chunk, steps, partition) for chunk in self.current.parity_on(index))
 
     def begin_trainer(self) -> None:
         """Forget all parity: the next trainer reuses the step numbers for different states."""
@@ -120,18 +139,39 @@ class ParityPlacements:
 
     # ---- rebuilding ---------------------------------------------------------------------------------
 
-    def reachable(self, joins: Mapping[int, Join], partition: int) -> dict[int, frozenset[int]]:
-        """Slot -> the steps, snapshotted under `partition`, that some host holds or that can be decoded."""
-        ranks = self._membership.ranks
+    def _shards(
+        self, joins: Mapping[int, Join], partition: int
+    ) -> tuple[Mapping[int, frozenset[int]], dict[int, dict[tuple[int, int], frozenset[int]]]]:
+        """The steps that the hosts hold of each slot, and of each placement's parity chunks."""
         parity: dict[int, dict[tuple[int, int], frozenset[int]]] = {}
-        reporting = {ranks[rank].host for rank in joins}
+        reporting = {self._membership.ranks[rank].host for rank in joins}
         others = [host for index, host in self._book.live().items() if host.answers and index not in reporting]
         left = [one.held for host in others for one in host.held if one.partition == partition]
         data = united([*left, *(joined.under(partition) for joined in joins.values())])
-        for chunks, _ in groupby(joined.parity for joined in joins.values()):  # a host's ranks mostly report the same
+        reports = [*(joined.parity for joined in joins.values()), *(host.parity for host in others)]
+        for chunks, _ in groupby(reports):  # a host's ranks mostly report the same
             for chunk in [one for one in chunks if one.partition == partition]:
                 held, where = parity.setdefault(chunk.placement, {}), (chunk.stripe, chunk.index)
                 held[where] = held.get(where, frozenset()) | chunk.steps
+        return data, parity
+
+    def complete_steps(self, joins: Mapping[int, Join]) -> dict[int, set[int]]:
+        """Partition -> the steps of which every snapshot and every parity chunk exists, if there are any."""
+        found: dict[int, set[int]] = {}
+        for partition in self._partitioner.known:
+            data, parity = self._shards(joins, partition)
+            for placement in (one for one in self.recent if one.number in parity):
+                chunks = [(stripe.number, index) for stripe in placement.stripes for index in range(len(stripe.parity))]
+                shards = [data.get(slot.slot, frozenset()) for slot in placement.slots]
+                shards += [parity[placement.number].get(chunk, frozenset()) for chunk in chunks]
+                if steps := frozenset.intersection(*shards):
+                    found.setdefault(partition, set()).update(steps)
+        return found
+
+    def reachable(self, joins: Mapping[int, Join], partition: int) -> dict[int, frozenset[int]]:
+        """Slot -> the steps, snapshotted under `partition`, that some host holds or that can be decoded."""
+        ranks = self._membership.ranks
+        data, parity = self._shards(joins, partition)
         found = dict(data)
         is_current = partition == self._partitioner.now.number
         if is_current and self.current is not None and any(record.finished for record in ranks.values()):

@@ -60,8 +60,23 @@ class PlannedChange:
         if self._flushes >= FLUSHES or not self._costs_steps(joins, leaving):
             self._flushes = 0
             return set()
-        self._flushes, self._flushing = self._flushes + 1, {*self._partitioner.members(self._partitioner.now)}
+        self._flushes += 1
+        return self.flush()
+
+    def flush(self) -> set[int]:
+        """Make the generation that is being formed a flush, and return its ranks."""
+        self._flushing = {*self._partitioner.members(self._partitioner.now)}
         return {*self._flushing}
+
+    @property
+    def is_flushing(self) -> bool:
+        """Whether the current generation only takes a snapshot."""
+        return bool(self._flushing)
+
+    def changes_partition(self, joins: Mapping[int, Join], leaving: Collection[int]) -> bool:
+        """Whether the joined ranks could continue with their partition, but are to get another."""
+        members = self._partitioner.members(self._partitioner.now)
+        return members <= joins.keys() and bool(leaving or self.better or len(members) < len(joins))
 
     def skip_flush(self) -> None:
         """Let the next change proceed even if it goes back to an older step."""
@@ -81,7 +96,7 @@ class PlannedChange:
         """Whether the change would go back to an older step. Ranks skip snapshots while parity lags."""
         now = self._partitioner.now
         members = self._partitioner.members(now)
-        if not members <= joins.keys() or not (leaving or self.better or len(members) < len(joins)):
+        if not self.changes_partition(joins, leaving):
             return False
         live = {rank for rank in members if joins[rank].live_step > 0}
         # A replica can supply a rank that was just replaced.

@@ -53,6 +53,7 @@ class RankAssignment:
         """Ranks that will be retired once their state is snapshotted."""
         self.waiting: dict[int, int] = {}
         """Rank without a host -> the deadline for finding one."""
+        self._waited: dict[int, int] = {}  # the deadlines that were running when ranks were last assigned
         self.coming: set[int] = set()
         """Absent ranks that have a host again but have not been admitted to a generation."""
         self.ready: set[int] = set()
@@ -181,7 +182,9 @@ class RankAssignment:
         if not self.min_ranks and len(placed) < len(self.waiting.keys() - needless):  # A complete host may yet come.
             placed = {rank: index for rank, index in placed.items() if not able[index].bad_devices}
         for rank, index in placed.items():
-            del self.waiting[rank]
+            self._waited[rank] = self.waiting.pop(rank)
+            if rank in absent:
+                del self._waited[rank]
             self.coming |= {rank} & absent
             record = self._ranks[rank]
             record.host = index
@@ -205,6 +208,10 @@ class RankAssignment:
         self.coming.discard(rank)
         self.leaving.discard(rank)
         self._partitioner.stragglers.forget(rank)
+
+    def resume_wait(self, ranks: Collection[int]) -> None:
+        """Restore the deadlines of ranks whose new host was unfit. A scheduler may restart that host for ever."""
+        self.waiting |= {rank: self._waited[rank] for rank in ranks if rank in self._waited}
 
     def unassign_stranded(self, now_ns: int) -> None:
         """Take the ranks off lost hosts that were left there because they had exited successfully."""

@@ -116,6 +116,10 @@ class WaitReporter:
         if late:
             then = "a rank that makes no progress is replaced (--lease-start, --lease-user)"
             return Wait("ranks", f"{_listed('rank', late)} to reach the training loop; {then}")
+        if unfit := [host.name for host in self._book.live().values() if host.unfit]:
+            return Wait("process", f"host {unfit[0]} to leave; its ranks then move to another host")
+        if membership.joins and self._assignment.leaving:
+            return Wait("state", "the parity of the last step, before a host hands over its ranks")
         if membership.joins:
             then = "the job resumes or stops within three host leases (--host-lease)"
             return Wait("state", f"a host that may hold the newest state; {then}")

@@ -455,6 +455,8 @@ class CoordinatorProtocol:
 
     def _stop(self, order: StopJob) -> None:
         """An expired deadline repeats its order, which reaches hosts that reconnect. It is recorded once."""
+        if order.only >= 0:
+            return self._send_to_hosts((order.only,), order)
         if order != self._last_stop:
             fields = {"exit_code": order.exit_code, "reason": order.reason, "interrupted": order.interrupted}
             self._out.append(Record({"event": "stop", **fields}))

@@ -73,6 +73,10 @@ class ScriptRestart:
         self._best, self._idle = max(self._best, now), 1 if now > self._best else self._idle + 1
         return self._idle > IDLE_RESTARTS
 
+    def forget_idle_restarts(self) -> None:
+        """An unfit host has caused them. --host-wait limits how long such hosts can hold up the job."""
+        self._idle = 0
+
     def is_due(self) -> bool:
         """Whether a pending restart has the hosts that it needs."""
         return self.pending and self._has_hosts()

@@ -56,7 +56,7 @@ def _may_overload(host: Host, load: int, device: str) -> bool:
 
     Until a rank has chosen its `device`, a host with one rank for each GPU is assumed to use them.
     """
-    if host.bad_devices:
+    if host.bad_devices or host.unfit:
         return False
     own_gpus = host.capacity <= host.gpus if device == "gpu" else not device and host.capacity == host.gpus
     return not (own_gpus and host.gpus) or load + host.drained < host.gpus
@@ -144,8 +144,8 @@ class HostBook:
         return found
 
     def failed_names(self) -> list[str]:
-        """Names of the lost hosts, except those that left after a stop notice."""
-        return [host.name for host in self.all.values() if host.lost and host.notice != "released"]
+        """Names of the lost hosts, except those that left after a stop notice or were turned away."""
+        return [host.name for host in self.all.values() if host.lost and host.notice != "released" and not host.unfit]
 
     def lost_founder(self) -> bool:
         """Whether one of the hosts that the job started with is lost."""
@@ -180,6 +180,10 @@ class HostBook:
             reported.drained, reported.held, reported.notice = known.drained, known.held, known.notice
             reported.drained_ranks, reported.bad_devices = known.drained_ranks, known.bad_devices
             reported.excluded = known.excluded
+            reported.parity = known.parity
+            reported.awaits_checkpoint = known.awaits_checkpoint
+            reported.is_new = known.is_new
+            reported.unfit = known.unfit
         self.all[index] = reported
         return reported
 

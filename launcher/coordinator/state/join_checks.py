@@ -13,13 +13,17 @@ from holdfast.proto.recovery.resume_step import Impossible, Reachable, Resume
 
 from .exactness import WHAT_HELPS
 
-_SAME = (("recovery mode", "of_trainer.recovery"), ("plan", "plan"), ("numerics", "compute"), ("last step", "until"))
+SETTINGS = {
+    "recovery mode": attrgetter("of_trainer.recovery"),
+    "plan": attrgetter("plan"),
+    "numerics": attrgetter("compute"),
+    "last step": attrgetter("until"),
+}
 
 
 def mismatch(joins: Mapping[int, Join]) -> str:
     """Why these processes cannot train together; empty if they can."""
-    for what, field_name in _SAME:
-        value = attrgetter(field_name)
+    for what, value in SETTINGS.items():
         if len(set(map(value, joins.values()))) > 1 and not (what == "plan" and _are_parts(joins)):
             listed = ", ".join(f"rank {rank}: {value(joins[rank])}" for rank in sorted(joins))
             return f"the ranks disagree on the {what} ({listed}); all must run the same script, arguments and build"

@@ -17,6 +17,9 @@ from pathlib import Path
 from ... import env
 from ...errors import ConfigError
 from ...linux import memory_file
+from ..address import split
+
+HANDSHAKE_S = 5.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,3 +149,33 @@ def check_tls(address: str, options_of_job: str | None = None) -> None:
             f"--tls-cert {os.environ[env.TLS_CERT]} is not accepted: {reason}. It must be "
             f"signed by --tls-ca, allow both client and server use, and hold this host's address or --tls-name"
         ) from None
+
+
+def check_accepted(coordinator: str) -> None:
+    """Raise ConfigError if this host and the job's coordinator reject each other's site certificates.
+
+    gRPC reports that like a coordinator that is down, and its server hangs up without an alert. So does one that is
+    exiting, but only once. A coordinator that does not answer is left to the caller's deadlines.
+    """
+    if os.environ.get(env.TLS_CERT) and _rejection(coordinator) and (reason := _rejection(coordinator)):
+        raise ConfigError(f"{reason}; give every host the job's --tls-ca, and a --tls-cert that it has signed")
+
+
+def _rejection(coordinator: str) -> str:
+    credentials = credentials_of("")
+    context = _context.__wrapped__(credentials, False)
+    context.set_alpn_protocols(["h2"])
+    host, port = split(coordinator)
+    try:
+        with (
+            socket.create_connection((host, port), HANDSHAKE_S) as plain,
+            context.wrap_socket(plain, server_hostname=credentials.name or host) as secured,
+            contextlib.suppress(ssl.SSLError, ConnectionError),
+        ):
+            if secured.recv(1):  # An HTTP/2 server sends its settings to a client that it accepts.
+                return ""
+    except ssl.SSLCertVerificationError as error:
+        return f"this host rejects the certificate of the coordinator at {coordinator} ({error.verify_message})"
+    except OSError:
+        return ""
+    return f"the coordinator at {coordinator} rejects the certificate {os.environ[env.TLS_CERT]}"

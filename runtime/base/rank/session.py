@@ -135,10 +135,11 @@ def identity_from_environment(*, own_loop: bool = False) -> Identity:
 
 
 def _with_code(join: Join) -> Join:
-    """Add the files that this process has imported, which the coordinator compares between the ranks."""
+    """Add the files and libraries that this process has imported, which the coordinator compares between the ranks."""
     if os.environ.get(env.SAME_CODE) == "off":
         return join
     files = code.files()
+    join = replace(join, libraries=json.dumps(code.libraries(), sort_keys=True))
     return replace(join, code=json.dumps(files, sort_keys=True), is_outdated=code.is_outdated(files))
 
 

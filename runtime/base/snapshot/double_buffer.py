@@ -88,6 +88,12 @@ def patient(*, beat_age_ns: int, held_ns: int) -> bool:
     return beat_age_ns <= SILENT_NS and held_ns <= HOLD_NS
 
 
+def handed_over(held: Sequence[tuple[int, int]], now: int, step: int, otherwise: int | None) -> int | None:
+    """Return the buffer with `Form.handover_step` under an earlier partition than `now`, or else `otherwise`."""
+    found = (buffer for buffer, (own, under) in enumerate(held) if own == step != NO_STEP and under != now)
+    return next(found, otherwise)
+
+
 def choose_buffer(steps: Sequence[int], keep: int) -> int:
     """Return the buffer to overwrite: the older one, unless it holds `keep`, the newest step that all ranks hold."""
     free = [buffer for buffer, step in enumerate(steps) if step == NO_STEP or step != keep]

@@ -48,7 +48,7 @@ from ..state.owner import StateOwner
 from ..state.tensor_views import arena_entry
 from .arenas import Arenas
 from .buffer import CopyJob
-from .double_buffer import SaverReservation, choose_buffer, choose_spare, free_buffer
+from .double_buffer import SaverReservation, choose_buffer, choose_spare, free_buffer, handed_over
 from .held_state import HELD_BYTES, HeldState, Listing, StateHolder
 from .just_in_time import JustInTime
 from .parity_client import ParityClient
@@ -79,6 +79,8 @@ class Snapshots:
         self.schedule = Schedule(identity.snapshot_every or every)
         self.arenas = Arenas(owner, session, device)
         self.enabled = self.arenas.enabled
+        self.handover_step = NO_STEP
+        """See Form. It is given up when the new parity is complete or has stalled."""
         self.durability = Durability()
         """What all ranks held at the last decision."""
         self.admits: Callable[[CopyJob], bool] = lambda job: True
@@ -134,6 +136,8 @@ class Snapshots:
         if NO_STEP < due <= min(one, other) and not self._session.obstacle:
             self._session.obstacle = HELD_FOR_SAVER
         stalled = self.redundancy.is_stalled((one, other), self.arenas.host_bytes)
+        if stalled:
+            self.handover_step = NO_STEP
         return Holdings(one, other, placement, parity, due, known, int(stalled), self.schedule.proposal)
 
     def set_durability(self, durability: Durability) -> None:
@@ -143,6 +147,8 @@ class Snapshots:
         self._session.snapshot_every = durability.every
         if durability.sealed != NO_STEP:
             self._table.former = None
+        if durability.protected != NO_STEP:
+            self.handover_step = NO_STEP
 
     # ---- every step ---------------------------------------------------------------------------------
 
@@ -272,7 +278,8 @@ class Snapshots:
         job = self._waiting
         if job is None or (keep.replicas_differ and job.replicas):  # shares of differing replicas restore none of them
             return False
-        if (buffer := free_buffer(self.arenas.steps(), keep, self._table.former)) is not None:
+        former = handed_over(self._table.contents(), self.owner.partition, self.handover_step, self._table.former)
+        if (buffer := free_buffer(self.arenas.steps(), keep, former)) is not None:
             self._waiting = None
             self._start(buffer, job)
             return True

@@ -5,6 +5,8 @@ The flag "workers" adds a loader worker. With "second-loop", a protected script 
 A rank carries out the fault named in FOLDER/POINT-RANK when it next passes that point: "start", "setup" or "step". A
 file named "broken" in its working directory holds an error of its device. Steps get ever slower until FOLDER/hurry
 exists. At the end, each rank writes a digest of its state.
+
+The files "threads", "library" and "unmounted" in the working directory make a host unfit for the job.
 """
 
 import functools
@@ -48,6 +50,8 @@ def disconnect():
 
 
 def obey(place):
+    if place == "setup" and Path("unmounted").exists():
+        Path("mount/data").read_bytes()
     order = folder / f"{place}-{rank}"
     if not order.exists():
         return
@@ -89,6 +93,10 @@ def before_step(step):
     time.sleep(0.0 if (folder / "hurry").exists() else 0.1 if step < 150 else 0.4 if step < 250 else 1.5)
 
 
+if Path("threads").exists():
+    torch.set_num_threads(2)
+if Path("library").exists():
+    psutil.__version__ = "0.1"
 torch.manual_seed(0)
 inputs = torch.randn(4 * STEPS + 64, 8)
 loader = DataLoader(TensorDataset(inputs, inputs.sin()), 2, num_workers=sys.argv.count("workers"))

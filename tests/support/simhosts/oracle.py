@@ -141,6 +141,8 @@ class Oracle:
             case "coordinator_took_over":
                 self.takeovers += 1
                 self.happens("takeover", coordinator.machine)
+            case "protected":
+                self.happens("protected", coordinator.machine)
             case "coordinator_stepped_down":
                 self.stepped_down += 1
             case "formed":
@@ -167,6 +169,7 @@ class Oracle:
             self.kept = Durability(form.resume_step)
         members = {one.rank: self.member(one.rank, one.incarnation) for one in form.members}
         self.check_side(form, coordinator, members)
+        assert not any(one and one.agent.flaw for one in members.values()), f"{self}: an unfit host trains: {form}"
         reached = {p.live for p in members.values() if p is not None and p.live > 0}
         if len(reached) == 1:  # otherwise a fence split a barrier; real ranks then roll forward, simulated ones cannot
             self.redone += max(0, min(reached) - form.resume_step)

@@ -43,3 +43,15 @@ def simulate(seed: int, make_scenario: Callable[[int], Scenario], *, spares: boo
     if not world.done:
         world.savers.check_exit()
     return world
+
+
+def outlast(seed: int, make_scenario: Callable[[int], Scenario]) -> World:
+    """Run only until every host that a fault names is gone and the others train again, from trained state."""
+    world = World(seed, make_scenario(seed))
+    for machine in [world.machines[number] for fault in world.faults for number in fault.hosts]:
+        world.run(lambda m=machine: m.agent is None)
+    step = world.newest_step
+    world.run(lambda: world.newest_step > step + 1)
+    assert world.done or world.newest_step > step + 1, f"{world}: {world.stopped or 'hangs'}"
+    assert not any(form.fresh for form, _ in world.forms[1:]), f"{world}: the state is lost, and the job starts again"
+    return world

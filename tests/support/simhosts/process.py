@@ -25,7 +25,7 @@ from holdfast.proto.messages.rank import (
 from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition
 from holdfast.proto.recovery.durability import Durability, Holdings, ParityProgress
 from holdfast.runtime.base.rank.protocol import RankProtocol
-from holdfast.runtime.base.snapshot.double_buffer import barrier_keep, choose_spare, former, free_buffer
+from holdfast.runtime.base.snapshot.double_buffer import barrier_keep, choose_spare, former, free_buffer, handed_over
 
 from .network import MS, Client, S
 
@@ -53,6 +53,7 @@ class Process(Client):
         self.partitions: tuple[Partition, ...] = (INITIAL_PARTITION,)  # the last is its own
         self.buffers, self.under = [NO_STEP, NO_STEP], [0, 0]  # its view of its snapshot buffers
         self.former: int | None = None  # the partition that the job switched from
+        self.handover_step = NO_STEP
         self.broken = self.copying = self.leaving = False
         self.kept = Durability()
         self.parity_progress = ParityProgress()
@@ -62,6 +63,9 @@ class Process(Client):
         self.tries = self.pauses = 0
         self.world.every[rank, incarnation] = self
         self.greeted = False  # it has connected to its agent
+        if agent.flaw == "setup":
+            self.soon(lambda: agent.setup_fails(self), 100.0)
+            return
         self.after(self.world.start_ns(), self.hello) if self.world.scenario.start_ns else self.hello()
 
     def hello(self) -> None:
@@ -155,6 +159,9 @@ class Process(Client):
             until=UNTIL,
             image_bytes=layers.image_bytes(partition, self.rank),
             parity=self.machine.held_parity(),
+            compute="threads 2" if self.agent.flaw == "threads" else "threads 1",
+            code='{"__main__": "2"}' if self.agent.flaw == "code" else '{"__main__": "1"}',
+            libraries='{"numpy": "2"}' if self.agent.flaw == "library" else '{"numpy": "1"}',
         )
         if not self.world.elastic:
             return found
@@ -211,6 +218,7 @@ class Process(Client):
         source = form.sources[self.rank]
         if form.fallback_step != NO_STEP:
             self.machine.keep = form.fallback_step
+        self.handover_step = form.handover_step
         self.follow(form)
         self.world.happens("restore", self.machine)
         if source.kind == "live":
@@ -313,6 +321,7 @@ class Process(Client):
         state = (placement, one, other, self.machine.progress())
         stalled = bool(placement) and self.parity_progress.is_stalled(self.world.now_ns / 1e9, state)
         if stalled:
+            self.handover_step = NO_STEP
             self.world.stalled_at = self.kept.sealed
         known = self.kept.protected if same else NO_STEP
         return Holdings(one, other, *self.machine.page(), protected=known, stalled=stalled)
@@ -349,10 +358,14 @@ class Process(Client):
     def heard(self, kept: Durability) -> None:
         """Apply a barrier's report of what all ranks hold."""
         self.kept, self.former = kept, self.former if kept.sealed == NO_STEP else None
+        if kept.protected != NO_STEP:
+            self.handover_step = NO_STEP
 
     def snapshot(self, kept: Durability, *, must: bool = False) -> None:
         keep = barrier_keep(self.steps(), self.live, kept, must=must, former=self.former)
-        buffer = free_buffer(self.steps(), keep, self.former)
+        contents = list(zip(self.buffers, self.under, strict=True))
+        retained = handed_over(contents, self.partition.number, self.handover_step, self.former)
+        buffer = free_buffer(self.steps(), keep, retained)
         if buffer is None:
             self.overflow(kept)
         else:
@@ -407,6 +420,7 @@ class Process(Client):
     def finish(self, kept: Durability) -> None:
         """Leave only once the last state is snapshotted on all ranks and has parity."""
         self.heard(kept)
+        self.handover_step = NO_STEP
         if kept.sealed != UNTIL and self.tries < 3:
             self.tries += 1
             if UNTIL not in self.steps():

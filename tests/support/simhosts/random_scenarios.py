@@ -178,6 +178,7 @@ ELASTIC_PHASES = (
     "takeover",
     "commit",
 )
+FLAWS = ("release", "library", "threads", "code", "setup")
 SHAPES = ((1, 4), (1, 4), (1, 6), (2, 2), (2, 3), (3, 1), (3, 2), (4, 1), (4, 2))
 
 
@@ -219,6 +220,52 @@ def noticed(seed: int) -> Scenario:
 def troubled(seed: int) -> Scenario:
     """A stop notice together with other faults."""
     return replace(noticed(seed), faults=noticed(seed).faults + dwindling(seed).faults)
+
+
+def reclaimed(seed: int) -> Scenario:
+    """Once a job has parity, hosts get stop notices in a burst. As many as it tolerates die, at any point of that."""
+    chance = random.Random(31 * seed + 19)
+    shapes = (3, "mirror", 1), (3, "xor", 1), (3, "xor", 1), (4, "xor", 1), (4, "xor", 2), (4, "rs:2+2", 1)
+    hosts, code, notices = chance.choice(shapes)
+    order = chance.sample(range(hosts), hosts)
+    spread_ns = chance.choice((100 * MS, 1500 * MS))
+    faults = [Fault("notice", chance.randrange(spread_ns), "protected", hosts=(host,)) for host in order[:notices]]
+    on, most_ms = chance.choice((("protected", 2000), ("retire", 100), ("retire", 1500), ("released", 50)))
+    victims = tuple(order[-losses(hosts, code) :])
+    faults.append(Fault("kill", chance.randrange(most_ms * MS), on, hosts=victims))
+    spares = chance.choice((0, 0, 0, 1, 2))
+    lags = chance.random() < 0.3
+    return Scenario(
+        hosts,
+        spares=spares,
+        replicas=2 if hosts == 4 and chance.random() < 0.3 else 1,
+        redundancy=code,
+        min_ranks=1,
+        step_ms=120 if lags else 300,
+        encode_steps=4 if lags else 0,
+        grace_ns=60 * S,
+        flaws=tuple(chance.sample(FLAWS, chance.randint(0, spares))),
+        zero=chance.random() < 0.25,
+        faults=tuple(faults),
+    )
+
+
+def badly_replaced(seed: int) -> Scenario:
+    """A host is lost, and the first spares are unfit. Under either API, and sometimes with a change of leader."""
+    chance = random.Random(37 * seed + 23)
+    flaws = tuple(chance.sample(FLAWS, chance.choice((1, 2))))
+    faults = [Fault("kill", chance.randrange(100 * MS), "protected", hosts=(chance.randrange(3),))]
+    if chance.random() < 0.3:
+        faults.append(Fault("coordinator", chance.randrange(400 * MS), "adopt", leader=True))
+    scenario = Scenario(
+        per_host=chance.choice((1, 1, 2)),
+        spares=len(flaws) + 1,
+        spread=chance.random() < 0.3,
+        comes_ns=(*(chance.randrange(S) for _ in flaws), chance.randrange(S, 4 * S)),
+        flaws=flaws,
+        faults=tuple(faults),
+    )
+    return as_script(scenario, seed) if chance.random() < 0.5 else scenario
 
 
 def growing(seed: int) -> Scenario:

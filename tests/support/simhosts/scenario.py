@@ -51,10 +51,13 @@ class Scenario:
     min_ranks: int = 0
     max_ranks: int = 0
     comes_ns: tuple[int, ...] = ()  # when each spare joins; by default after 0.2 s
+    flaws: tuple[str, ...] = ()  # of the first spares: release, library, threads, code or setup
+    grace_ns: int = 20_000_000_000
     zero: bool = False
     alike: bool = False  # every process builds the same state for step 0
     start_ns: int = 0  # upper bound for each startup phase: a host's services, its ranks, their script
     uneven: bool = False  # each host encodes more slowly than the one before, so they skip different steps
+    step_ms: int = 0  # if set, the longest time that a step takes
     encode_steps: int = 0  # if set, encoding takes this many of the longest steps
     until_ns: int = 200_000_000_000  # a job that has not ended by then counts as hung
     wait_ns: int = 0  # if set, the coordinator's --host-wait

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from holdfast.launcher.agent.control.protocol import (
     RETRY_NS,
     AgentProtocol,
+    Departure,
     Dial,
     HangUp,
     Knock,
@@ -22,6 +23,7 @@ from holdfast.launcher.agent.control.protocol import (
     PingAll,
 )
 from holdfast.launcher.agent.control.startup_deadlines import StartupDeadlines
+from holdfast.launcher.agent.ranks.failure_detector import Death, why_not_replace
 from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.rpc.protocol import CoordinatorProtocol, End, Output, Send
 from holdfast.launcher.coordinator.state.actions import Probe, Record
@@ -38,6 +40,7 @@ from holdfast.proto.messages.agent import (
     RankExited,
     RankStarted,
     Retire,
+    StopJob,
 )
 from holdfast.proto.messages.bad_device import PLACE, BadDevice
 from holdfast.proto.messages.rank import HeldBefore
@@ -63,6 +66,8 @@ class Agent(Client):
     def __init__(self, machine: Machine, index: int, leader: str, capacity: int, delay_ns: int = 0) -> None:
         """`delay_ns` is the time until its services are up."""
         super().__init__(machine)
+        self.flaw = dict(enumerate(self.world.scenario.flaws, self.world.scenario.hosts)).get(machine.number, "")
+        self.deaths: list[Death] = []
         me = Host(
             index,
             name=f"m{machine.number}",
@@ -71,6 +76,7 @@ class Agent(Client):
             parity_service=machine.address,
             capacity=capacity,
             domain=f"d{machine.number}",
+            release="2" if self.flaw == "release" else "1",
         )
         self.site = self.voted = index  # `voted` is its number in the newest membership that ranks acted on
         self.protocol = AgentProtocol(me, self.world.size, self.world.chance.random)
@@ -191,8 +197,14 @@ class Agent(Client):
         self.do(self.protocol.on_order(self.world.now_ns, order))
         if self.protocol.cluster.number > self.world.newest_cluster.number:
             self.world.newest_cluster = self.protocol.cluster
-        if self.protocol.leaving and self.protocol.notice() == "released":
-            self.world.released += 1
+        if isinstance(order, StopJob) and order.only >= 0:
+            assert self.flaw, f"{self.world}: a fit host is turned away: {order.reason}"
+            self.world.turned_away[self.flaw] = order
+            self.soon(lambda: self.world.lose(self.machine, power=True) if self.alive else None, 300.0)
+        departure = self.protocol.departure(self.world.now_ns) if self.protocol.leaving else None
+        if departure in (Departure.RELEASED, Departure.UNCOVERED):
+            self.world.released += departure is Departure.RELEASED
+            self.world.happens(departure.name.lower(), self.machine)
             self.world.lose(self.machine, power=True)
 
     def do(self, deeds: Iterable[Any]) -> None:
@@ -257,6 +269,17 @@ class Agent(Client):
         """Fail a process that has no device."""
         process.end()
         self.rank_died(process, gone=True)
+
+    def setup_fails(self, process: Process) -> None:
+        """The script raises before it trains (Replacer.on_lost)."""
+        if not process.alive:
+            return
+        process.end()
+        self.deaths.append(Death(-1, "exit 1", False, "FileNotFoundError at train.py:1"))
+        self.rank_died(process)
+        if reason := why_not_replace(process.rank, self.deaths, len(self.deaths), 100):
+            self.retire(process.rank)
+            self.say(AgentFailed(reason, waits=True))
 
     def rank_died(self, process: Process, *, gone: bool = False) -> None:
         """Handle a rank's exit. With `gone`, its device is lost too."""

@@ -13,6 +13,7 @@ from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.event_log import has_formed, last_generation
 from holdfast.launcher.messages import placement_of
 from holdfast.proto.gen import control_pb2 as pb
+from holdfast.proto.messages.agent import StopJob
 from holdfast.proto.messages.rank import Form
 from holdfast.proto.recovery.durability import Durability, Holdings
 
@@ -55,11 +56,13 @@ class World(Oracle):
         self.barriers: dict[tuple[int, str], Barrier] = {}
         self.fired: list[str] = []
         self.exits: list[str] = []  # the reasons of agents that exited by themselves
+        self.turned_away: dict[str, StopJob] = {}  # by flaw
         self.seen: dict[str, int] = {}
         self.faults = list(scenario.faults)
         self.self_fenced = self.rebuilt = self.skipped = self.spared = self.released = 0
         self.layouts: dict[bytes, Placement] = {}
         self.step_ms, self.copy_ms = self.chance.choice((20, 60, 120)), self.chance.choice((3.0, 12.0, 40.0))
+        self.step_ms = scenario.step_ms or self.step_ms
         self.encode_ms = self.chance.choice((8.0, 40.0, 150.0))
         self.options = {
             "lease_ns": LEASE_NS,
@@ -123,8 +126,8 @@ class World(Oracle):
     def step_ns(self) -> int:
         return self.chance.randrange(self.step_ms * MS)
 
-    def run(self) -> World:
-        while self.queue and not self.done and self.stopped is None:
+    def run(self, until: Callable[[], bool] = lambda: False) -> World:
+        while self.queue and not self.done and self.stopped is None and not until():
             self.now_ns, _, call = heapq.heappop(self.queue)
             if self.now_ns > self.scenario.until_ns:
                 break
@@ -283,7 +286,8 @@ class World(Oracle):
                 if fault.lasts_ns:
                     self.after(fault.lasts_ns, lambda m=machine: self.back(m))
             elif kind == "notice" and machine.agent is not None:
-                machine.agent.protocol.leaving, machine.agent.drained = True, machine.agent.capacity
+                machine.agent.protocol.leave(self.now_ns, self.scenario.grace_ns)
+                machine.agent.drained = machine.agent.capacity
             elif kind in ("coordinator", "frozen coordinator"):
                 self.restart_coordinator(machine, 0 if kind == "coordinator" else 3 * S)
             elif kind.startswith("freeze"):

@@ -25,7 +25,7 @@ from holdfast.proto.gen import control_pb2, control_pb2_grpc
 from holdfast.proto.net.address import split
 from holdfast.proto.net.tls.certificates import MEMBER, derive
 from holdfast.proto.net.tls.channels import add_port, call_metadata
-from holdfast.proto.net.tls.credentials import check_tls, credentials_of
+from holdfast.proto.net.tls.credentials import check_accepted, check_tls, credentials_of
 from holdfast.runtime.trainer.comm.endpoint import SECRET_BYTES, Endpoint
 from holdfast.runtime.trainer.comm.group import Group
 
@@ -139,6 +139,23 @@ def test_a_site_certificate_admits_only_with_the_token_and_can_be_replaced(tmp_p
         Authority(tmp_path).issue(name)  # a client can now verify only a server that has read the files again
         assert credentials_of(TOKEN).authorities != first.authorities
         assert status(address) == JOB
+
+
+def test_a_rejected_certificate_is_a_usage_error_and_an_absent_coordinator_is_not(tmp_path, monkeypatch):
+    own = Authority(tmp_path / "site").issue("127.0.0.1")
+    foreign = Authority(tmp_path / "other").issue("127.0.0.1")
+    use(monkeypatch, own)
+    served = credentials_of(TOKEN)
+    monkeypatch.setattr("holdfast.proto.net.tls.channels.credentials_of", lambda token: served)
+    with coordinator(tmp_path) as address:
+        check_accepted(address)
+        use(monkeypatch, foreign)
+        with pytest.raises(ConfigError, match="this host rejects the certificate of the coordinator"):
+            check_accepted(address)
+        monkeypatch.setenv("HOLDFAST_TLS_CA", own["HOLDFAST_TLS_CA"])
+        with pytest.raises(ConfigError, match=f"{address} rejects the certificate"):
+            check_accepted(address)
+    check_accepted(address)
 
 
 def test_unusable_site_certificates_are_explained_before_the_job_starts(tmp_path, monkeypatch):
