@@ -1,24 +1,19 @@
-"""Appends to a file on storage that may pause, for callers that have deadlines.
-
-A thread does the writing. While the storage answers, a caller waits for its write, so a process that is killed loses
-nothing. Once a write has taken longer than WAIT_S, callers only queue their lines until the thread has caught up.
-"""
+"""Appends to files on storage that may pause, for callers that have deadlines."""
 
 from __future__ import annotations
 
+import contextlib
 import io
+import os
+import shutil
 import threading
-import time
-from collections import deque
+from collections.abc import Iterator, Sequence
+from concurrent.futures import Future
+from functools import partial
 from pathlib import Path
-from typing import Final
 
 from holdfast.proto.log import job_log
-
-WAIT_S: Final = 0.5
-SLOW_S: Final = 5.0
-"""A pause of this length is reported."""
-QUEUED_BYTES_MAX: Final = 16 << 20
+from holdfast.proto.slow_storage import WAIT_S, StorageQueue
 
 
 class AppendedFile:
@@ -30,71 +25,32 @@ class AppendedFile:
         self._what = what
         self._file: io.FileIO | None = None
         self._torn = False
-        self._lines = deque([b""])  # The first entry only opens the file. An entry stays until it is written.
-        self._queued_bytes = 0
-        self._behind_since: float | None = None
-        self._has_warned = False
         self._has_dropped = False
-        self._changed = threading.Condition()
-        with self._changed:
-            self._start_writer()
-            self._wait()
+        self.queue = StorageQueue()
+        self.append(b"")  # This only opens the file.
 
-    def append(self, line: bytes) -> None:
-        """Add a line that ends with a newline. Returns within WAIT_S."""
-        with self._changed:
-            if self._queued_bytes + len(line) > QUEUED_BYTES_MAX and self._lines:
-                self._drop()
-                return
-            self._lines.append(line)
-            self._queued_bytes += len(line)
-            if len(self._lines) == 1:
-                self._start_writer()
-            self._wait()
-
-    def flush(self, timeout_s: float) -> None:
-        """Wait for the queued lines, before the process exits."""
-        with self._changed:
-            if not self._changed.wait_for(lambda: not self._lines, timeout_s):
-                job_log.warning(f"the storage of {self._what} does not answer, so its last lines are missing")
-
-    def _start_writer(self) -> None:
-        """The thread ends with the queue, so an idle process has none."""
-        writer = threading.Thread(target=self._write_queued, name="holdfast-append", daemon=True)
-        writer.start()
-
-    def _wait(self) -> None:
-        if self._behind_since is None:
-            began = time.monotonic()
-            if not self._changed.wait_for(lambda: not self._lines, WAIT_S):
-                self._behind_since = began
-        elif time.monotonic() - self._behind_since > SLOW_S:
-            self._warn_of_pause()
-
-    def _warn_of_pause(self) -> None:
-        if not self._has_warned:
-            job_log.warning(f"the storage of {self._what} is slow; training continues, and its lines are written late")
-        self._has_warned = True
-
-    def _drop(self) -> None:
+    def append(self, line: bytes) -> bool:
+        """Add a line that ends with a newline. Returns within WAIT_S, with False if the line is dropped."""
+        if self.queue.submit(partial(self._write, line), len(line)):
+            return True
         if not self._has_dropped:
             job_log.warning(f"the storage of {self._what} has paused for too long, so some of its lines are missing")
         self._has_dropped = True
+        return False
 
-    def _write_queued(self) -> None:
-        while True:
-            line = self._lines[0]
-            self._write(line)
-            with self._changed:
-                self._lines.popleft()
-                self._queued_bytes -= len(line)
-                if self._lines:
-                    continue
-                if self._behind_since is not None and time.monotonic() - self._behind_since > SLOW_S:
-                    self._warn_of_pause()
-                self._behind_since = None
-                self._changed.notify_all()
-                return
+    def append_missing(self, lines: Sequence[bytes]) -> None:
+        """Add those of these lines that the file does not have."""
+        self.queue.submit(partial(self._write_missing, lines))
+
+    def _write_missing(self, lines: Sequence[bytes]) -> None:
+        missing = dict.fromkeys(lines)
+        with contextlib.suppress(OSError):
+            if self._path.is_file():
+                with self._path.open("rb") as file:
+                    for line in file:
+                        missing.pop(line, None)
+                for line in missing:
+                    self._write(line)
 
     def _write(self, line: bytes) -> None:
         try:
@@ -109,3 +65,41 @@ class AppendedFile:
             if not self._torn:
                 job_log.warning(f"cannot write {self._what}: {error}")
             self._torn = True
+
+
+@contextlib.contextmanager
+def log_descriptor(path: str) -> Iterator[int]:
+    """Yield a descriptor with which a new process appends to a file. Raises OSError.
+
+    If the file does not open within WAIT_S, it is that of a pipe. The process then waits only while the pipe is full.
+    """
+    opened: Future[int] = Future()
+    pipe: Future[int | None] = Future()
+    threading.Thread(target=_serve_log, args=(path, opened, pipe), name="holdfast-log", daemon=True).start()
+    reader = None
+    with contextlib.ExitStack() as stack:
+        stack.callback(lambda: pipe.set_result(reader))
+        try:
+            descriptor = opened.result(WAIT_S)
+        except TimeoutError:
+            reader, descriptor = os.pipe()
+            stack.callback(os.close, descriptor)
+        yield descriptor
+
+
+def _serve_log(path: str, opened: Future[int], pipe: Future[int | None]) -> None:
+    """Open the file, copy the pipe into it if there is one, and close it, which may also wait for the storage."""
+    try:
+        os.makedirs(os.path.dirname(path) or ".", exist_ok=True)  # torch has made no folder for an adopted rank.
+        with open(path, "ab", buffering=0) as file:
+            opened.set_result(file.fileno())
+            if (reader := pipe.result()) is not None:
+                shutil.copyfileobj(io.FileIO(reader, closefd=False), file)
+    except OSError as error:
+        if not opened.done():
+            opened.set_exception(error)
+        job_log.warning(f"cannot write {path}: {error.strerror}")
+    if (reader := pipe.result()) is not None:
+        while os.read(reader, 1 << 16):  # A closed pipe would end the rank.
+            pass
+        os.close(reader)

@@ -11,29 +11,74 @@ from pathlib import Path
 from typing import Any, Final
 
 from holdfast.proto.redaction import redacted
+from holdfast.proto.slow_storage import QUEUED_BYTES_MAX
 
 from .appended_file import AppendedFile
 
 FLUSH_S: Final = 2.0
+_GENERATIONS: Final = "generations.jsonl"
+_LATE: Final = "late-events.jsonl"
 
 
 class EventLog:
-    """Append-only JSON lines without secrets. No method waits long for storage that has paused."""
+    """Append-only JSON lines without secrets. No method waits long for storage that has paused.
 
-    def __init__(self, path: Path | None) -> None:
+    `local` is a folder on this host that one writer at a time uses. It gets a copy of the events that a restarted
+    coordinator needs, and of those that wait for the storage, which the next writer adds if this one could not.
+    """
+
+    def __init__(self, path: Path | None, local: Path | None = None) -> None:
         self._file = None if path is None else AppendedFile(path, "the event log")
+        self._local = local
+        if self._file is not None and local is not None and (late := _late_lines(local)):
+            self._file.append_missing(late)
 
     def write(self, event: dict[str, object]) -> None:
         """Append one event, stamped with wall clock and monotonic time."""
         if self._file is None:
             return
         stamped = {"time": round(time.time(), 6), "monotonic_ns": time.monotonic_ns(), **redacted(event, os.environ)}
-        self._file.append(json.dumps(stamped, separators=(",", ":")).encode() + b"\n")
+        line = json.dumps(stamped, separators=(",", ":")).encode() + b"\n"
+        if self._local is not None and event.get("event") in ("fence", "formed"):
+            _append_or_remove(self._local / _GENERATIONS, line)
+        if self._file.append(line) and self._file.queue.is_behind and self._local is not None:
+            _append_or_remove(self._local / _LATE, line)
 
     def flush(self) -> None:
-        """Call before the process exits."""
+        """Wait briefly for the events that are queued."""
         if self._file is not None:
-            self._file.flush(FLUSH_S)
+            self._file.queue.flush(FLUSH_S)
+
+
+def _append_or_remove(path: Path, line: bytes) -> None:
+    """A copy that cannot take the line is removed, so that it is never out of date."""
+    with contextlib.suppress(OSError):
+        with path.open("ab") as file:
+            file.write(line)
+        if path.stat().st_size <= 2 * QUEUED_BYTES_MAX:
+            return
+    with contextlib.suppress(OSError):
+        path.unlink()
+
+
+def _late_lines(local: Path) -> list[bytes]:
+    with contextlib.suppress(OSError), (local / _LATE).open("rb") as file:
+        return [line for line in file if line.endswith(b"\n")]
+    return []
+
+
+def add_late_events(path: Path, local: Path) -> None:
+    """Write the events that were still queued when the last writer with this `local` folder ended."""
+    if _late_lines(local):
+        EventLog(path, local)
+
+
+def generation_lines(path: Path, local: Path | None) -> list[str]:
+    """The lines from which a restarted coordinator learns the last generation: its own copy, or else the log's."""
+    with contextlib.suppress(OSError):
+        if local is not None and has_formed(lines := (local / _GENERATIONS).read_text().splitlines()):
+            return lines
+    return path.read_text().splitlines() if path.exists() else []
 
 
 def last_generation(lines: Iterable[str]) -> tuple[int, dict[int, int]]:

@@ -17,6 +17,7 @@ import ctypes
 import os
 import signal
 import subprocess
+import sys
 import threading
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -24,6 +25,9 @@ from pathlib import Path
 from typing import Final
 
 from holdfast.proto.linux import ProcessHandle
+from holdfast.proto.slow_storage import StorageQueue
+
+from .appended_file import log_descriptor
 
 _PR_SET_CHILD_SUBREAPER: Final = 36
 _PF_EXITING: Final = 0x4
@@ -222,10 +226,20 @@ def append_logs(stdout: str, stderr: str) -> Iterator[tuple[int | None, ...]]:
     """Open a rank's log files for appending. Yields a descriptor for each, or None for "", which means inherit."""
     with contextlib.ExitStack() as stack:
         # torch's own handler truncates the files, which would lose the earlier incarnation's output and break tailing.
-        for path in filter(None, (stdout, stderr)):  # torch has made no folder for an adopted rank
-            os.makedirs(os.path.dirname(path) or ".", exist_ok=True)
-        files = [stack.enter_context(open(path, "ab")) if path else None for path in (stdout, stderr)]
-        yield tuple(file.fileno() if file is not None else None for file in files)
+        yield tuple(stack.enter_context(log_descriptor(path)) if path else None for path in (stdout, stderr))
+
+
+_interpreter_checks: Final = StorageQueue(flushes_at_exit=False)
+
+
+def can_start_python() -> bool:
+    """Whether a start would neither fail for lack of descriptors, nor block because Python's storage has paused."""
+    return has_descriptors() and _interpreter_checks.poll(_open_interpreter)
+
+
+def _open_interpreter() -> None:
+    with contextlib.suppress(OSError):  # The start reports it.
+        os.close(os.open(sys.executable, os.O_RDONLY))
 
 
 def spawn_rank(

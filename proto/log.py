@@ -6,10 +6,12 @@ import contextlib
 import logging
 import os
 import sys
-from typing import Final
+from functools import partial
+from typing import Final, TextIO
 
 from . import env
 from .inputs.terminal import printable
+from .slow_storage import StorageQueue
 from .unfinished_line import line_break, watch_pipe
 
 LEVELS: Final = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
@@ -44,20 +46,41 @@ class _ModuleLines(logging.Handler):
 
 
 def _write(text: str) -> None:
+    if _queue is None:
+        _print(sys.stderr, text)
+    else:
+        _queue.submit(partial(_print, sys.stderr, text), len(text))
+
+
+def _print(stream: TextIO, text: str) -> None:
     with contextlib.suppress(AttributeError, OSError, ValueError):  # a closed stderr must not end the job
-        sys.stderr.flush()
-        sys.stderr.write(line_break() + text)  # a single write, because all ranks share the stream
-        sys.stderr.flush()
+        stream.flush()
+        stream.write(line_break() + text)  # a single write, because all ranks share the stream
+        stream.flush()
 
 
+_queue: StorageQueue | None = None
 terminal: Final = Terminal("holdfast:")
 """For ranks, and for a command's errors."""
 job_log: Final = Terminal("[holdfast]")
 """For the launcher's account of a job."""
 
 
+def print_verbatim(text: str) -> None:
+    """Write text, such as a rank's traceback, to stderr at any level."""
+    _write(text)
+
+
+def print_without_waiting() -> None:
+    """From now on, queue the lines that stderr does not take at once. A scheduler may put it on shared storage."""
+    global _queue
+    _queue = _queue or StorageQueue()
+
+
 def apply_level() -> None:
     """Set up the modules' own loggers. Apart from the level, they follow the script's logging configuration."""
+    if env.AGENT in os.environ:
+        print_without_waiting()
     watch_pipe()
     modules = logging.getLogger("holdfast")
     if level() != logging.INFO:

@@ -45,6 +45,8 @@ def watch_pipe() -> None:
     for stream in streams:
         with suppress(*_UNUSABLE):
             raw: Any = getattr(stream.buffer, "raw", stream.buffer)
+            if not (_may_be_pipe(2) and _may_be_pipe(raw.fileno())):
+                continue
             status = os.fstat(raw.fileno())
             if _is_pipe(status) and os.path.samestat(status, os.fstat(2)) and "write" not in vars(raw):
                 raw.write = partial(_write, raw.write, raw.fileno())
@@ -57,6 +59,13 @@ def _write(write: Callable[[Any], int | None], descriptor: int, data: Any) -> in
         if count and _is_pipe(os.fstat(descriptor)):  # The script may have redirected it since.
             _note(descriptor, is_unfinished=bytes(data)[count - 1] != ord("\n"))
     return count
+
+
+def _may_be_pipe(descriptor: int) -> bool:
+    """Unlike fstat(), this does not wait for a file's storage."""
+    with suppress(OSError):
+        return fcntl.fcntl(descriptor, fcntl.F_GETPIPE_SZ) > 0
+    return not os.readlink(f"/proc/self/fd/{descriptor}").startswith("/")
 
 
 def _is_pipe(status: os.stat_result) -> bool:

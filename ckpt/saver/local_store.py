@@ -21,7 +21,7 @@ from ..universal.errors import CheckpointError
 from ..universal.folder_moves import remove_unfinished
 from ..universal.model import Checkpoint
 from ..universal.open import open_checkpoint
-from ..universal.retention import committed, prune, remove_hidden, write_latest
+from ..universal.retention import POINTER, committed, prune, remove_hidden, write_latest
 from ..universal.write.journal import Journal
 from ..universal.write.save import GATHERED_BYTES, Part, put_parts, save_universal
 from ..universal.write.writer import Assembled, Details, WriteOptions, Writer
@@ -45,13 +45,15 @@ def thread_count(cpus: int, available_bytes: int) -> int:
     return max(2, min(THREADS_MAX, cpus, available_bytes // (4 * GATHERED_BYTES)))
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class LocalStore:
     """See CheckpointStore."""
 
     folder: Path
     disk: Disk
     archive: bool
+    publish: Callable[[Iterable[int]], None]
+    _latest: bytes | None = None
 
     def prepare(self) -> None:
         """Do nothing: an interrupted commit is removed instead."""
@@ -63,10 +65,16 @@ class LocalStore:
             self.folder.mkdir(parents=True, exist_ok=True)
 
     def steps(self) -> dict[int, Place]:
-        return committed_steps(self.folder)
+        found = committed_steps(self.folder)
+        self.publish(found)
+        return found
 
     def refresh(self) -> None:
-        """Do nothing: the ranks list the folder themselves."""
+        """The ranks use the published steps while the folder does not answer."""
+        with contextlib.suppress(OSError):
+            if (latest := (self.folder / POINTER).read_bytes()) != self._latest:
+                self.steps()
+                self._latest = latest
 
     def needs_room(self, *, was_full: bool) -> bool:
         steps = self.steps()

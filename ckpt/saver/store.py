@@ -68,4 +68,4 @@ def store_at(
     """The store for a path or URL. `archive` compresses the tensors. See ObjectStore for `publish`."""
     if isinstance(folder, Location):
         return ObjectStore(folder, archive, publish)
-    return LocalStore(folder, disk or Disk(), archive)
+    return LocalStore(folder, disk or Disk(), archive, publish)

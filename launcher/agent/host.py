@@ -20,11 +20,12 @@ from typing import Any, Final
 from holdfast.ckpt.ipc.sockets import interface_of
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError, HoldfastError, PeerLost
-from holdfast.proto.log import job_log
+from holdfast.proto.log import job_log, print_without_waiting
 from holdfast.proto.messages.agent import JobDone
 from holdfast.proto.net.channel import verified
 from holdfast.proto.net.tls.credentials import check_accepted, check_tls, tls_options
 from holdfast.proto.recovery.save_duty import SaveDuty
+from holdfast.proto.slow_storage import StorageQueue
 
 from .. import job_registry
 from ..coordinator_client import ControlClient
@@ -71,6 +72,8 @@ class HostServices:
     """
 
     def __init__(self, run: LocalRun, site: Site, bootstrap: Bootstrap | None = None) -> None:
+        print_without_waiting()
+        self._registry_updates = StorageQueue(flushes_at_exit=False)
         self.run = run
         self.site = site
         self.job = job = bootstrap.job if bootstrap is not None else run.options.job
@@ -412,7 +415,7 @@ class HostServices:
 
     def _on_new_leader(self, address: str) -> None:
         self.supervisor.on_coordinator_moved(address)
-        self._register(address)
+        self._registry_updates.submit(partial(self._register, address))
 
     def _register(self, address: str) -> bool:
         try:

@@ -24,9 +24,11 @@ from holdfast.proto.messages.drill import DrillPhase
 from holdfast.proto.net.address import join
 from holdfast.proto.net.tls.credentials import check_tls, encrypts_transfers
 
+from ..event_log import add_late_events
 from ..options import JobOptions
 from .event_loop import Loop
 from .host_spec import Site
+from .mounts import local_temporary_folder
 from .services.checkpoint_options import Saving, mark
 from .services.daemons import Coordinator, Protection, SaverProcess, SnapshotManager
 from .services.process import LocalJob, Service
@@ -87,13 +89,13 @@ class HostDaemons:
         self._label = label
         self._parity_socket = f"{job}-protect-{label}" if self._parity_address else ""
         self.saving = saving
-        self.local = LocalJob(job, token, Path(tempfile.mkdtemp(prefix="holdfast-")))
+        self.local = LocalJob(job, token, Path(tempfile.mkdtemp(prefix="holdfast-", dir=local_temporary_folder())))
         SaverPage.create(self.local.saver_page)
         self._page_file = self.local.saver_page.open("rb")  # held open for restore_directory()
         self.events = events or self.local.directory / "events.jsonl"
         argv = ["--options", options.encoded(), "--world-size", str(site.world_size), "--hosts", str(site.hosts)]
         argv += ["--events", str(self.events), *([] if site.leads else ["--standby"])]
-        argv += ["--max-ranks", str(max_ranks)]
+        argv += ["--max-ranks", str(max_ranks), "--local", str(self.local.directory)]
         self.coordinator = Coordinator(self.local, (site.leads and options.bind) or join(site.address, 0), argv)
         self.manager = SnapshotManager(self.local, f"{job}-smp-{label}")
         self.parity_service: Protection | None = None
@@ -204,6 +206,7 @@ class HostDaemons:
     def remove_directory(self) -> None:
         """Remove the temporary directory. Call it after the daemons have exited."""
         try:
+            add_late_events(self.events, self.local.directory)
             self._page_file.close()
         finally:
             shutil.rmtree(self.local.directory, ignore_errors=True)

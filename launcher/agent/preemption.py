@@ -14,6 +14,7 @@ from collections.abc import Callable
 from typing import Final
 
 from holdfast.proto.log import job_log
+from holdfast.proto.slow_storage import StorageQueue
 
 from ..processes import kill_group
 from .event_loop import Loop
@@ -34,6 +35,8 @@ class Preemption:
         self._process: subprocess.Popen[bytes] | None = None
         self._deadline = 0.0
         self._warned = False
+        self._has_file = False
+        self._checks = StorageQueue(flushes_at_exit=False)
 
     def start(self, loop: Loop) -> None:
         """Start polling."""
@@ -47,9 +50,14 @@ class Preemption:
         else:
             self.start(loop)
 
+    def _check_file(self) -> None:
+        self._has_file |= os.path.exists(self._path)
+
     def notice(self) -> str:
         """A description of the notice, or an empty string if there is none yet."""
-        if self._path and os.path.exists(self._path):
+        if self._path:
+            self._checks.poll(self._check_file)
+        if self._has_file:
             return f"{self._path} exists"
         if self._process is not None:
             code = self._process.poll()

@@ -18,7 +18,7 @@ import psutil
 
 from .invariants import diagnoses, misdiagnosed
 from .job import JobUnderTest, Status
-from .schedule import DIAGNOSED, OF_RANKS, ORDERED, PRELOADED, PlannedFault
+from .schedule import DIAGNOSED, OF_RANKS, ORDERED, PAUSES, PRELOADED, PlannedFault
 
 STOPPED_S: Final = 0.06
 RUNNING_S: Final = 0.02
@@ -41,6 +41,8 @@ class FaultOutcome:
     """From the beginning of the fault to the first step committed after its end."""
     generations: int = 0
     """New generations that the fault caused. 0 means that no rank was replaced and no step was repeated."""
+    steps_in_pause: int = 0
+    """Steps that the job has completed while its storage was paused, after any recovery in that time."""
 
 
 def is_healthy(status: Status, hosts: int) -> bool:
@@ -52,6 +54,8 @@ def is_healthy(status: Status, hosts: int) -> bool:
 
 def aimed(fault: PlannedFault, status: Status, hosts: int) -> PlannedFault:
     """Map the fault to existing targets. A trace may come from a larger job, and an elastic job may lack ranks."""
+    if fault.kind == "storage-pause":
+        return replace(fault, targets=tuple(range(hosts)))
     there = [row["rank"] for row in status["ranks"] if row["alive"]] if fault.kind in OF_RANKS else range(hosts)
     count = len(status["ranks"]) if fault.kind in OF_RANKS else hosts
     targets = {min(((one - target) % count, one) for one in there)[1] for target in fault.targets}
@@ -67,6 +71,8 @@ def inject(job: JobUnderTest, number: int, outcome: FaultOutcome, before: Status
     else:
         if fault.kind in DIAGNOSED:
             outcome.fired = all(_diagnosed(job, number, fault.kind, rank, deadline_s) for rank in fault.targets)
+        elif fault.kind in PAUSES:
+            outcome.fired = _pause_storage(job, number, outcome, before, deadline_s)
         elif fault.kind in PRELOADED:
             outcome.fired = _preloaded(job, number, fault, deadline_s)
         elif fault.kind == "slow":
@@ -138,6 +144,33 @@ def _preloaded(job: JobUnderTest, number: int, fault: PlannedFault, deadline_s: 
         for page in pages:
             page[fault.kind] = 0
     return any(page["hits"] for page in pages)
+
+
+def _pause_storage(job: JobUnderTest, number: int, outcome: FaultOutcome, before: Status, deadline_s: float) -> bool:
+    """The pause is timed from the first call that it blocks. It does not wait for a recovery, which may need files."""
+    fault = outcome.fault
+    try:
+        for page in job.pages:
+            page["hits"] = 0
+            page["storage-pause"] = 1
+        first = job.await_status(lambda now: any(page["hits"] for page in job.pages), deadline_s)
+        if first is None:
+            return False
+        until = time.monotonic() + fault.hold_s
+        if fault.kind in OF_RANKS:
+            accepted = [job.order(rank, "kill", number) for rank in fault.targets]
+            if not any(accepted):
+                return False
+            first = job.await_status(lambda now: _recovered(now, before), fault.hold_s)
+        job.watch(until - time.monotonic())
+        if first is not None and (last := job.status()) is not None:
+            outcome.steps_in_pause = max(0, last["step"] - first["step"])
+    finally:
+        for page in job.pages:
+            page["storage-pause"] = 0
+    if fault.kind in OF_RANKS:
+        job.await_status(lambda now: _recovered(now, before), deadline_s)
+    return True
 
 
 def _fill_descriptors(job: JobUnderTest, fault: PlannedFault) -> bool:

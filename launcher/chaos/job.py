@@ -51,10 +51,16 @@ class JobUnderTest:
     """A job that faults are injected into. Without `hosts`, this machine is its only host, with number 0."""
 
     def __init__(
-        self, name: str, command: Sequence[str], hosts: EmulatedHosts | None, library: Path | None, rack_size: int
+        self,
+        name: str,
+        command: Sequence[str],
+        hosts: EmulatedHosts | None,
+        library: Path | None,
+        rack_size: int,
+        storage: Path | None = None,
     ) -> None:
         self.name, self.hosts, self.host_count = name, hosts, len(hosts) if hosts else 1
-        self.pages = [FaultPage(library, host) for host in range(self.host_count)] if library else []
+        self.pages = [FaultPage(library, host, storage) for host in range(self.host_count)] if library else []
         self.agents: dict[int, subprocess.Popen[bytes]] = {}
         """The agents of the hosts that have not been taken down."""
         self.history = History()

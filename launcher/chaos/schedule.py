@@ -31,13 +31,15 @@ DIAGNOSED: Final = ("nan", "flip", "device")
 """Faults of a rank's device. The rank carries them out, and the job must record the right diagnosis."""
 INSTANT: Final = (*ORDERED, *DIAGNOSED)
 """Faults without a duration."""
-OF_RANKS: Final = (*INSTANT, "slow")
+OF_RANKS: Final = (*INSTANT, "slow", "storage-pause-kill")
 OF_DISKS: Final = ("disk-full", "slow-disk")
-PRELOADED: Final = (*OF_DISKS, "clock-step")
+PAUSES: Final = ("storage-pause", "storage-pause-kill")
+"""Faults that pause a shared folder on all hosts. The second also kills ranks meanwhile."""
+PRELOADED: Final = (*OF_DISKS, "clock-step", *PAUSES)
 """Faults that need the library of preload.c in the job's processes."""
 HOST_LOSSES: Final = ("host-kill", "power-off", "partition")
-KINDS: Final = (*OF_RANKS, *PRELOADED, "fd-full", *HOST_LOSSES)
-ON_REQUEST: Final = ("gone", *DIAGNOSED)
+KINDS: Final = (*INSTANT, "slow", *PRELOADED, "fd-full", *HOST_LOSSES)
+ON_REQUEST: Final = ("gone", *DIAGNOSED, *PAUSES)
 """The kinds that `--kinds all` leaves out. A lost device never comes back, and not every job detects a wrong value."""
 TOGETHER_S: Final = 0.05
 """Faults of the same kind within this interval in a trace form one burst."""

@@ -41,6 +41,7 @@ from ..chaos.schedule import (
     OF_DISKS,
     OF_RANKS,
     ON_REQUEST,
+    PAUSES,
     PRELOADED,
     FaultMix,
     PlannedFault,
@@ -86,6 +87,7 @@ def _parser() -> argparse.ArgumentParser:
     add("--seed", type=int, default=0, help="random seed for times, targets and kinds (default: 0)")
     add("--kinds", default="kill", help=f"'all', or a comma-separated list of: {', '.join(KINDS)} (default: kill)")
     add("--hold", type=parse_seconds, default=5.0, help="mean duration of temporary faults (default: 5s)")
+    add("--storage", type=path_argument, metavar="FOLDER", help="the folder that storage-pause blocks on all hosts")
     add("--burst", type=at_least(1), default=1, metavar="N", help="each fault hits 1 to N targets (default: 1)")
     add("--hosts", type=at_least(1), default=1, metavar="N", help="run the job on N emulated hosts (requires root)")
     add("--rack-size", type=at_least(1), default=1, metavar="N", help="hosts fail in racks of N (default: 1)")
@@ -150,6 +152,8 @@ class Campaign:
         self._window = {"seconds": 0.0, "steps": 0}
         if not arguments.rack_size <= arguments.hosts <= HOSTS_MOST:
             raise ConfigError(f"--hosts must be from --rack-size {arguments.rack_size} to {HOSTS_MOST}")
+        if arguments.storage is None and set(PAUSES) & set(self._mix.kinds):
+            raise ConfigError("a pause of storage needs --storage, the folder that stands for the shared file system")
         refuse_unused(given, self._unused())
         refuse_overwriting(
             {"--json": arguments.json}, [parse_path(path) for path in (arguments.trace, arguments.reference) if path]
@@ -168,6 +172,7 @@ class Campaign:
         return {
             faults: "with --count 0, which injects no fault" if arguments.count == 0 else None,
             "--seed --kinds --burst": "with --trace, which defines every fault" if self._trace else None,
+            "--storage": "without a storage-pause fault" if kinds.isdisjoint(PAUSES) else None,
             "--speedup": None if self._trace else "without --trace",
             "--burst": "on host faults when there is only one host" if one_target else None,
             "--hold": "on these faults: they take effect at once, or the trace defines their duration"
@@ -186,7 +191,7 @@ class Campaign:
                 hosts = stack.enter_context(EmulatedHosts(arguments.hosts, prefix="chaos"))
                 stack.enter_context(hosts.attached())
             name = f"chaos-{arguments.seed}-{os.getpid()}"
-            job = JobUnderTest(name, self._command, hosts, library, arguments.rack_size)
+            job = JobUnderTest(name, self._command, hosts, library, arguments.rack_size, arguments.storage)
             stack.callback(job.close)
             # Emulated hosts run in their own sessions, so signals from the terminal do not reach them.
             for number in (signal.SIGTERM, *((signal.SIGINT, signal.SIGHUP) if hosts else ())):
@@ -265,6 +270,8 @@ def _await_health(job: JobUnderTest, deadline_s: float, when: str) -> dict[str, 
 
 
 def _describe_outcome(outcome: FaultOutcome, job: JobUnderTest) -> str:
+    if outcome.survived and outcome.fault.kind in PAUSES:
+        return f"survived, {outcome.steps_in_pause} steps during the pause"
     if outcome.survived:
         after = f"next step after {outcome.lost_s * 1e3:.0f} ms" if outcome.generations else "no recovery was needed"
         return f"survived, {after}"

@@ -36,7 +36,7 @@ from holdfast.proto.messages.drill import DrillPhase, DrillState
 from holdfast.proto.net.address import join, split
 from holdfast.proto.net.tls.channels import add_port, call_metadata
 
-from ..event_log import EventLog, has_formed, last_generation
+from ..event_log import EventLog, generation_lines, has_formed, last_generation
 from ..options import JobOptions
 from .job import Job
 from .rpc.protocol import CoordinatorProtocol
@@ -98,9 +98,9 @@ async def _until_stdin_closes() -> None:
 async def serve(arguments: argparse.Namespace, token: str) -> int:
     """Listen, report the address to the agent, and serve until standard input closes. Returns the exit code."""
     path, asked = Path(arguments.events), JobOptions.decoded(arguments.options)
-    lines = path.read_text().splitlines() if path.exists() and not arguments.standby else []
+    lines = [] if arguments.standby else generation_lines(path, arguments.local)
     generation, members = last_generation(lines)
-    log = EventLog(path)
+    log = EventLog(path, arguments.local)
     options: dict[str, Any] = {
         "lease_ns": int(asked.host_lease_s * 1e9),
         "redundancy": asked.redundancy,
@@ -136,7 +136,6 @@ async def serve(arguments: argparse.Namespace, token: str) -> int:
     await _until_stdin_closes()
     control.end_sessions()
     await server.stop(grace=0.2)
-    log.flush()
     return 0
 
 
@@ -147,6 +146,7 @@ def main() -> int:
     parser.add_argument("--options", required=True, help="the job's options, as JSON")
     parser.add_argument("--world-size", type=int, required=True)
     parser.add_argument("--events", required=True, help="event log (JSON lines), also read after a restart")
+    parser.add_argument("--local", type=Path, help="folder on this host for copies of events")
     parser.add_argument("--standby", action="store_true", help="start as a follower, and lead only if elected")
     parser.add_argument("--hosts", type=int, default=1, help="number of hosts that the job starts with")
     parser.add_argument("--max-ranks", type=int, default=0, help="number of ranks that the job may grow to")

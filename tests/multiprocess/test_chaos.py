@@ -40,8 +40,12 @@ def chaos(folder: Path, options: str, run: str, steps: int) -> tuple[jobs.Ended,
 def test_full_descriptors_a_full_disk_and_a_clock_step_cost_no_recovery_and_a_kill_after_them_is_survived(
     tmp_path: Path,
 ) -> None:
-    (tmp_path / "trace.csv").write_text("0,fd-full,0,5\n1,disk-full,0,1\n2,clock-step,0,0.3\n3,kill,0\n")
-    ended, report = chaos(tmp_path, "--trace trace.csv", "--checkpoint-dir ckpt --checkpoint-every 8", steps=100)
+    (tmp_path / "trace.csv").write_text(
+        "0,fd-full,0,5\n1,disk-full,0,1\n2,clock-step,0,0.3\n3,storage-pause-kill,0,1\n"
+    )
+    ended, report = chaos(
+        tmp_path, "--trace trace.csv --storage holdfast-runs", "--checkpoint-dir ckpt --checkpoint-every 8", steps=100
+    )
     assert ended.code == 0, ended.err
     assert [(one["survived"], one["generations"] > 0) for one in report["faults"]] == [(True, False)] * 3 + [
         (True, True)

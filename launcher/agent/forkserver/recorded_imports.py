@@ -151,8 +151,11 @@ def driver_is_initialised() -> bool:
     accelerator = torch.accelerator.current_accelerator() if torch is not None else None
     if accelerator is not None and getattr(torch.get_device_module(accelerator), "is_initialized", bool)():
         return True
-    descriptors = (f"/proc/self/fd/{number}" for number in os.listdir("/proc/self/fd"))
-    return any(os.path.realpath(descriptor) in DRIVER_FILES for descriptor in descriptors)
+    for number in os.listdir("/proc/self/fd"):
+        with contextlib.suppress(OSError):
+            if os.readlink(f"/proc/self/fd/{number}") in DRIVER_FILES:
+                return True
+    return False
 
 
 def _threads() -> set[str]:

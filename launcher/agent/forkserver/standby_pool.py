@@ -30,7 +30,7 @@ from holdfast.proto.linux import memory_file
 from holdfast.proto.log import job_log
 
 from ...option_table import OPTIONS
-from ...processes import AdoptedProcess, RankHandler, append_logs, is_stopped, kill_group
+from ...processes import AdoptedProcess, RankHandler, append_logs, can_start_python, is_stopped, kill_group
 from ..event_loop import Loop
 from .fresh import with_hash_seed
 from .import_env import Settings
@@ -185,6 +185,8 @@ class Standby:
     pid: int = 0
     lessons: int = 0
     """How many lists of the ranks' modules the fork server had imported when it was forked."""
+    is_redirected: bool = False
+    """Whether its output goes elsewhere than the agent's."""
 
     def become(self, local_rank: int, assignment: Assignment, *, stdout: str, stderr: str) -> RankHandler | None:
         """Make it a rank that appends its output to these files ("" inherits). Returns None if it is gone."""
@@ -201,7 +203,10 @@ class Standby:
         with append_logs(stdout, stderr) as (out, err):
             message = assignment.encode()
             self.socket.settimeout(ASSIGN_TIMEOUT_S)
-            sent = socket.send_fds(self.socket, [message], [1 if out is None else out, 2 if err is None else err])
+            # It closes the descriptors that it receives, which would wait for the storage of the agent's output.
+            self.is_redirected |= bool(stdout or stderr)
+            streams = [1 if out is None else out, 2 if err is None else err]
+            sent = socket.send_fds(self.socket, [message], streams if self.is_redirected else [])
             if sent < len(message):  # otherwise the standby may already have closed its end
                 self.socket.sendall(message[sent:])
 
@@ -437,6 +442,12 @@ class StandbyPool:
         self._pending.clear()
         if self._starts == FORK_SERVER_STARTS:
             job_log.warning("the fork server keeps failing: replacements start as fresh processes until it recovers")
-        self.loop.later(min(FORK_SERVER_RETRY_MAX_S, 2.0 ** (self._starts - 1)), self.start)
+        self.loop.later(min(FORK_SERVER_RETRY_MAX_S, 2.0 ** (self._starts - 1)), self._restart)
         self._serve_claim()
         self.on_change()
+
+    def _restart(self) -> None:
+        if can_start_python():
+            self.start()
+        else:
+            self.loop.later(1.0, self._restart)

@@ -11,6 +11,7 @@ kernel that hides system calls, counts as no evidence, so that detection takes l
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 from dataclasses import dataclass, field
@@ -18,6 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from holdfast.proto.lease import Finding
+from holdfast.proto.slow_storage import paused_s
 
 from ...processes import ProcStat, children, read_stat
 
@@ -66,6 +68,14 @@ def has_timer(call: tuple[int, ...]) -> bool:
     if call and call[0] in _TIMEOUTS_MS:
         return not call[_TIMEOUTS_MS[call[0]]] >> 31 & 1
     return _sleeps(call)
+
+
+def _awaits_storage(pid: int, thread: int) -> bool:
+    """NFS and disks wait in state D, and Lustre also in state I. FUSE sleeps like any thread, in its own function."""
+    with contextlib.suppress(OSError):
+        if Path(f"/proc/{pid}/task/{thread}/wchan").read_text() == "request_wait_answer":
+            return True
+    return _status(pid, thread).get("State") in ("D", "I")
 
 
 def _sleeps(call: tuple[int, ...]) -> bool:
@@ -130,6 +140,8 @@ class Signs:
             or ((woke != self._woke or has_timer(call)) and not gil_is_held)  # otherwise it only asks for the GIL
             or _sleeps(call)
             or (call and call[0] in _CHILD_WAITS and any(_sleeps(system_call(pid, pid)) for pid in family))
+            or paused_s() > 0  # The agent waits for storage, and the rank may be waiting for the same.
+            or any(_awaits_storage(pid, other) for pid in family for other in _threads(pid))
         )
         self._runnable = runnable
         if works:

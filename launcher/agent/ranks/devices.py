@@ -22,6 +22,7 @@ from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Word
 from holdfast.proto.log import job_log
 from holdfast.proto.messages.bad_device import PLACE, BadDevice
+from holdfast.proto.slow_storage import StorageQueue
 
 from ...options import JobOptions
 from ..gpus import UUID_PREFIXES, nvml_name
@@ -44,6 +45,7 @@ class HostDevices:
     """The names of the GPUs that the agent sees."""
     run_folder: Path | None = None
     _recorded: dict[str, BadDevice] = field(default_factory=dict)
+    _writes: StorageQueue = field(default_factory=StorageQueue, compare=False)
 
     def name(self, place: int, *, gpu: bool) -> str:
         """The name of the GPU that a place selects, or without `gpu` of the place itself."""
@@ -95,6 +97,9 @@ class HostDevices:
         self._change(bad.device, write)
 
     def _change(self, device: str, change: Callable[[Path], None]) -> None:
+        self._writes.submit(lambda: self._apply(device, change))
+
+    def _apply(self, device: str, change: Callable[[Path], None]) -> None:
         if (path := self._path(device)) is not None:
             try:
                 change(path)

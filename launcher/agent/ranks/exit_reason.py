@@ -11,12 +11,13 @@ from __future__ import annotations
 
 import contextlib
 import re
-import sys
 from collections.abc import Iterator, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from holdfast.proto.log import job_log
+from holdfast.proto.log import job_log, print_verbatim
+from holdfast.proto.slow_storage import StorageQueue
 
 OUT_OF_MEMORY: Final = "killed by the kernel: out of memory"
 _COUNT: Final = re.compile(r"^oom_kill (\d+)$", re.MULTILINE)
@@ -30,6 +31,7 @@ class Raised:
         self._last: dict[int, str] = {}
         self._messages: dict[int, str] = {}
         self._of_device: set[str] = set()
+        self._writes = StorageQueue()
 
     def record(
         self, rank: int, message: Mapping[str, Any], log: str, *, step: int = 0, shown_elsewhere: bool = False
@@ -44,13 +46,11 @@ class Raised:
         self._messages[rank] = str(message["what"]).partition(": ")[2]
         if message.get("device"):
             self._of_device.add(where)
-        if self._is_new(log, f"{where} from {message.get('origin')}") and (log or not shown_elsewhere):
-            # If the disk is full or stderr is closed, the line below still names the exception.
-            with (
-                contextlib.suppress(OSError, ValueError),
-                Path(log).open("a") if log else contextlib.nullcontext(sys.stderr) as file,
-            ):
-                file.write(trace)
+        if self._is_new(log, f"{where} from {message.get('origin')}"):
+            if log:
+                self._writes.submit(partial(_append, log, trace), len(trace))
+            elif not shown_elsewhere:
+                print_verbatim(trace)
         if self._is_new((rank, step), where):
             job_log.warning(f"rank {rank}: {message['what']}")
 
@@ -74,6 +74,12 @@ class Raised:
         new = (target, identity) not in self._shown
         self._shown.add((target, identity))
         return new
+
+
+def _append(log: str, trace: str) -> None:
+    # If the disk is full, the job's log still names the exception.
+    with contextlib.suppress(OSError, ValueError), Path(log).open("a") as file:
+        file.write(trace)
 
 
 class OomKills:

@@ -10,12 +10,13 @@ It also decides when the standby pool is refilled and what standbys import.
 
 from __future__ import annotations
 
+import contextlib
 import math
 import os
 import sys
 import time
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Final
 
@@ -26,10 +27,11 @@ from holdfast.proto.messages.agent import Adopt
 from holdfast.proto.messages.drill import DrillPhase
 from holdfast.proto.messages.rank import RestartPolicy
 from holdfast.proto.net.address import join, split
+from holdfast.proto.slow_storage import StorageQueue
 from holdfast.runtime.base.repeat import setup
 from holdfast.runtime.base.repeat.files.set_aside import SetAside
 
-from ...processes import RankHandler, has_descriptors, spawn_rank
+from ...processes import RankHandler, can_start_python, has_descriptors, spawn_rank
 from ..forkserver.fresh import fresh_start
 from ..forkserver.import_env import Settings, observed, read_records
 from ..forkserver.recorded_imports import Imported
@@ -59,6 +61,7 @@ class Program:
     python: tuple[tuple[str, ...], bool] | None  # argv and whether it is a module
     virtual_local_rank: bool = False
     numa_options: Any = None  # torch's, for --numa-binding
+    _renames: StorageQueue = field(default_factory=StorageQueue, compare=False, repr=False)
 
     @property
     def local_number(self) -> int:
@@ -90,9 +93,14 @@ class Program:
 
     def keep_error_file(self, incarnation: int) -> None:
         """Rename a dead process's error file to error.<incarnation>.json, so that the next does not overwrite it."""
-        if self.error_file != os.devnull and os.path.exists(self.error_file):
+        if self.error_file not in ("", os.devnull):
             stem, extension = os.path.splitext(self.error_file)
-            os.replace(self.error_file, f"{stem}.{incarnation}{extension}")
+            self._renames.submit(partial(_rename, self.error_file, f"{stem}.{incarnation}{extension}"))
+
+
+def _rename(source: str, target: str) -> None:
+    with contextlib.suppress(OSError):  # Most processes leave no error file.
+        os.replace(source, target)
 
 
 def _adopted_log(path: str, rank: int) -> str:
@@ -147,7 +155,7 @@ class Spawner:
         self._asked: dict[int, float] = {}  # local rank -> deadline for its fork
 
     def launch(self, slot: Slot) -> Started | None:
-        """Start the slot's next process. None means that a fork or a free descriptor is pending: call again."""
+        """Start the slot's next process. None means that it waits for a fork, a descriptor or storage: call again."""
         if not has_descriptors():
             return None
         started = self._start(slot)
@@ -194,6 +202,8 @@ class Spawner:
             if self.pool.warm and self._may_wait(slot.local_rank, FORK_WAIT_S):
                 self.pool.refill(at_least=len(self._asked))
                 return None
+        if not can_start_python():
+            return None
         self._asked.pop(slot.local_rank, None)
         command, environment = fresh_start(program.command, environment)
         with numa_bound(command, slot.local_rank, program.numa_options) as bound:

@@ -133,7 +133,7 @@ class FileRendezvous:
 
     def _read(self) -> Round | None:
         try:
-            found = self._file.read()
+            found = self._timed_read()
         except OSError as error:
             if error.errno != errno.ESTALE:  # NFS: the file was replaced during the read
                 raise
@@ -141,6 +141,17 @@ class FileRendezvous:
         if found != self._seen[0]:
             self._seen = found, time.monotonic()
         return found
+
+    def _timed_read(self) -> Round | None:
+        """While the storage pauses, the leader cannot write either. That time counts towards no timeout."""
+        began = time.monotonic()
+        try:
+            return self._file.read()
+        finally:
+            if (took_s := time.monotonic() - began) > BEAT_S:
+                self._seen = self._seen[0], self._seen[1] + took_s
+                self._unreachable = self._unreachable[0], self._unreachable[1] + took_s
+                self._deadline += took_s
 
     def _is_stale(self, found: Round) -> bool:
         silent = time.monotonic() - self._seen[1] > STALE_LEASES * self._options.host_lease_s

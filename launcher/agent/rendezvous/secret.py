@@ -19,17 +19,15 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, Literal
 
-import psutil
-
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.inputs.values import parse_path
 
 from ...exclusive import await_content, create_from
+from ..mounts import is_on_network
 
 MAX_BYTES: Final = 4096
 _RANDOM_KEY: Final = re.compile(rb"[0-9a-f]{32,}")
-_NETWORK_FILE_SYSTEMS: Final = ("nfs", "lustre", "gpfs", "beegfs", "ceph", "panfs", "wekafs", "fuse.glusterfs")
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +105,7 @@ def _kept(path: Path, origin: Literal["folder", "home"]) -> Secret:
     await_content(path)
     key, info = _read(path)
     planted = f"{path} belongs to another user" if info.st_uid not in (0, os.geteuid()) else ""
-    return Secret(key, origin, str(path), planted or _exposure(path, info), _is_on_network(path))
+    return Secret(key, origin, str(path), planted or _exposure(path, info), is_on_network(path))
 
 
 def _read(path: Path) -> tuple[str, os.stat_result]:
@@ -132,10 +130,3 @@ def _exposure(path: Path, info: os.stat_result) -> str:
     if info.st_uid == 0 and os.statvfs(path).f_flag & os.ST_RDONLY:
         return ""  # a secret that is mounted into a container, with mode 0644 by default
     return f"every user can {'change' if info.st_mode & stat.S_IWOTH else 'read'} {path}"
-
-
-def _is_on_network(path: Path) -> bool:
-    resolved = path.resolve()
-    mounts = {one.mountpoint: one.fstype for one in psutil.disk_partitions(all=True)}
-    kind = next((mounts[str(folder)] for folder in resolved.parents if str(folder) in mounts), "")
-    return kind.startswith(_NETWORK_FILE_SYSTEMS)

@@ -478,7 +478,9 @@ class SaverProcess(Service):
         """Describe the folder's contents after finish(). `trained` is the last step of this host's ranks."""
         assert self._saving.folder is not None
         start = self._saving.start if self._trainer == 1 else NO_STEP
-        published = published_checkpoints(self.page, self._trainer) or ()  # the store may not answer now
+        published = published_checkpoints(self.page, self._trainer) or set()  # a bucket may not answer now
+        if isinstance(self._saving.folder, Path):
+            published.clear()
         step = max([start, *published, *store_at(folder_of(self._saving.folder, self._trainer)).steps()])
         missing = f"the last state of trainer {self._unsaved_trainer}" if self._unsaved_trainer else ""
         if self._is_folder_lost:  # Its checkpoints may be another job's.

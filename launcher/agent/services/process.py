@@ -28,7 +28,7 @@ from holdfast.proto.errors import ConfigError, JobFailed, TryAgain
 from holdfast.proto.linux import ProcessHandle
 from holdfast.proto.log import job_log
 
-from ...processes import has_descriptors, is_stopped
+from ...processes import can_start_python, has_descriptors, is_stopped
 from ..event_loop import Loop
 from ..ranks.failure_detector import describe_exit
 
@@ -253,7 +253,7 @@ class Child:
 
     def _restart(self) -> None:
         assert self._loop is not None
-        if not has_descriptors():
+        if not can_start_python():
             self._loop.later(BACKOFF_FIRST_S, self._restart)
             return
         self.start()

@@ -4,7 +4,7 @@
     rank 0's ring of values ───▶ values-N.bin        rank 0's program ────▶ command.json    (records/replay_record.py)
 
 The recorder has its own thread and mappings, and takes no lock. Neither a rank nor the agent's loop ever waits for it,
-so a slow or full disk costs only records.
+so a full disk costs only records. While the storage pauses, it keeps emptying the rings, and queues their entries.
 """
 
 from __future__ import annotations
@@ -17,12 +17,14 @@ import time
 from collections import deque
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 from holdfast.proto import env
 from holdfast.proto.lease import COMMIT, PAGE_BYTES, VALUES, LeasePage, Word
 from holdfast.proto.log import job_log
+from holdfast.proto.slow_storage import StorageQueue, paused_s
 
 from ...event_log import records_folder
 from ...records.files import RunRecords, replacing
@@ -41,6 +43,8 @@ SLOW_STEPS_S: Final = 3.0
 STATES_PER_S: Final = 32
 """The limit on state writes of all hosts together, which may share one file server."""
 CLOSE_S: Final = 10.0
+SLOW_S: Final = 5.0
+"""A pause of the storage is reported after this long."""
 
 
 @dataclass(slots=True)
@@ -78,6 +82,15 @@ class _Followed:
         )
 
 
+@dataclass(frozen=True, slots=True)
+class _Entries:
+    """What has been taken from the rings of one process."""
+
+    source: _Followed
+    commits: bytes
+    values: bytes
+
+
 class Recorder:
     """Records one host. `index` returns the host's number, or -1 while it has none."""
 
@@ -93,7 +106,9 @@ class Recorder:
         self._leads = self._warned = self._wants_stacks = False
         self._closing = threading.Event()
         self._thread = threading.Thread(target=self._run, name="holdfast-recorder", daemon=True)
-        if events.is_file():  # no records are written beside a device or a pipe
+        self._writes = StorageQueue()
+        self._has_reported_pause = False
+        if events.is_file() or not events.exists():  # no records are written beside a device or a pipe
             self._thread.start()
 
     def follow(self, slot: Slot, program: Program) -> None:
@@ -128,12 +143,16 @@ class Recorder:
         closing = False
         while not closing:
             closing = self._closing.wait(self._pause_s())
-            try:
-                self._write_steps()
-                if closing or time.monotonic() >= self._state_due:
-                    self._write_state()
-            except OSError as error:
-                self._warn(error)
+            entries = self._take_entries()
+            if closing:
+                self._writes.flush()
+            with_state = closing or (time.monotonic() >= self._state_due and not self._writes.is_behind)
+            if entries or with_state:
+                write = partial(self._write, entries, with_state=with_state)
+                if not self._writes.submit(write, sum(len(one.commits) + len(one.values) for one in entries)):
+                    self._warn("its storage has paused for too long")
+            self._report_pause()
+        self._writes.flush()
         if (self._leads or 0 in self._ranks) and os.environ.get(env.REPORT) != "0":
             try:
                 self._write_report()
@@ -144,24 +163,42 @@ class Recorder:
         step_s = min((one.page.step_ns for one in self._ranks.values()), default=0) / 1e9
         return min(STATE_S if self._wants_stacks else SLOW_STEPS_S, max(STEPS_S, step_s))
 
-    def _warn(self, error: OSError) -> None:
+    def _warn(self, error: OSError | str) -> None:
         if not self._warned:
             job_log.warning(f"the step record cannot be written: {error}; training continues")
         self._warned = True
 
-    def _write_steps(self) -> None:
+    def _report_pause(self) -> None:
+        """Only the host of rank 0 reports it, because hosts share the storage, and often their output."""
+        if paused_s() > SLOW_S and 0 in self._ranks and not self._has_reported_pause:
+            self._has_reported_pause = True
+            job_log.warning("the job's storage is slow; training continues, and its files are written late")
+
+    def _take_entries(self) -> list[_Entries]:
         sources = [self._ranks[0]] if 0 in self._ranks else []
         while self._new:
             new = self._new.popleft()
             new.layers = self._ranks.get(new.slot.rank, new).layers
-            self._ranks[new.slot.rank] = new
+            self._ranks = self._ranks | {new.slot.rank: new}  # A late write may be reading the old one.
             sources += [new] if new.slot.rank == 0 else []
+        entries = []
         for source in sources:
             source.taken, commits = source.page.commits(source.taken)
-            self._append(f"steps-{source.incarnation:08}.bin", commits, COMMIT.size)
             source.values_taken, values = source.page.values(source.values_taken)
-            self._append(f"values-{source.incarnation:08}.bin", values, VALUES.size)
-            self._describe(source)
+            if commits or values or source.page.numerics[0] > source.described:
+                entries.append(_Entries(source, commits, values))
+        return entries
+
+    def _write(self, entries: list[_Entries], *, with_state: bool) -> None:
+        try:
+            for one in entries:
+                self._append(f"steps-{one.source.incarnation:08}.bin", one.commits, COMMIT.size)
+                self._append(f"values-{one.source.incarnation:08}.bin", one.values, VALUES.size)
+                self._describe(one.source)
+            if with_state:
+                self._write_state()
+        except OSError as error:
+            self._warn(error)
 
     def _append(self, name: str, entries: bytes, entry_bytes: int) -> None:
         if entries:

@@ -13,10 +13,12 @@ import socket
 import ssl
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Final
 
 from ... import env
 from ...errors import ConfigError
 from ...linux import memory_file
+from ...slow_storage import StorageQueue
 from ..address import split
 
 HANDSHAKE_S = 5.0
@@ -35,6 +37,7 @@ class Credentials:
 
 _last_usable: dict[tuple[str, ...], Credentials] = {}
 """The site's credentials by their paths. They are used while a renewal has replaced only some of the files."""
+_renewals: Final = StorageQueue(flushes_at_exit=False)
 
 
 def credentials_of(token: str) -> Credentials:
@@ -42,6 +45,13 @@ def credentials_of(token: str) -> Credentials:
     if not os.environ.get(env.TLS_CERT):
         return _derived(token)
     paths = tuple(os.environ.get(one, "") for one in (env.TLS_CA, env.TLS_CERT, env.TLS_KEY))
+    if paths not in _last_usable:
+        return _read_credentials(paths)
+    _renewals.poll(lambda: _read_credentials(paths))  # The files may be on storage that has paused.
+    return _last_usable[paths]
+
+
+def _read_credentials(paths: tuple[str, ...]) -> Credentials:
     try:
         authorities, chain, key = (Path(path).read_bytes() for path in paths)
         found = Credentials(authorities, chain, key, os.environ.get(env.TLS_NAME, ""))

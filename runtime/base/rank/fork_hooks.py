@@ -15,7 +15,6 @@ import gc
 import os
 import signal
 import socket
-import stat
 import threading
 from typing import Final
 
@@ -56,11 +55,11 @@ def socket_inodes() -> dict[int, int]:
     found: dict[int, int] = {}
     for name in os.listdir("/proc/self/fd"):
         try:
-            status = os.fstat(int(name))
+            target = os.readlink(f"/proc/self/fd/{name}")  # fstat() would wait for the storage of a file.
         except OSError:
             continue  # the listing's own descriptor, or one closed meanwhile
-        if stat.S_ISSOCK(status.st_mode):
-            found[status.st_ino] = int(name)
+        if target.startswith("socket:["):
+            found[int(target.removeprefix("socket:[")[:-1])] = int(name)
     return found
 
 

@@ -45,6 +45,7 @@ from holdfast.proto.errors import ConfigError, SnapshotCorrupt
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase
 from holdfast.proto.messages.rank import Fetched, Form
+from holdfast.proto.slow_storage import answers
 
 from ..rank.session import Session
 from ..snapshot.finite import checks_finite
@@ -100,7 +101,7 @@ class Checkpoints:
         return self._start != NO_STEP
 
     def steps(self) -> list[int]:
-        """Return the steps that this rank could restore from disk. Waits only briefly for an object store."""
+        """Return the steps that this rank could restore from disk. A recovery waits only briefly for storage."""
         published = self._published()
         found = set(self._listed() if published is None else published)
         if self.resumes and self._start not in found and (published is not None or not self._start_is_gone()):
@@ -108,18 +109,22 @@ class Checkpoints:
         return sorted(found - self._bad)
 
     def _published(self) -> set[int] | None:
-        """The steps in object storage according to the agent's saver, which spare a recovery imports and requests.
+        """The steps according to the agent's saver, for a folder that does not answer or is in object storage.
 
         Some may have been pruned, which restore() finds out. Without an agent, the saver is no older than the rank.
         """
         identity = self._session.identity
-        if isinstance(self._folder, Location) and identity.agent:
+        if self._folder is None or not identity.agent:
+            return None
+        is_recovery = identity.incarnation > 0 or self._session.generation > 0
+        if isinstance(self._folder, Location) or (is_recovery and not answers(self._folder)):
             return published_checkpoints(identity.saver, self._session.trainer)
         return None
 
     def _start_is_gone(self) -> bool:
+        start = locate(self._path)
         with contextlib.suppress(ObjectStoreError), within(BRIEF_S):
-            return not still_exists(locate(self._path), self._start)
+            return (isinstance(start, Location) or answers(start)) and not still_exists(start, self._start)
         return False
 
     def check(self) -> None:

@@ -26,6 +26,7 @@ from .choices import Choices
 from .csv_logs import continue_csv_logs
 from .files.guard import FileGuard, FolderRecorder
 from .files.ownership import Repetition, is_below
+from .files.real_paths import real_path
 from .files.rehearsed import RehearsedFiles
 from .files.set_aside import SetAside
 from .journal import SetupJournal
@@ -70,10 +71,11 @@ class SetupRun:
     def _new_guard(self, since: float | None) -> FileGuard | FolderRecorder | None:
         if os.environ.get(env.FILE_GUARD) == "off":
             return None
+        named = [os.environ.get(name) for name in (env.RUN_DIR, env.CHECKPOINTS, env.MEMORY)]
+        # A first setup resolves them too, for the later ones.
+        folders = [real_path(one, self._folder) for one in (*named, *self._journal.checkpoint_folders) if one]
         if since is None:
             return FolderRecorder(self._journal)
-        named = [os.environ.get(name) for name in (env.RUN_DIR, env.CHECKPOINTS, env.MEMORY)]
-        folders = [os.path.realpath(folder) for folder in (*named, *self._journal.checkpoint_folders) if folder]
         busy = tuple(folder for folder in folders if not is_below(os.getcwd(), [folder]))
         repetition = Repetition(
             training_since=since, began=time.time(), alone=self._alone, busy_folders=busy, starts_over=starts_over()
@@ -103,6 +105,8 @@ class SetupRun:
 
     def checkpoints_to(self, folder: str) -> None:
         """See checkpoints_to()."""
+        if folder not in self._journal.checkpoint_folders:
+            real_path(folder, self._folder)
         self._journal.checkpoint_folders.add(folder)
         self._journal.save()
 

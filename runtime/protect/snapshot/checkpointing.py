@@ -15,6 +15,7 @@ import ctypes
 import os
 import threading
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import Any, Final
 
 from holdfast.ckpt.ipc.launch import SAVER, module_command, saver_arguments, start_daemon
@@ -23,14 +24,15 @@ from holdfast.ckpt.memory.deadlines import allowance_s
 from holdfast.ckpt.remote.location import locate
 from holdfast.ckpt.saver.interval import Interval, interval_text, parse_interval
 from holdfast.ckpt.saver.ownership import await_free
-from holdfast.ckpt.saver.shared_page import PAGE_BYTES, SaverPage
-from holdfast.ckpt.saver.step_selection import COMPRESSIONS, EVERY, KEEP, committed_steps
+from holdfast.ckpt.saver.shared_page import PAGE_BYTES, SaverPage, published_checkpoints
+from holdfast.ckpt.saver.step_selection import COMPRESSIONS, EVERY, KEEP, committed_steps, name_of
 from holdfast.ckpt.saver.store import store_at
 from holdfast.ckpt.universal.errors import CheckpointError
 from holdfast.proto import env, exit_codes
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.linux import ProcessHandle, memory_file
 from holdfast.proto.log import terminal
+from holdfast.proto.slow_storage import answers
 
 from ...base.rank.config import Identity
 
@@ -79,6 +81,11 @@ class CheckpointRequest:
         if not identity.snapshots:
             raise ConfigError("checkpoint_dir needs snapshots, because checkpoints are written from them: turn them on")
         folder = locate(self.folder, "checkpoint_dir").absolute()
+        if identity.incarnation and identity.agent and isinstance(folder, Path) and not answers(folder):
+            steps = published_checkpoints(identity.saver, 1)
+            if steps is not None:
+                resume = f"{max(steps)}:{folder / name_of(max(steps))}" if steps else identity.resume
+                return replace(identity, checkpoints=str(folder), resume=resume)
         store = store_at(folder)
         try:
             if not identity.incarnation:

@@ -1,6 +1,7 @@
 """A job with a Trainer, DDP or FSDP2 whose ranks fail when a test asks them to: steered.py API FOLDER [FLAG ...].
 
 The flag "workers" adds a loader worker. With "second-loop", a protected script first trains in another loop.
+"short" halves the number of steps, and "slow" makes each take 2 s longer after the first 50.
 
 A rank carries out the fault named in FOLDER/POINT-RANK when it next passes that point: "start", "setup" or "step". A
 file named "broken" in its working directory holds an error of its device. Steps get ever slower until FOLDER/hurry
@@ -30,7 +31,7 @@ import holdfast
 from holdfast.proto.faults import FaultKind
 from holdfast.runtime.base.rank.fault_injection import fire
 
-STEPS = 400
+STEPS = 200 if "short" in sys.argv else 400
 api = sys.argv[1]
 folder = Path(sys.argv[2])
 rank = int(os.environ["RANK"])
@@ -90,6 +91,8 @@ def before_step(step):
     obey("step")
     if (broken := Path("broken")).exists():
         raise RuntimeError(f"CUDA error: {broken.read_text()} at {os.getpid():#x}")
+    if "slow" in sys.argv and step > 50 and not (folder / "hurry").exists():
+        time.sleep(2)
     time.sleep(0.0 if (folder / "hurry").exists() else 0.1 if step < 150 else 0.4 if step < 250 else 1.5)
 
 

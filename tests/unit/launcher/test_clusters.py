@@ -145,6 +145,25 @@ def test_a_round_with_an_open_port_is_replaced_only_after_writes_stop(comer: Any
         assert comer(host_lease_s=0.02).meet(1, 2, 0.0, spare=False).hosts == 1
 
 
+def test_a_pause_of_the_storage_does_not_make_a_live_round_stale(
+    comer: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    listener, liveness_port = listen("127.0.0.1")
+    live = Round(name="live", run_id="a", doors=[liveness_port])
+    reads = [(0, live), (300, live), (0, live), (0, replace(live, exit_code=0))]
+    clock = [0.0]
+
+    def read(file: RendezvousFile) -> Round:
+        took_s, found = reads.pop(0)
+        clock[0] += took_s
+        return found
+
+    monkeypatch.setattr("holdfast.launcher.agent.rendezvous.file.time", SimpleNamespace(monotonic=lambda: clock[0]))
+    monkeypatch.setattr(RendezvousFile, "read", read)
+    with listener:
+        assert comer().meet(1, 1, 0.0, spare=False) == 0
+
+
 def test_the_time_until_a_dead_jobs_file_is_stale_does_not_count_as_waiting_for_hosts(
     comer: Any, tmp_path: Path
 ) -> None:

@@ -3,8 +3,10 @@
 import json
 import os
 
-from holdfast.launcher import appended_file
-from holdfast.launcher.event_log import EventLog
+from holdfast.launcher.event_log import EventLog, add_late_events, generation_lines, last_generation
+from holdfast.proto import slow_storage
+
+from support.waiting import wait_for
 
 
 def test_an_error_that_quotes_a_secret_is_logged_without_it(tmp_path, monkeypatch):
@@ -32,14 +34,26 @@ def lines_after_a_pause(path, count):
     return numbers
 
 
-def test_events_from_a_pause_are_written_late_and_in_order(tmp_path, monkeypatch, capfd):
-    monkeypatch.setattr(appended_file, "SLOW_S", 0.0)
+def test_events_from_a_pause_are_written_late_and_in_order(tmp_path):
     assert lines_after_a_pause(tmp_path / "events", 50) == [*range(50), "last"]
-    assert capfd.readouterr().err.count("is slow; training continues") == 1
+
+
+def test_a_writer_that_ends_during_a_pause_leaves_its_events_on_the_host(tmp_path):
+    os.mkfifo(paused := tmp_path / "paused")
+    log = EventLog(paused, tmp_path)
+    log.write({"event": "formed", "generation": 3, "members": {"0": 1}})
+    log.write({"event": "recovery"})
+    recalled = last_generation(generation_lines(paused, tmp_path))
+    with paused.open() as reader:
+        lines = [reader.readline(), reader.readline()]
+    assert recalled == (3, {0: 1})
+    (path := tmp_path / "events").write_text(lines[0])
+    add_late_events(path, tmp_path)
+    wait_for(lambda: path.read_text() == "".join(lines), 60.0)
 
 
 def test_the_queue_is_bounded(tmp_path, monkeypatch, capfd):
-    monkeypatch.setattr(appended_file, "QUEUED_BYTES_MAX", 1000)
+    monkeypatch.setattr(slow_storage, "QUEUED_BYTES_MAX", 1000)
     *kept, _ = lines_after_a_pause(tmp_path / "events", 50)
     assert kept == list(range(len(kept)))
     assert 0 < len(kept) < 20

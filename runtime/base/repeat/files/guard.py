@@ -21,7 +21,6 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from ..choices import CHOICES
 from ..journal import SetupJournal
 from ..patches import Interceptor
 from . import commands, edits
@@ -95,7 +94,7 @@ class FileGuard:
         with self._calls.suspended():
             for path in [path for path in self._view.changes if is_below(path, self._repetition.busy_folders)]:
                 del self._view.changes[path]
-            in_use = self._logs.unmovable() if self._aside.folder.exists() and not self._repetition.alone else set()
+            in_use = self._logs.unmovable() if not self._repetition.alone and self._aside.is_used() else set()
             for path in in_use - self._renewals.candidates:
                 if not self._aside.noted(Note.RENEWED, path):
                     self._aside.put_beside(path)
@@ -376,7 +375,7 @@ class FileGuard:
         status = os.stat(path, dir_fd=dir_fd)
         if stat.S_ISREG(status.st_mode) and status.st_size and status.st_ctime >= self._journal.first_began:
             target = os.path.realpath(resolved(path, dir_fd))
-            if target not in self._copying and self._is_users(target):
+            if target not in self._copying and self._protection.is_earlier(target):
                 self._renewals.read_changes()
 
     def _prepare_write(self, path: str, flags: int) -> int:
@@ -407,13 +406,9 @@ class FileGuard:
             path = self._view.follow(os.fsdecode(file))
             self._logs.add_stream(stream, path)
             appends_to_job = "a" in mode and self._repetition.alone and path not in self._view.changes
-            if ("a" in mode or "r" in mode) and not appends_to_job and self._is_users(path):
+            if ("a" in mode or "r" in mode) and not appends_to_job and self._protection.is_earlier(path):
                 edits.watch(stream, functools.partial(self._editing, path))
         return stream
-
-    def _is_users(self, path: str) -> bool:
-        """Whether this is an earlier file, other than Holdfast's record of choices."""
-        return f"/{CHOICES}/" not in path and self._protection.is_earlier(path)
 
     @contextlib.contextmanager
     def _editing(self, path: str, descriptor: int, data: bytes, length: int | None) -> Iterator[None]:

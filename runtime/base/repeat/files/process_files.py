@@ -28,7 +28,10 @@ def children(process: str) -> Iterator[str]:
 def identifiers() -> set[str]:
     """The host's name, and the pids and TCP ports of this process and its children."""
     pids = {str(os.getpid()), *children("self")}
-    opened = {os.path.basename(os.path.realpath(link)) for pid in pids for link in glob.glob(f"/proc/{pid}/fd/*")}
+    opened = set()
+    for link in (link for pid in pids for link in glob.glob(f"/proc/{pid}/fd/*")):
+        with contextlib.suppress(OSError):
+            opened.add(os.readlink(link))
     found = {*pids, socket.gethostname(), os.environ.get("MASTER_PORT", "")}
     for table in ("tcp", "tcp6"):
         with contextlib.suppress(OSError):

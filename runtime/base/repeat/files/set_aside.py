@@ -28,8 +28,10 @@ from typing import Any, Final
 
 from holdfast.proto import env
 from holdfast.proto.log import terminal
+from holdfast.proto.slow_storage import StoragePaused, StorageQueue, paused_s, promptly
 
 from . import edits
+from .real_paths import real_path
 
 PREFIX: Final = ".holdfast-set-aside-"
 
@@ -55,7 +57,9 @@ class SetAside:
     def __init__(self, environment: Mapping[str, str]) -> None:
         self._private = environment[env.SETUP_RECORDS]
         name = PREFIX + environment.get(env.SEED, "")
-        self.folder = Path(environment.get(env.RUN_DIR) or self._private, name).resolve()
+        self.folder = Path(real_path(environment.get(env.RUN_DIR) or self._private, self._private), name)
+        self._probes = StorageQueue(flushes_at_exit=False)
+        self._used_here = Path(self._private, "set-aside.used")
         self._replaced = self.folder.with_name("replaced")
 
     @contextlib.contextmanager
@@ -71,9 +75,33 @@ class SetAside:
                     stack.callback(fcntl.flock, descriptor, fcntl.LOCK_UN)  # A fork may share the descriptor.
             yield
 
+    def is_used(self) -> bool:
+        """Whether anything is set aside. While the storage pauses, only what this host has set aside counts."""
+        with contextlib.suppress(StoragePaused):
+            return self._exists()
+        return False
+
+    def _exists(self) -> bool:
+        """Raises StoragePaused, unless this host has set files aside and must therefore wait."""
+        if self._used_here.exists():
+            return os.path.isdir(self.folder)
+        return promptly(lambda: os.path.isdir(self.folder))
+
+    def _is_out_of_reach(self) -> bool:
+        """Whether the storage is known to have paused, and holds nothing of this host's."""
+        if not paused_s() or self._used_here.exists():
+            return False
+        return not self._probes.poll(lambda: os.path.isdir(self.folder))
+
+    def _create(self, inner: Path) -> None:
+        with contextlib.suppress(OSError):
+            self._used_here.touch()
+        for needed in (self.folder, inner):
+            needed.mkdir(mode=0o700, exist_ok=True)
+
     def find(self, path: str) -> Path | None:
         """Where the earlier file of this path is held, if it is."""
-        for folder in self._folders():
+        for folder in [] if self._is_out_of_reach() else self._folders():
             held = Path(f"{os.path.realpath(folder)}/files{path}")
             if (os.path.islink(held) or os.path.isfile(held)) and held.parent == held.parent.resolve():
                 return held
@@ -90,8 +118,7 @@ class SetAside:
         entries = {"path": path, "inode": status.st_ino, "mode": status.st_mode, "source": source}
         entries["modified_ns"] = status.st_mtime_ns
         with contextlib.suppress(OSError):
-            for needed in (self.folder, self.folder / "notes"):
-                needed.mkdir(mode=0o700, exist_ok=True)
+            self._create(self.folder / "notes")
             self._note_file(kind, path, status).write_text(json.dumps(entries))
 
     def note_time(self, folder: str) -> None:
@@ -102,6 +129,8 @@ class SetAside:
 
     def noted(self, kind: Note, path: str) -> dict[str, Any] | None:
         """The note about the file that is now at this path, if any."""
+        if self._is_out_of_reach():
+            return None
         with contextlib.suppress(OSError, ValueError):
             return dict(json.loads(self._note_file(kind, path, os.lstat(path)).read_text()))
         return None
@@ -114,6 +143,8 @@ class SetAside:
             with contextlib.suppress(OSError):
                 before[path] = os.lstat(path)
         yield
+        if self._is_out_of_reach():
+            return
         for path, status in before.items():
             for kind in (Note.SURPLUS, Note.RENEWED) if _inode(path) != status.st_ino else ():
                 with contextlib.suppress(OSError):
@@ -149,8 +180,7 @@ class SetAside:
         return False
 
     def _link(self, path: str, folder: Path, *, may_copy: bool) -> None:
-        for needed in (self.folder, folder):
-            needed.mkdir(mode=0o700, exist_ok=True)
+        self._create(folder)
         if folder != self.folder:
             with contextlib.suppress(FileExistsError):
                 (self.folder / f"mount-{zlib.crc32(bytes(folder))}").symlink_to(folder)
@@ -202,6 +232,13 @@ class SetAside:
 
     def put_back(self) -> None:
         """Return all files to their paths. A file that cannot be returned is reported, and stays here."""
+        try:
+            if self._exists():
+                self._put_back()
+        except StoragePaused:  # Another host's ranks wait for their own files, unless that host was lost.
+            StorageQueue().submit(self._put_back)
+
+    def _put_back(self) -> None:
         if not os.path.isdir(self.folder):
             return
         with self.locked(all_hosts=True):

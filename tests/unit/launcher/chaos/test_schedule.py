@@ -113,6 +113,8 @@ def test_percentiles_are_by_nearest_rank() -> None:
         ("--kinds melt", "unknown fault kind"),
         ("--kinds partition", "needs --hosts"),
         ("--kinds disk-full", "--checkpoint-dir"),
+        ("--kinds storage-pause", "needs --storage"),
+        ("--storage run", "without a storage-pause fault"),
         ("--every 1s --mtbf 1s", "not allowed with"),
         ("--mtbf nan", "a time such as"),
         ("--trace /no/such", "No such file"),

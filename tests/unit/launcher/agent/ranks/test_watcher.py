@@ -11,6 +11,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -20,8 +21,12 @@ from holdfast.launcher.agent.ranks.activity import Signs, system_call
 from holdfast.launcher.agent.ranks.failure_detector import Health, judge
 from holdfast.launcher.agent.ranks.watcher import Page, Slot, Watcher, users_part
 from holdfast.launcher.options import Limits
+from holdfast.launcher.processes import children
 from holdfast.proto.lease import Finding, LeasePage, Phase, Word
+from holdfast.proto.slow_storage import StorageQueue, paused_s
 from holdfast.runtime.base.rank.hang_probe import offer_stack
+
+from support.waiting import wait_for
 
 S = 1_000_000_000
 READS = 16
@@ -180,6 +185,29 @@ def looked_at(pid: int, *, gil_is_held: bool = False) -> Signs:
 def test_a_process_in_an_untimed_wait_is_idle(started: Callable[..., subprocess.Popen[bytes]]) -> None:
     signs = looked_at(started("cat").pid)
     assert (signs.rest_ns, signs.halted, signs.debugged) == (2 * S, False, False)
+
+
+def test_no_process_is_idle_while_its_agent_waits_for_storage(started: Callable[..., subprocess.Popen[bytes]]) -> None:
+    answer = threading.Event()
+    StorageQueue().submit(answer.wait)
+    try:
+        assert looked_at(started("cat").pid).rest_ns == 0
+    finally:
+        answer.set()
+        wait_for(lambda: not paused_s(), 60.0)
+
+
+def test_a_process_is_not_idle_while_another_of_its_threads_waits_in_the_kernel(
+    started: Callable[..., subprocess.Popen[bytes]], tmp_path: Path
+) -> None:
+    os.mkfifo(fifo := tmp_path / "fifo")  # The thread is in state D until its child has opened this.
+    spawn = f"os.posix_spawn('/bin/true', ['true'], {{}}, file_actions=[(os.POSIX_SPAWN_OPEN, 9, '{fifo}', 0, 0)])"
+    pid = started(sys.executable, "-c", f"import os, threading; threading.Thread(target=lambda: {spawn}).start()").pid
+    wait_for(lambda: children(pid), 60.0)
+    try:
+        assert looked_at(pid, gil_is_held=True).rest_ns == 0
+    finally:
+        fifo.write_bytes(b"")
 
 
 def test_a_process_that_sleeps_or_has_a_busy_child_is_not_idle(
