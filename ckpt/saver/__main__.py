@@ -9,8 +9,9 @@
                                   [--launch ID]                      claim the folder for this launch of the job
 
 The agent holds the saver's standard input open. End of file means that the job is over or the agent was killed, and the
-saver then writes the newest state. The exit code is 0 if that state is on disk, 1 if it is not, and 2 for bad
-arguments. Each written or failed checkpoint is reported to the agent, or to the user if a rank started the saver.
+saver then writes the newest state. A line starts that write earlier, while the ranks exit. The exit code is 0 if that
+state is on disk, 1 if it is not, and 2 for bad arguments. Each written or failed checkpoint is reported to the agent,
+or to the user if a rank started the saver.
 """
 
 from __future__ import annotations
@@ -62,9 +63,9 @@ def _arguments(argv: Sequence[str]) -> argparse.Namespace:
     return parser.parse_args(argv)
 
 
-def _await_end(saver: Saver) -> None:
-    while os.read(0, 4096):
-        pass
+def _await_end(saver: Saver, is_early: threading.Event) -> None:
+    if os.read(0, 4096):
+        is_early.set()
     saver.stop()
     if saver.claim is not None:
         saver.claim.announce_end()
@@ -80,12 +81,15 @@ def _run(saver: Saver, arguments: argparse.Namespace) -> bool:
     if arguments.launch:
         saver.claim = claim
         claim.hold()
-    threading.Thread(target=_await_end, args=(saver,), name="saver-agent", daemon=True).start()
+    is_early = threading.Event()
+    threading.Thread(target=_await_end, args=(saver, is_early), name="saver-agent", daemon=True).start()
     try:
         return saver.run() and not claim.lost
     finally:
         if arguments.launch:
             claim.release()
+        while is_early.is_set() and os.read(0, 4096):  # Until then, the agent would take an exit for a crash.
+            pass
 
 
 def main(argv: Sequence[str]) -> int:

@@ -134,9 +134,12 @@ class HostShutdown:
             self._begin_grace()
         if stopped and not self._handed_over and supervisor.watcher.running() and (session := self._parts.session):
             session.send(PlannedEnd())
-        supervisor.watcher.settle(grace_s * SETTLE_FRACTION, number, others=stopped and self._site.several)
+        are_killed = supervisor.watcher.settle(grace_s * SETTLE_FRACTION, number, others=stopped and self._site.several)
         self._stopped_at = max((slot.live_step for slot in supervisor.watcher.running()), default=NO_STEP)
         self.awaits_ranks = stopped and not self._handed_over
+        saver = self._parts.daemons.saver
+        if self.awaits_ranks and are_killed and saver is not None and not self._discards():
+            saver.begin_final()  # A rank needs seconds to release its GPU and its locked memory.
         return max(1, int(grace_s * SCRIPT_EXIT_FRACTION))
 
     def close(self) -> None:

@@ -501,12 +501,12 @@ class Watcher:
                     f"{before_ns / 1e9:.1f} s"
                 )
 
-    def settle(self, patience_s: float, number: signal.Signals, *, others: bool = False) -> None:
+    def settle(self, patience_s: float, number: signal.Signals, *, others: bool = False) -> bool:
         """On a stop, let the ranks snapshot their last reported step, then kill those that do not handle the signal.
 
         torch signals the remaining ranks: scripts with their own handler, and all ranks on Ctrl-C, which Python raises
         as an exception. `others` is whether the job has ranks on other hosts. The main thread calls this after it has
-        frozen the supervisor.
+        frozen the supervisor. Returns whether there were ranks, and all were killed.
         """
         over = (SlotState.FINISHED, SlotState.RETIRED)
         slots = [slot for slot in self.slots.values() if slot.state not in over]
@@ -525,12 +525,15 @@ class Watcher:
         ]
         while any(page.get(Word.UNFLUSHED) for page in parked) and time.monotonic() < deadline:
             time.sleep(SETTLE_POLL_S)
+        killed = 0
         for slot in slots if number is not signal.SIGINT else ():
             if slot.page.lease.get(Word.OWN_END) >> (number - 1) & 1:
                 # The script's handler may only set a flag, so its loop must run on to see it.
                 slot.page.lease.set(Word.HOLD, LET_GO)
             elif slot.hello:
                 slot.kill()
+                killed += 1
+        return 0 < killed == len(slots)
 
     def close(self) -> None:
         """Close every slot."""

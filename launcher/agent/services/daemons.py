@@ -449,6 +449,11 @@ class SaverProcess(Service):
                 page.duty = duty
                 self._duty = duty
 
+    def begin_final(self) -> None:
+        """Start the final checkpoint of a stopped job whose snapshots no longer change. finish() must follow."""
+        self._closing_s = time.monotonic()
+        self.child.write(b"\n")
+
     def finish(self, patience_s: float = END_S, *, finished: bool = False) -> bool:
         """Write the final checkpoint and stop the saver. Returns whether it reached the disk within `patience_s`.
 
@@ -459,8 +464,8 @@ class SaverProcess(Service):
         while self._began:
             if not self.child.pid:  # a restart was pending
                 self.child.start()
-            self._closing_s = time.monotonic()
-            left_s = max(1.0, deadline - self._closing_s)
+            self._closing_s = self._closing_s or time.monotonic()
+            left_s = max(1.0, deadline - time.monotonic())
             code = self.child.end(left_s)
             if code is None:
                 job_log.warning(f"the last checkpoint was not written within {left_s:.0f} s")
