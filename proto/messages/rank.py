@@ -343,6 +343,8 @@ class Holds:
     """Whether its host's parity has stopped making progress."""
     every: int = 0
     """The interval between snapshots that it proposes; 0 for none."""
+    unheld: bool = False
+    """Whether it proposes to neither hold nor record the steps between them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -585,6 +587,8 @@ class Keep:
     awaited: int = NO_STEP
     """With an automatic interval, the newest step that any rank has reported."""
     ranks: tuple[int, ...] = local(())
+    unheld: bool = False
+    """Whether all ranks propose to neither hold nor record the steps between snapshots."""
 
     @property
     def is_pending(self) -> bool:

@@ -10,6 +10,7 @@ snapshots of the longer one in common.
 from __future__ import annotations
 
 import math
+from functools import partial
 from numbers import Real
 from typing import Any, Final, Literal
 
@@ -58,11 +59,17 @@ def fallback_fraction(*, replicated: bool, several_hosts: bool, updating: float)
     return updating + (1 - updating) * (HOST_LOST if several_hosts else ALL_REPLICAS_LOST)
 
 
+def _steps_per_second(step_s: float, snapshot_s: float, rate: float, every: int) -> float:
+    interval_s = every * step_s + snapshot_s
+    return every / interval_s * kept_fraction(rate * interval_s)
+
+
 def best_interval(step_s: float, snapshot_s: float, rate: float) -> int:
     """The steps between snapshots that cost `snapshot_s` each, if `rate` failures a second return to one."""
+    return max(INTERVALS, key=partial(_steps_per_second, step_s, snapshot_s, rate)) if step_s > 0 else 1
 
-    def goodput(every: int) -> float:
-        interval_s = every * step_s + snapshot_s
-        return every * step_s / interval_s * kept_fraction(rate * interval_s)
 
-    return max(INTERVALS, key=goodput) if step_s > 0 else 1
+def records_gain_time(*, step_s: float, record_s: float, snapshot_s: float, rate: float, returning: float) -> bool:
+    """Whether to spend `record_s` in each step, so that only the fraction `returning` of failures repeat steps."""
+    recorded = max(_steps_per_second(step_s + record_s, snapshot_s, returning * rate, every) for every in INTERVALS)
+    return recorded >= max(_steps_per_second(step_s, snapshot_s, rate, every) for every in INTERVALS)

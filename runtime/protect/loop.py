@@ -147,6 +147,7 @@ class ProtectedLoop:
         state.keep(OWN_NAME, self.progress)
         report_holds = session.send if others is None else others.holds
         self._retention = ScriptRetention(state, session, device, every=every, send=report_holds)
+        self._retention.sudden_ends.leaving = bool(session.identity.checkpoints)
         self._snapshots = self._retention.snapshots
         self._snapshots.arenas.reserve()
         self._left = LeftStep(state, self._retention, self.notify)
@@ -180,6 +181,10 @@ class ProtectedLoop:
         """Declare that the script has chosen what to protect, and may have forgotten some of its state."""
         self._given = list(given)
         self._state.outside.setup_ends()
+
+    def promise_end(self) -> None:
+        """Declare that end() will follow the last commit, before anything else changes the state."""
+        self._retention.sudden_ends.leaving = False
 
     def _protection(self) -> Protection:
         protection = Protection(
@@ -553,7 +558,7 @@ class ProtectedLoop:
 
     def _leave_step(self) -> None:
         self._state.gradients.next_step()
-        self._session.stopping.border()  # Not earlier: another rank's loop may already have continued past this step.
+        self._retention.between_steps()  # Not earlier: another rank's loop may already have continued past this step.
         self._session.lease.renew(Phase.SCRIPT)
         self._session.injector.at("user", self._state.step + 1)
 

@@ -10,6 +10,8 @@ would trigger a decision.
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages.rank import Holds, Keep
 from holdfast.proto.recovery.durability import Durability, Holdings, decide_keep
@@ -51,7 +53,8 @@ class Retention:
         self._durability = durability = Durability.of(known, self._placement, self._durability)
         held = {step for holds in reports for step in holds.steps if step <= decided}
         must = all(holds.last for holds in reports)
-        return decide_keep(held, decided, durability, must=must, generation=self._generation)
+        keep = decide_keep(held, decided, durability, must=must, generation=self._generation)
+        return replace(keep, unheld=all(holds.unheld for holds in reports))
 
 
 def _holdings(holds: Holds, decided: int) -> Holdings:

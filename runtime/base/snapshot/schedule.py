@@ -17,10 +17,19 @@ from typing import Final
 from holdfast.proto import env
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.recovery.durability import Durability
-from holdfast.proto.recovery.interval import AUTO, Every, best_interval, failure_rate, fallback_fraction
+from holdfast.proto.recovery.interval import (
+    AUTO,
+    Every,
+    best_interval,
+    failure_rate,
+    fallback_fraction,
+    records_gain_time,
+)
 
 STEP_SAMPLES: Final = 32
 COST_SAMPLES: Final = 7
+TRIAL_STEPS: Final = 64
+"""Each generation holds this many steps, to measure what that costs once the start-up checks have ended."""
 EXPENSIVE: Final = 0.05
 WORTH_SAYING_S: Final = 10.0
 """A fixed interval is reported as expensive only once its snapshots have cost this much in total."""
@@ -81,6 +90,14 @@ class _ParityPace:
         )
 
 
+def _forecast(every: int, step_s: float, *, is_rescued: bool, has_replica: bool) -> str:
+    most = f"up to {every * step_s:,.1f} s ({every} steps between snapshots)"
+    if is_rescued:
+        return f"a failure will usually repeat only the interrupted step ({step_s:.2g} s), and otherwise {most}"
+    why = "; replicas no longer save the last step, because recording each step cost more" if has_replica else ""
+    return f"a failure will repeat {most}{why}"
+
+
 class Schedule:
     """One rank's snapshot schedule. Main thread only, unless noted."""
 
@@ -88,6 +105,12 @@ class Schedule:
         self.auto = every == AUTO
         self.every = every if isinstance(every, int) else 0
         """The interval that all ranks follow. 0 until a new process has learned it."""
+        self.is_holding = True
+        """Whether the steps without a snapshot are held and recorded."""
+        self.typical_step_s = 0.0
+        self._records_gain_time = True
+        self._forecast = ""
+        self._holds: deque[float] = deque(maxlen=STEP_SAMPLES)  # what each held step has cost
         self._proposal = 0
         self._resumed = 0
         self._commits = (0, 0)  # the two newest steps that could have been snapshotted
@@ -110,6 +133,16 @@ class Schedule:
     def step_s(self) -> float:
         """The time of the last step that no snapshot has slowed down, or 0."""
         return self._quiet[-1] if self._quiet else 0.0
+
+    @property
+    def is_measured(self) -> bool:
+        """Whether this generation has run for long enough to judge its costs."""
+        return self._commits[1] >= self._resumed + TRIAL_STEPS
+
+    @property
+    def holding_loses_time(self) -> bool:
+        """Whether holding and recording each step costs more than the repeated steps that it saves."""
+        return not self._records_gain_time and self.is_measured
 
     def agree(self, every: int) -> None:
         """Follow the longest proposal of all ranks (any thread)."""
@@ -143,6 +176,10 @@ class Schedule:
     def charge(self, seconds: float) -> None:
         """Add time that the current snapshot has certainly taken from training (any thread)."""
         self._charged_s += seconds
+
+    def charge_hold(self, seconds: float) -> None:
+        """Note what a step without a snapshot has spent on being held and recorded."""
+        self._holds.append(seconds)
 
     def updating(self, now_s: float) -> None:
         """Note that the state starts to change."""
@@ -184,11 +221,29 @@ class Schedule:
         # The daemons' work, and the competition for memory and network bandwidth, show only in the step time.
         step_s = median(self._quiet) if self._quiet else window.seconds / window.steps
         self._costs.append(max(self._charged_s, window.seconds - window.steps * step_s))
-        returns = fallback_fraction(
+        self.typical_step_s = step_s
+        self._choose(exposure, median(self._costs))
+
+    def _choose(self, exposure: Exposure, snapshot_s: float) -> None:
+        step_s = self.typical_step_s
+        rate = failure_rate(exposure.mtbf_s, exposure.failures, exposure.age_s)
+        returning = fallback_fraction(
             replicated=exposure.replicated, several_hosts=exposure.several_hosts, updating=fmean(self._updates)
         )
-        rate = returns * failure_rate(exposure.mtbf_s, exposure.failures, exposure.age_s)
-        self._proposal = min(best_interval(step_s, median(self._costs), rate), 2 * max(1, self.every))
+        self._records_gain_time = not self._holds or records_gain_time(
+            step_s=step_s, record_s=median(self._holds), snapshot_s=snapshot_s, rate=rate, returning=returning
+        )
+        is_rescued = exposure.replicated and self.is_holding
+        best = best_interval(step_s, snapshot_s, rate * returning if is_rescued else rate)
+        self._proposal = min(best, 2 * max(1, self.every))
+        if self._commits[1] >= self._resumed + 2 * TRIAL_STEPS:  # The ranks have agreed on holding by now.
+            self._forecast = _forecast(
+                max(best, self.every), step_s, is_rescued=is_rescued, has_replica=exposure.replicated
+            )
+
+    def forecast(self) -> str:
+        """With "auto", a line for the user about what a failure will repeat. Empty until that is known."""
+        return self._forecast
 
     def advice(self) -> str:
         """A line for the user if a fixed interval is expensive, or too short for parity; otherwise empty."""

@@ -57,6 +57,8 @@ from .schedule import Exposure, Schedule
 
 log = logging.getLogger(__name__)
 
+LOOK_STEPS: Final = 8
+"""Of the steps that are not held, one in so many looks for news from the daemons."""
 TOO_LARGE: Final = f"over {HELD_BYTES >> 20} MiB of buffers, weights or other state may change before the next update"
 
 
@@ -112,6 +114,7 @@ class Snapshots:
         self._resumed: int | None = None  # The resume step, while copies of other hosts' snapshots may be needed.
         self._competes = _competes(device, identity.local_ranks)
         self._advises = not (identity.rank or identity.incarnation) and identity.recovery == "exact"
+        self._forecasts = not identity.rank
         self.just_in_time = JustInTime(session, device, self._submit_once)
         atexit.register(self._at_exit, os.getpid())
         self.redundancy = ParityClient(identity)
@@ -181,6 +184,9 @@ class Snapshots:
         if self._advises and (line := schedule.advice()):
             self._advises = False
             terminal.warning(line)
+        if self._forecasts and (line := schedule.forecast()):
+            self._forecasts = False
+            terminal.info(line)
         if due and self._resumed is not None and self.durability.reached() > self._resumed and self.settled:
             self._resumed = None
             self.arenas.drop_foreign(self.durability.reached())
@@ -216,11 +222,7 @@ class Snapshots:
 
     def hold(self, step: int, held: HeldState | None, keep: Keep, *, recorded: bool) -> None:
         """See JustInTime.hold(). Call it after submit(), if a snapshot is due."""
-        with self._lock:
-            self.just_in_time.keep = keep
-            if self.settled:  # a restarted manager must not wait an entire interval for the buffers
-                with suppress(PeerLost, SnapshotError):
-                    self.arenas.connect()
+        self._follow(keep)
         self.holds_steps = held is not None
         status = self.just_in_time.status
         if held is None:
@@ -233,6 +235,19 @@ class Snapshots:
         self.just_in_time.hold(step, held, recorded=recorded and held is not None and len(held.replicas) > 1)
         if self.is_ending:  # The news may have arrived during this commit.
             self.just_in_time.save_own()
+
+    def pass_over(self, step: int, keep: Keep) -> None:
+        """Call instead of hold() for a step that is not worth holding. A stop then waits for a later commit."""
+        if not step % LOOK_STEPS:
+            self._follow(keep)
+        self.just_in_time.hold(step, None, recorded=False)
+
+    def _follow(self, keep: Keep) -> None:
+        with self._lock:
+            self.just_in_time.keep = keep
+            if self.settled:  # a restarted manager must not wait an entire interval for the buffers
+                with suppress(PeerLost, SnapshotError):
+                    self.arenas.connect()
 
     def hold_paused(self, live: LiveState, keep: Keep) -> None:
         """Hold a step that is committed while snapshots are paused."""

@@ -97,6 +97,7 @@ class Driver:
         self._attributes: ProgramAttributes = objects[ATTRIBUTES]
         self._run = run = ProtectedLoop(objects, every=self._settings.every, skip=self._settings.skip_nonfinite)
         run.readers = self._readers
+        run.promise_end()
         if restarts_because:
             run.keeper.refuse(restarts_because)
         if self._settings.announces and run.is_first_process:

@@ -48,6 +48,8 @@ class StepComparison:
         self._session = session
         self._device = device
         self._enabled = enabled
+        self.is_wanted = True
+        """Whether a recovery may compare the current step. Otherwise nothing of it is noted."""
         self._notes_data = enabled and passive
         identity = session.identity
         self._notes = StepNotes(session.lease.page, (session.trainer, identity.rank, identity.world_size))
@@ -107,7 +109,7 @@ class StepComparison:
 
     def _on_inputs(self, model: nn.Module, inputs: Any) -> None:
         in_step = self._announced == self._state.step + 1 if self._announced else model.training
-        if not in_step:
+        if not (in_step and self.is_wanted):
             return
         if not self._calls[INPUTS]:
             self._note_state("call")
@@ -129,6 +131,8 @@ class StepComparison:
             self._doubted = self._state.outside.locate(self._protection())
 
     def _note_state(self, moment: str) -> None:
+        if not self.is_wanted:
+            return
         if digests := {f"{name}{_MOMENT}{moment}": digest for name, digest in self._doubted.digests().items()}:
             self._note(digests.copy)
 
@@ -138,6 +142,8 @@ class StepComparison:
 
     def committing(self) -> None:
         """End the current step. Report its comparison if it is the first after a recovery, or if it differs."""
+        if not self.is_wanted:
+            return
         step = self._state.step + 1
         generation = self._session.generation
         is_awaited = step == self._awaited

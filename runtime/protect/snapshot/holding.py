@@ -56,6 +56,8 @@ class ScriptHolder:
 
     def resumed(self, step: int) -> None:
         """Forget the steps so far, because a generation begins after `step`."""
+        self.is_regular = False
+        """Whether the last steps that were held have repeated each other."""
         self._step = step
         self._commits = 0
         self._routine: Routine | None = None
@@ -77,7 +79,8 @@ class ScriptHolder:
         self._step = step
         routine = self._routine
         thorough = step_s > TENSOR_S * len(self._state.listed)
-        skips = self._has_routine and self._streak >= self._needed and not (complete or audits)
+        self.is_regular = self._has_routine and self._streak >= self._needed
+        skips = self.is_regular and not (complete or audits)
         if routine is not None and routine.advance() and skips:
             listing = Listing(routine.listing.entries, routine.listing.lasting, routine.early())
             held = self._hold(listing, routine.metadata(), constant=routine.constant, thorough=thorough)

@@ -60,14 +60,14 @@ class Reporter:
 
     def note_batch(self, batch: Any) -> None:
         """Include `batch` in the next fingerprint."""
-        if self.verifies:
+        if self.verifies and self.comparison.is_wanted:
             self._fingerprinter.note_batch(batch)
             self.comparison.note_batch(batch)
 
     def note_read(self, read: BatchRead) -> None:
         """Include the first batch of a step and its indices, as parts that name its dataset and its sampler."""
         step = self._state.step + 1
-        if not self.verifies or step == self._read_step:
+        if not (self.verifies and self.comparison.is_wanted) or step == self._read_step:
             return
         self._read_step = step
         indices = {INDICES + sampler: digest for sampler, digest in read.indices.items()}
@@ -75,10 +75,15 @@ class Reporter:
         self._fingerprinter.note_parts(lambda: indices | samples())
         self.comparison.note_parts(lambda: indices | samples())
 
+    def next_step(self, *, may_resume_here: bool) -> None:
+        """After updated(): note the next step's data only if a recovery may compare it."""
+        self.comparison.is_wanted = may_resume_here or self._updates < COMPARED_STEPS
+
     def forget(self) -> None:
         """Discard what was noted in steps that will be computed again."""
         self._updates = 0
         self._read_step = 0
+        self.comparison.is_wanted = True
         self._fingerprinter.skip()
 
     def holds(self, holds: Holds) -> None:
@@ -88,20 +93,21 @@ class Reporter:
     def snapshotted(self, holds: Holds, entries: Iterable[Entry]) -> None:
         """Report the step that has just been committed, whose snapshot has these entries."""
         self._updates = 0
+        self.comparison.is_wanted = True
         if not self.verifies:
             self.holds(holds)
             return
         fingerprint = self._take(holds.step + 1, entries)
         self._in_order(lambda: self._send(replace(holds, fingerprint=fingerprint())))
 
-    def updated(self, step: int, holds: Holds | None, sample: Sample | None) -> None:
+    def updated(self, step: int, holds: Holds | None, sample: Sample | None, *, compares: bool = False) -> None:
         """Report a step that gets no snapshot, with `holds` if there are any to report.
 
-        It gets a fingerprint if it is among the first steps that a recovery would recompute. Otherwise a `sample` is
-        reported for the comparison of replicas.
+        It gets a fingerprint if it is among the first steps that a recovery would recompute, or if that
+        `compares` the replicas. Otherwise a `sample` is reported for their comparison.
         """
         self._updates += 1
-        if self.verifies and self._updates <= COMPARED_STEPS:
+        if self.verifies and (compares or self._updates <= COMPARED_STEPS):
             self._state.entries()
             taken = self._take(step, ())
         elif self.verifies and sample is not None:

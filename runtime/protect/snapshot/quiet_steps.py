@@ -37,6 +37,11 @@ class QuietSteps:
         self._before: Holds | None = None
         self._withheld: Holds | None = None
 
+    @property
+    def is_withholding(self) -> bool:
+        """Whether the last report had no news, and the coordinator has not asked for it."""
+        return self._withheld is not None
+
     def filter(self, holds: Holds, keep: Keep, submitted: int) -> Holds | None:
         """Return the report of a step without a snapshot, or None if it is withheld."""
         is_needed = needs_decision(holds, self._before, keep, submitted)

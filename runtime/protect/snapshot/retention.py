@@ -12,6 +12,8 @@ overwritten only if a decision covers its step and does not retain it, except at
 from __future__ import annotations
 
 import logging
+import multiprocessing
+import signal
 import threading
 import time
 from collections.abc import Callable, Iterable
@@ -21,6 +23,7 @@ from typing import Final
 
 from holdfast.ckpt.memory.deadlines import allowance_s
 from holdfast.proto.ids import NO_STEP
+from holdfast.proto.lease import Word
 from holdfast.proto.messages.rank import Holds, Keep
 from holdfast.proto.recovery.durability import Durability, Holdings
 from holdfast.proto.recovery.interval import Every
@@ -29,11 +32,12 @@ from ...base.device.backend import Device
 from ...base.rank.session import Session
 from ...base.snapshot.held_state import HeldState
 from ...base.snapshot.replica_shards import LiveState
-from ...base.snapshot.writer import Snapshots
+from ...base.snapshot.writer import LOOK_STEPS, Snapshots
 from ..state.script_state import ScriptState
 from .holding import ScriptHolder
 from .progress_reporter import Reporter
 from .quiet_steps import QuietSteps
+from .unheld_steps import NEWS_S, SuddenEnds, UnheldSteps
 
 log = logging.getLogger(__name__)
 FINISH_S: Final = 30.0
@@ -45,6 +49,8 @@ SOON_S: Final = 0.25
 """Wait for a decision. Ranks that all-reduce gradients are in step, so it comes soon; others may be far apart."""
 REDO_S: Final = 5.0
 """The same wait before a bad step is redone. If the job stops there, its last checkpoint is the previous step."""
+_TERMINAL_SIGNALS: Final = sum(1 << (number - 1) for number in (signal.SIGINT, signal.SIGHUP, signal.SIGQUIT))
+"""Python or a shell has usually changed their actions, and a terminal sends them only to the agent."""
 
 
 def first_keep(step: int, held: Iterable[int], placement: int) -> Keep:
@@ -82,6 +88,9 @@ class ScriptRetention:
         self._mixed = NO_STEP  # the step that was skipped because the replicas differed
         self._keep = Keep()
         self._quiet = QuietSteps()
+        self._unheld = UnheldSteps()
+        identity = session.identity
+        self.sudden_ends = SuddenEnds(resize=identity.elastic or identity.max_ranks > identity.world_size)
         self._late = False  # a decision was late, so do not wait again until one arrives
         self.epoch_end: int | None = None
         """The last step of the previous epoch."""
@@ -111,6 +120,7 @@ class ScriptRetention:
         last_good = snapshots.schedule.auto and step == self.suspect_step - 1  # The job may stop at the next one.
         beside_end = snapshots.schedule.auto and (precedes_end or snapshots.submitted == self.epoch_end)
         due = snapshots.committed(step, must=must or last_good or beside_end)
+        self._propose()
         if due:
             job = snapshots.describe(self._capture(step))
             self._end_quiet()
@@ -118,14 +128,37 @@ class ScriptRetention:
             with self._decisions:
                 snapshots.enqueue(job)  # The state is checked now, even if it never gets a buffer.
                 self._note_outcome(started=snapshots.submit(job, self._keep))
-        held = self._hold(step, step + stride, due=due) if snapshots.schedule.auto else None
+        schedule = snapshots.schedule
+        began_s = time.perf_counter()
+        precedes_snapshot = schedule.is_due(step + stride, snapshots.durability, has_snapshot=True)
+        held = self._hold(step, due=due, ends_epoch=steps_left == 0) if schedule.auto else None
+        if precedes_snapshot:
+            self._state.gradients.probes = False
         if due:
             return
         if snapshots.is_suspect:
             self.begin(step, must=True)
             return
+        self._report_update(step, held, precedes_snapshot=precedes_snapshot)
+        if held is not None:
+            schedule.charge_hold(time.perf_counter() - began_s)
+
+    def _propose(self) -> None:
+        schedule = self.snapshots.schedule
+        sudden = self.sudden_ends
+        if gains_time := schedule.holding_loses_time and self._session.managed and not sudden:
+            sudden.handler = bool(self._session.lease.page.get(Word.OWN_END) & ~_TERMINAL_SIGNALS)
+            sudden.workers = bool(multiprocessing.active_children())
+        self._unheld.committed(
+            gains_time=gains_time, step_s=schedule.typical_step_s, sudden=sudden, is_ending=self.snapshots.is_ending
+        )
+
+    def _report_update(self, step: int, held: HeldState | None, *, precedes_snapshot: bool) -> None:
+        snapshots = self.snapshots
+        is_holding = snapshots.schedule.is_holding
         # The replies to the holds carry the interval and the due checkpoint, and free a buffer for a rescue.
-        holds = self._holds(step - 1) if snapshots.schedule.auto else None
+        may_have_news = is_holding or precedes_snapshot or not (self._quiet.is_withholding and step % LOOK_STEPS)
+        holds = self._holds(step - 1) if snapshots.schedule.auto and may_have_news else None
         # The coordinator must notice replicas that differ before they save shares of their states.
         sample = held.sample if held is not None and len(held.peers) > 1 else None
         if sample is not None and self.reporter.verifies and snapshots.just_in_time.watches_replicas():
@@ -133,16 +166,32 @@ class ScriptRetention:
         with self._decisions:  # A withheld report must not overtake the fingerprint.
             if holds is not None and self._session.managed:
                 holds = self._quiet.filter(holds, self._keep, snapshots.submitted)
-            self.reporter.updated(step, holds, sample)
+            self.reporter.updated(step, holds, sample, compares=precedes_snapshot and not is_holding)
+        self.reporter.next_step(may_resume_here=is_holding)
 
-    def _hold(self, step: int, next_step: int, *, due: bool) -> HeldState | None:
+    def _hold(self, step: int, *, due: bool, ends_epoch: bool) -> HeldState | None:
         snapshots = self.snapshots
         schedule = snapshots.schedule
+        was_holding = schedule.is_holding
+        schedule.is_holding = ends_epoch or not (self._unheld.is_proposed and self._keep.unheld)
+        if not schedule.is_holding:
+            self._state.gradients.probes = self.holder.is_regular
+            snapshots.pass_over(step, self._keep)
+            return None
+        if not was_holding:
+            self.holder.resumed(step)
         held = self.holder.take(step, step_s=schedule.step_s, complete=due) if due or snapshots.holds_steps else None
-        if held is None or schedule.is_due(next_step, snapshots.durability, has_snapshot=True):
+        if held is None:
             self._state.gradients.probes = False
         snapshots.hold(step, held, self._keep, recorded=True)
         return held
+
+    def between_steps(self) -> None:
+        """While the job is being stopped, wait to be terminated, unless the other ranks need one more step."""
+        if not self._unheld.owes_step:
+            self._session.stopping.border()
+        elif self.snapshots.is_ending and self.snapshots.submitted == self._state.step:
+            threading.Event().wait(NEWS_S)
 
     def _end_quiet(self) -> None:
         with self._decisions:
@@ -164,7 +213,8 @@ class ScriptRetention:
     def on_fence(self) -> None:
         """Save the last committed step, if the generation that has ended is this rank's (any thread)."""
         self.snapshots.redundancy.interrupt()
-        if self._session.fenced and (len(self._state.replicas()) > 1 or self.snapshots.is_ending):
+        can_rescue = len(self._state.replicas()) > 1 and self.snapshots.schedule.is_holding
+        if self._session.fenced and (can_rescue or self.snapshots.is_ending):
             self.snapshots.rescue(wait=False)
         elif self._session.fenced:  # Without the lost rank's shard, this one's would only delay the restart.
             self.snapshots.just_in_time.give_up()
@@ -174,7 +224,16 @@ class ScriptRetention:
         now = self.snapshots.holdings()
         steps = frozenset({now.one, now.other}) - {NO_STEP}
         progress = now.placement, now.parity, now.due, now.protected
-        return Holds(self._session.generation, step, steps, *progress, last, stalled=bool(now.stalled), every=now.every)
+        return Holds(
+            self._session.generation,
+            step,
+            steps,
+            *progress,
+            last,
+            stalled=bool(now.stalled),
+            every=now.every,
+            unheld=self._unheld.is_proposed,
+        )
 
     def on_keep(self, keep: Keep) -> None:
         """Apply a retention decision (any thread)."""
@@ -304,6 +363,7 @@ class ScriptRetention:
         """
         self.snapshots.resumed(step)
         self.holder.resumed(step)
+        self._unheld = UnheldSteps()
         self._updated_at = step
         arenas = self.snapshots.arenas
         if before != self._state.partition:

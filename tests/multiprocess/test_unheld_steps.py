@@ -1,0 +1,29 @@
+"""Where records cost more than they save, steps pass without them. Recoveries compare, and a stop loses no step."""
+
+import sys
+
+import pytest
+import torch
+
+from holdfast.ckpt.saver.step_selection import committed_steps
+from holdfast.ckpt.tensors import load
+
+from support import jobs
+from support.protect_jobs import SCRIPTS
+
+
+@pytest.mark.parametrize("signals", ["agent", pytest.param("all", marks=pytest.mark.long)])
+def test_a_kill_repeats_compared_steps_and_a_stop_between_two_commits_saves_the_last_step(tmp_path, signals):
+    script = SCRIPTS / "unheld.py"
+    options = ("--snapshot-every", "auto", "--mtbf", "999d", "--log-dir", "run", "--checkpoint-grace", "200")
+    ended = jobs.job(tmp_path, 2, script, signals, options=options, faults=["rank=1,step=103,at=user"])
+    assert ended.code == 75, ended.err
+    (recovery,) = (event for event in ended.events if event["event"] == "recovery")
+    assert 64 <= recovery["resume_step"] < 102, ended.err
+    assert recovery["outcome"] == "verified", ended.err
+    assert "replicas no longer save the last step" in ended.err
+    ((step, path),) = committed_steps(tmp_path / "run").items()
+    assert step == 302, ended.err
+    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
+    assert jobs.execute(tmp_path, [*torchrun, str(script), "plain"]).code == 0
+    assert load(path)["weight"].equal(torch.load(tmp_path / "weight.pt"))

@@ -1,0 +1,41 @@
+"""Steps pass without being held only if that gains time, all ranks agree, and a planned end can still commit."""
+
+from dataclasses import fields
+
+import pytest
+
+from holdfast.launcher.coordinator.script.retention import Retention
+from holdfast.proto.messages.rank import Holds
+from holdfast.proto.recovery.interval import records_gain_time
+from holdfast.runtime.protect.snapshot.unheld_steps import SuddenEnds, UnheldSteps
+
+
+@pytest.mark.parametrize(
+    ("step_s", "mtbf_s", "returning", "gains"),
+    [(0.1, 10800, 0.2, False), (0.1, 60, 0.2, True), (3, 10800, 0.2, True), (3, 60, 1.0, False)],
+    ids=["short steps", "frequent failures", "long steps", "no replica"],
+)
+def test_records_are_kept_where_they_gain_time(step_s, mtbf_s, returning, gains):
+    assert (
+        records_gain_time(step_s=step_s, record_s=0.004, snapshot_s=0.5, rate=1 / mtbf_s, returning=returning) is gains
+    )
+
+
+@pytest.mark.parametrize(
+    "obstacle",
+    [{"step_s": 0.6}, {"is_ending": True}, *({"sudden": SuddenEnds(**{end.name: True})} for end in fields(SuddenEnds))],
+)
+def test_steps_are_held_if_a_planned_end_may_get_no_further_commit(obstacle):
+    usual = {"gains_time": True, "step_s": 0.1, "sudden": SuddenEnds(), "is_ending": False}
+    steps = UnheldSteps()
+    steps.committed(**usual | obstacle)
+    assert (steps.is_proposed, steps.owes_step) == (False, False)
+    steps.committed(**usual)
+    assert (steps.is_proposed, steps.owes_step) == (True, True)
+
+
+@pytest.mark.parametrize("agrees", [False, True])
+def test_one_rank_that_holds_its_steps_makes_all_hold_them(agrees):
+    retention = Retention(1, 2, 0)
+    retention.record(0, Holds(1, 70, frozenset({64}), unheld=agrees))
+    assert retention.record(1, Holds(1, 70, frozenset({64}), unheld=True)).unheld is agrees
