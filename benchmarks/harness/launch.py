@@ -18,6 +18,8 @@ HOLDFAST_RUN = (*HOLDFAST, "run")
 TORCHRUN = (sys.executable, "-m", "torch.distributed.run")
 TORCHRUN_ENVIRONMENT = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
 """Without this setting, torchrun's restarts fail with gloo."""
+ALLOCATORS = {"default": {}, "retained": {"MALLOC_MMAP_MAX_": "0", "MALLOC_TRIM_THRESHOLD_": str(1 << 40)}}
+"""Settings of glibc's allocator. The second returns no memory to the kernel, like a GPU's caching allocator."""
 DEADLINE_S = 240.0
 
 

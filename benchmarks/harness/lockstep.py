@@ -130,6 +130,16 @@ class Job:
         ends += [self._end_s(step) for step in range(first, self.step + 1)]
         return [end - start for start, end in itertools.pairwise(ends)]
 
+    def run(self, steps: int) -> float:
+        """Run that many steps back to back, and return their seconds. Background work may continue."""
+        self._collect()
+        began_s = time.monotonic()
+        self._send(self.step + steps)
+        while not self._complete() and self._selector.select(DEADLINE_S / 10):  # Sampling memory would take a core.
+            self._poll(())
+        self._collect()
+        return self._end_s(self.step) - began_s
+
     def turn(self, *, settle: bool = False) -> Turn:
         """Run one step. With `settle`, a step that saves lasts until the background work has ended."""
         before, tree = self.reports(), self._tree()

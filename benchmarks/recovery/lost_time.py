@@ -34,7 +34,7 @@ from statistics import fmean, median
 from typing import Any
 
 from holdfast.benchmarks.harness.environments import draw, environment
-from holdfast.benchmarks.harness.launch import HOLDFAST_RUN, TORCHRUN, TORCHRUN_ENVIRONMENT, job_command
+from holdfast.benchmarks.harness.launch import ALLOCATORS, HOLDFAST_RUN, TORCHRUN, TORCHRUN_ENVIRONMENT, job_command
 from holdfast.benchmarks.harness.lockstep import Job, Turn
 from holdfast.benchmarks.harness.publish import add_publish_option, destination, newest, reason, record, update_page
 from holdfast.benchmarks.recovery.lost_time_model import Costs, compare_losses, cost_of, curves, summary
@@ -327,11 +327,13 @@ def main() -> int:
     parser.add_argument("--full-length", action="store_true", help="run all the time between failures")
     parser.add_argument("--seconds", type=float, default=1800, help="mean time for a system, after which kills stop")
     parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--allocator", choices=ALLOCATORS, default="default", help="of all systems; see step_cost")
     add_model_options(parser)
     add_publish_option(parser)
     arguments = parser.parse_args()
     if arguments.kills < 1:
         parser.error("--kills must be at least 1")
+    os.environ.update(ALLOCATORS[arguments.allocator])
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that SIGTERM also ends the jobs
     arguments.trains, model = model_of(arguments), arguments.preset or Path(arguments.model).name
     path, checkout = destination("lost_time", publish=arguments.publish)

@@ -1,29 +1,29 @@
 """Measure what `--snapshot-every auto` costs in a step without a snapshot, by the clock.
 
-    holdfast bench commit                 about three minutes
+    holdfast bench commit                 about two minutes
 
-`commit` times run.commit() under DDP with 200 and with 2,000 parameters. `step` compares a transformers Trainer under
---protect with the same script under torchrun. In both, two jobs of two ranks stay alive together and take turns.
+This times run.commit() under DDP with 200 and with 2,000 parameters, in two jobs that take turns. `--only step` is a
+short form of `holdfast bench step_cost`.
 
-Goals: at most 1 ms with 2,000 parameters, and at most 1.02 for a step of 0.1 s.
+Goal: at most 0.3 ms with 2,000 parameters.
 """
 
 from __future__ import annotations
 
 import argparse
 import contextlib
-import statistics
 import sys
 from typing import Any
 
-from holdfast.benchmarks.harness.launch import HOLDFAST_RUN, TORCHRUN, job_command
+from holdfast.benchmarks.harness.launch import HOLDFAST_RUN, job_command
 from holdfast.benchmarks.harness.lockstep import Job
 from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options, spread
+from holdfast.benchmarks.throughput.step_cost import Settings, measure
 
 SCRIPT = "benchmarks.throughput.commit_rank"
 PROTECTED = (*HOLDFAST_RUN, "--standbys", "0", "--snapshot-every", "auto", "--mtbf", "999d")
-WARM_STEPS = 38
-"""The start-up checks have ended by then."""
+WARM_STEPS = 72
+"""The start-up checks and the trial of records have ended by then."""
 BLOCK_STEPS = 3
 
 
@@ -32,7 +32,7 @@ def started(launcher: tuple[str, ...], *arguments: object) -> contextlib.closing
 
 
 def commits() -> dict[str, Any]:
-    with started(PROTECTED, "commit", 200) as small, started(PROTECTED, "commit", 2000) as large:
+    with started(PROTECTED, 200) as small, started(PROTECTED, 2000) as large:
         jobs = {"200": small, "2000": large}
         for steps in (WARM_STEPS, *[BLOCK_STEPS] * 8):
             for job in jobs.values():
@@ -41,32 +41,16 @@ def commits() -> dict[str, Any]:
     return {"commit_ms": {name: spread(values, 2) for name, values in times.items()}}
 
 
-def steps(rounds: int, width: int) -> dict[str, Any]:
-    with started((*PROTECTED, "--protect"), "step", width) as ours, started(TORCHRUN, "step", width) as bare:
-        seconds: dict[Job, list[float]] = {ours: [], bare: []}
-        for job in seconds:
-            job.advance(WARM_STEPS)
-        for number in range(rounds):
-            for job in (ours, bare) if number % 2 else (bare, ours):
-                seconds[job].append(statistics.fmean(job.advance(BLOCK_STEPS)))
-    ratios = [own / other for own, other in zip(seconds[ours], seconds[bare], strict=True)]
-    return {
-        "step_s": spread(seconds[bare], 3),
-        "ratio": round(statistics.median(ratios), 3),
-        "quartiles": [round(value, 3) for value in statistics.quantiles(ratios)[::2]],
-    }
-
-
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--only", nargs="+", choices=("commit", "step"), default=("commit", "step"))
+    parser.add_argument("--only", nargs="+", choices=("commit", "step"), default=("commit",))
     parser.add_argument("--rounds", type=int, choices=range(2, 10_000), metavar="N", default=70, help="of `step` (70)")
     parser.add_argument("--width", type=int, default=192, help="of the model in `step`, which sets its time (192)")
     add_output_options(parser)
     arguments = parser.parse_args()
     report = BenchmarkReport.from_options(arguments, "A step without a snapshot")
     for contest in arguments.only:
-        found = commits() if contest == "commit" else steps(arguments.rounds, arguments.width)
+        found = commits() if contest == "commit" else measure(Settings(width=arguments.width, rounds=arguments.rounds))
         report.line({"benchmark": "commit", "contest": contest, **found})
     report.close()
     return 0

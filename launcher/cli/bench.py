@@ -18,6 +18,7 @@ from .values import OneLineParser
 BENCHMARKS: Final = {
     "lost_time": ("recovery.lost_time", "goodput of a 135 M model under kills, against torchrun with DCP and torchft"),
     "overhead": ("throughput.overhead", "cost of a protected step of a 135 M model, against an unprotected one"),
+    "step_cost": ("throughput.step_cost", "a step with the recommended command, against torchrun, in several launches"),
     "all": ("published", "in a checkout, every benchmark of the performance page"),
     "compare": ("compare", "Holdfast against torchrun with DCP, torchft, lm-resiliency, pipelining and DeepSpeed"),
     "recovery": ("recovery.rank_failure", "time from a killed rank to the next committed step, against torchrun"),
@@ -31,7 +32,7 @@ BENCHMARKS: Final = {
     "rebuild": ("recovery.group_rebuild", "time to rebuild the communication groups, against torch.distributed"),
     "goodput": ("recovery.goodput", "the goodput that holdfast advise predicts, against a chaos run"),
     "protection_cost": ("throughput.protection_cost", "CPU time of snapshots and parity, and the time of a restore"),
-    "commit": ("throughput.commit", "cost of a step without a snapshot, against torchrun"),
+    "commit": ("throughput.commit", "time of a commit without a snapshot or a record"),
     "real_size": ("throughput.real_size", "step time, memory and recovery at 1.5 GB of state, against DDP and FSDP2"),
     "engine": ("throughput.engine", "the pipeline engine, against a plain 1F1B and torch.distributed.pipelining"),
     "swap": ("throughput.swap", "step time with swapped stages (CheckFree+) on emulated devices, against 1F1B"),

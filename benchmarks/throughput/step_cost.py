@@ -1,0 +1,137 @@
+"""Measure a step of transformers' Trainer with the recommended command, relative to torchrun's, by the clock.
+
+    short       a deep, narrow Llama whose step of about 0.1 s is bound by the host
+    emulated    a step of about 0.1 s that mostly sleeps, as a host does that waits for its GPU
+    ddp, fsdp2  SmolLM2-135M; the three jobs need about 21 GB of memory
+
+In each launch, Holdfast's job and two of torchrun stay alive together, and take short turns in a shuffled order. The
+second torchrun job shows what the instrument reports when there is no difference. The 95% intervals resample both the
+launches and their rounds. Snapshots that fall in a turn count, although the interval of `auto` is still growing.
+
+Holdfast's daemons also run during the other jobs' turns. Their CPU time then, divided by the ranks, is subtracted from
+those turns, and torchrun's likewise. The emulated workload has idle cores, and gets no such correction.
+
+With `--allocator retained`, glibc returns no memory to the kernel on either side, like a GPU's caching allocator.
+Goals: at most 1.02 for `short`, and 1.01 for SmolLM2 with retained memory.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import itertools
+import random
+import signal
+import statistics
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from holdfast.benchmarks.harness.environments import model_folder, require
+from holdfast.benchmarks.harness.launch import ALLOCATORS, HOLDFAST_RUN, TORCHRUN, job_command
+from holdfast.benchmarks.harness.lockstep import Job
+from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options
+
+RECOMMENDED = ("--protect", "--drill", "--snapshot-every", "auto", "--checkpoint-dir", "run", "--resume", "latest")
+SIDES = {"holdfast": (*HOLDFAST_RUN, *RECOMMENDED), "torchrun": TORCHRUN, "again": TORCHRUN}
+WORKLOADS = {"short": (72, 2), "emulated": (72, 2), "ddp": (18, 1), "fsdp2": (18, 1)}
+"""The steps that Holdfast's start-up checks take, and the steps of a turn."""
+MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+RANKS = 2
+Round = Mapping[str, float]
+"""The seconds of a step on each side."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Settings:
+    workload: str = "short"
+    allocator: str = "default"
+    launches: int = 1
+    rounds: int
+    width: int = 32
+
+
+def ratio(launches: Sequence[Sequence[Round]], side: str, baselines: Sequence[str]) -> dict[str, float]:
+    """Return the side's total time over the baselines' mean, with its bootstrap interval."""
+
+    def of(rounds: Sequence[Round]) -> float:
+        return sum(times[side] for times in rounds) * len(baselines) / sum(t[b] for t in rounds for b in baselines)
+
+    def resampled(items: Sequence[Any]) -> list[Any]:
+        return chance.choices(items, k=len(items))
+
+    chance = random.Random(0)
+    draws = sorted(of([times for rounds in resampled(launches) for times in resampled(rounds)]) for _ in range(1000))
+    return {
+        "mean": round(of([*itertools.chain(*launches)]), 3),
+        "low": round(draws[25], 3),
+        "high": round(draws[975], 3),
+    }
+
+
+def launch(settings: Settings, chance: random.Random) -> tuple[list[Round], Round]:
+    """Start all sides. Returns their rounds, and the page faults of each side's ranks in a step."""
+    warm_steps, steps = WORKLOADS[settings.workload]
+    model = model_folder(MODEL) if settings.workload in ("ddp", "fsdp2") else "none"
+    script = ["benchmarks.throughput.step_cost_rank", settings.workload, "--model", model, "--width", settings.width]
+    with contextlib.ExitStack() as stack:
+        jobs = {}
+        for side, launcher in SIDES.items():
+            warm = ["--warm-steps", warm_steps if side == "holdfast" else warm_steps // 4]
+            command = job_command(*script, *warm, ranks=RANKS, launcher=(*launcher, "--standalone"))
+            jobs[side] = stack.enter_context(
+                contextlib.closing(Job(command, RANKS, env=ALLOCATORS[settings.allocator]))
+            )
+            jobs[side].advance(1)
+        before = {side: _faults(job) for side, job in jobs.items()}
+        rounds = []
+        for _ in range(settings.rounds):
+            times = {}
+            for side in chance.sample(list(jobs), len(jobs)):
+                others = [job for name, job in jobs.items() if name != side and settings.workload != "emulated"]
+                used_s = sum(job.cpu_s() for job in others)
+                seconds = jobs[side].run(steps)
+                times[side] = (seconds - (sum(job.cpu_s() for job in others) - used_s) / RANKS) / steps
+            rounds.append(times)
+        return rounds, {side: (_faults(job) - before[side]) / settings.rounds / steps for side, job in jobs.items()}
+
+
+def _faults(job: Job) -> int:
+    return sum(report["faults"] for report in job.reports())
+
+
+def measure(settings: Settings) -> dict[str, Any]:
+    """Run all launches of one workload."""
+    chance = random.Random(0)
+    launches, faults = zip(*(launch(settings, chance) for _ in range(settings.launches)), strict=True)
+    return {
+        "step_s": round(statistics.fmean(times["torchrun"] for rounds in launches for times in rounds), 3),
+        "ratio": ratio(launches, "holdfast", ["torchrun", "again"]),
+        "torchrun_against_itself": ratio(launches, "again", ["torchrun"]),
+        "page_faults": {side: [round(counts[side]) for counts in faults] for side in SIDES},
+    }
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--only", nargs="+", choices=WORKLOADS, default=list(WORKLOADS))
+    parser.add_argument("--allocator", nargs="+", choices=ALLOCATORS, default=list(ALLOCATORS))
+    parser.add_argument("--launches", type=int, choices=range(1, 100), metavar="N", default=3)
+    parser.add_argument("--rounds", type=int, choices=range(2, 10_000), metavar="N", default=100, help="in each launch")
+    add_output_options(parser)
+    arguments = parser.parse_args()
+    require("transformers", "this benchmark")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that SIGTERM also ends the jobs
+    report = BenchmarkReport.from_options(arguments, "A step with the recommended command")
+    for workload, allocator in itertools.product(arguments.only, arguments.allocator):
+        settings = Settings(
+            workload=workload, allocator=allocator, launches=arguments.launches, rounds=arguments.rounds
+        )
+        report.line({"benchmark": "step_cost", **vars(settings), **measure(settings)})
+    report.close()
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
