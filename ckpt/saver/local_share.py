@@ -117,7 +117,8 @@ def free(taken: Iterable[Taken]) -> None:
 class Reading:
     """A context in which shares are read for one checkpoint. It verifies them in the background, and frees them."""
 
-    def __init__(self, client: ManagerClient, taken: Sequence[Taken], on_progress: Callable[[], None]) -> None:
+    def __init__(self, client: ManagerClient | None, taken: Sequence[Taken], on_progress: Callable[[], None]) -> None:
+        """`client` is None only if no share is read in place."""
         self._taken = taken
         self._on_progress = on_progress
         self._ended = threading.Event()
@@ -177,8 +178,9 @@ def _take(client: ManagerClient, held: BufferInfo, *, copies: bool) -> Taken:
     return replace(share, source=None)
 
 
-def _verify(client: ManagerClient, share: Taken, is_wanted: Callable[[], bool]) -> None:
+def _verify(client: ManagerClient | None, share: Taken, is_wanted: Callable[[], bool]) -> None:
     """Compare the share with the digest that its buffer was sealed with, if it is sealed yet."""
+    assert client is not None
     assert share.source is not None
     found = digest_while(share.memory, is_wanted)
     state = share.source.buffer.state  # read the state first, because the manager stores the digest first

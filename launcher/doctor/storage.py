@@ -16,6 +16,7 @@ from pathlib import Path
 from holdfast.ckpt.remote.location import Place, locate
 from holdfast.ckpt.remote.retry import within
 from holdfast.ckpt.remote.store import PART_BYTES
+from holdfast.ckpt.saver.local_share import Reading
 from holdfast.ckpt.saver.step_selection import BRIEF_S, name_of
 from holdfast.ckpt.saver.store import store_at
 from holdfast.ckpt.universal.retention import committed, remove_objects
@@ -64,7 +65,8 @@ def _write(folder: Place) -> None:
     store.prepare()
     store.create(check_as="the trial folder")
     nbytes = PART_BYTES + 1  # a bucket gets a multipart upload
-    store.save(0, [Part("probe", "weight", "U8", (nbytes,), 0, nbytes, os.urandom(nbytes))], Details())
+    with Reading(None, [], lambda: None) as reading:
+        store.save(0, [Part("probe", "weight", "U8", (nbytes,), 0, nbytes, os.urandom(nbytes))], reading, Details)
 
 
 def _read(scratch: Place, writer: int) -> Result:
