@@ -22,6 +22,7 @@ from holdfast.benchmarks.testing.report import find_checkout
 
 COMMANDS = (
     "lost_time --only holdfast_ddp dcp_ddp torchft",
+    "step_cost --only short --allocator default",
     "overhead --seconds 160",
     "compare --only ddp --rounds 3",
     "startup --only trainer --rounds 3 --sides torchrun warm passive",

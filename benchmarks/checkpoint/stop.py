@@ -70,7 +70,7 @@ def stop_job(folder: Path, gigabytes: float) -> tuple[float, int]:
 def main() -> int:
     """Run the rounds and print the ratios."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--gigabytes", type=float, nargs="+", default=[0.4, 4.0])
     parser.add_argument("--folder", help="write below this folder (default: the temporary folder)")
     add_output_options(parser)
