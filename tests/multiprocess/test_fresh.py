@@ -63,7 +63,7 @@ def test_a_rank_sees_what_it_sees_under_torchrun(tmp_path: Path) -> None:
 
 
 CHOOSES = """
-import contextlib, json, os, psutil, random, subprocess, sys, time
+import json, os, random, subprocess, sys
 getattr(os, "putenv")("OMP_NUM_THREADS", str(len(sys.argv) + 1))
 from holdfast import protect
 import numpy, torch
@@ -71,18 +71,12 @@ os.environ["TORCHINDUCTOR_MAX_" + "AUTOTUNE"] = "1"
 os.environ["ATEN_CPU_CAPABILITY"] = "default"
 import torch._inductor.config as config
 
-def has_standby():
-    with contextlib.suppress(psutil.Error):
-        return any("holdfast standby" in " ".join(one.cmdline()) for one in psutil.Process().parent().children())
-
 chosen = [torch.get_num_threads(), config.max_autotune, torch.backends.cpu.get_cpu_capability()]
 chosen.append(os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"])
 chosen.append(subprocess.getoutput("echo $HOLDFAST_OWNER").endswith("chooses.py"))
 print(json.dumps([chosen, hash("text"), random.random(), numpy.random.rand(), torch.rand(1).item()]))
 for step in protect(torch.nn.Linear(1, 1)).steps(until=6):
     if step == 3 and os.environ["HOLDFAST_INCARNATION"] == "0":
-        while not has_standby():  # The fork server starts again, which may take longer than a recovery waits.
-            time.sleep(0.1)
         os.kill(os.getpid(), 9)
 """
 

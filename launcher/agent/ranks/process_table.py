@@ -52,7 +52,6 @@ class ProcessTable:
     def open_slots(self, incarnation: int) -> None:
         """Create a slot for each process that torch has started."""
         now_ns = time.monotonic_ns()
-        self.spawner.time_start(is_fresh=not any(isinstance(one, RankHandler) for one in self._handlers.values()))
         for local_rank, handler in self._handlers.items():
             rank = int(self._workers[local_rank].global_rank)
             slot = Slot(local_rank, rank, Page.create(now_ns, 0), handler.proc, incarnation)

@@ -44,7 +44,7 @@ from ..torch_compat import numa_bound, numa_cpus
 from .watcher import Slot, SlotState
 
 REFILL_S: Final = 10.0  # the pool is refilled once the new rank has caught up, or after this long
-FIRST_FORKS_S: Final = 60.0  # longest wait for the fork server's imports, unless a fresh start is faster
+FIRST_FORKS_S: Final = 60.0  # longest wait for the fork server's imports; a fresh rank would need as long
 CATCH_UP_STEPS: Final = 3  # new standbys start after this many steps, to leave the cores to those that are recomputed
 FORK_WAIT_S: Final = 1.0  # longest wait for a warm fork server before a fresh process is started
 
@@ -143,8 +143,6 @@ class Spawner:
         """When all ranks on this host had first reached protect() or a Trainer, in seconds since the epoch."""
         self.first_hello: float | None = None
         """When the first of them had."""
-        self._fresh_since_s: float | None = None  # when the fresh start that is being measured began
-        self._imports_wait_s = FIRST_FORKS_S
         self._conflicts: set[str] = set()
         self._sizes: tuple[int, ...] = ()
         self._opened: Any = None
@@ -191,17 +189,15 @@ class Spawner:
             warm = self.warm if self.alone else None
             if warm is not None and (handler := warm.promote(slot.local_rank, assignment, **logs)) is not None:
                 return Started(handler, "warm")
-            is_importing = self.pool.learning or self.pool.starting
-            if is_importing and self._may_wait(slot.local_rank, self._imports_wait_s):
+            if (self.pool.learning or self.pool.starting) and self._may_wait(slot.local_rank, FIRST_FORKS_S):
                 self.pool.refill(at_least=len(self._asked))
                 return None
             handler = self.pool.assign(slot.local_rank, assignment, **logs)
             if handler is not None:
                 self._asked.pop(slot.local_rank, None)
-                # If the fork server is forking, extend the other deadlines. A lost host's ranks all arrive at once, and
+                # The fork server is working, so extend the other deadlines. A lost host's ranks all arrive at once, and
                 # each fresh process would slow down the rest.
-                if not is_importing:
-                    self._asked = dict.fromkeys(self._asked, time.monotonic() + FORK_WAIT_S)
+                self._asked = dict.fromkeys(self._asked, time.monotonic() + FORK_WAIT_S)
                 return Started(handler, "standby")
             if self.pool.warm and self._may_wait(slot.local_rank, FORK_WAIT_S):
                 self.pool.refill(at_least=len(self._asked))
@@ -269,18 +265,11 @@ class Spawner:
         if self.pool is None or self.settings is None:
             return []
         self.pool.loop.post(partial(self.pool.configure, self.settings))
-        return self.pool.claim(count, self._imports_wait_s)
-
-    def time_start(self, *, is_fresh: bool) -> None:
-        """torch has started all ranks. The time that fresh ones need limits later waits for the fork server."""
-        self._fresh_since_s = time.monotonic() if is_fresh else None
+        return self.pool.claim(count, FIRST_FORKS_S)
 
     def on_hello(self) -> None:
         """A rank has finished its setup, so make the fork server import torch as the ranks did."""
         self.first_hello = self.first_hello or time.time()
-        if self._fresh_since_s is not None:
-            self._imports_wait_s = min(FIRST_FORKS_S, time.monotonic() - self._fresh_since_s)
-            self._fresh_since_s = None
         self._read_settings()
         if self.settings is None and not self._conflicts:  # The rank is a child of a script that has no use for torch.
             self.settings = {}

@@ -179,33 +179,6 @@ def test_ranks_that_arrive_together_wait_for_forks_while_forks_keep_arriving(mon
     assert list(sources.values()) == ["standby"] * 4 + ["fresh"]
 
 
-@pytest.mark.parametrize(("is_fresh", "start_s", "wait_s"), [(True, 7, 7), (True, 500, 60), (False, 1, 60)])
-def test_a_recovery_waits_for_the_fork_servers_imports_no_longer_than_a_fresh_start_took(
-    monkeypatch: pytest.MonkeyPatch, is_fresh: bool, start_s: int, wait_s: int
-) -> None:
-    now = [0.0]
-    older_forks = [object()]
-    monkeypatch.setattr(starter_module, "time", SimpleNamespace(monotonic=lambda: now[0], time=lambda: now[0]))
-    monkeypatch.setattr(starter_module, "spawn_rank", lambda *_, **__: SimpleNamespace(proc=SimpleNamespace(pid=1)))
-    spawner = starter_module.Spawner()
-    spawner.time_start(is_fresh=is_fresh)
-    for _ in range(2):  # A later process does not count.
-        now[0] += start_s
-        spawner.on_hello()
-    spawner.pool = SimpleNamespace(
-        warm=True, learning=True, assign=lambda *_, **__: older_forks.pop() if older_forks else None, refill=dict
-    )
-    program = starter_module.Program(
-        command=("python",), environment={}, stdout="", stderr="", error_file="", python=((), False)
-    )
-    spawner.programs = dict.fromkeys(range(2), program)
-    slots = [SimpleNamespace(local_rank=rank, incarnation=0, adopted=True) for rank in range(2)]
-    for seconds in (wait_s - 0.5, 0.5):
-        assert [spawner.launch(slot) for slot in slots] == [None, None]
-        now[0] += seconds
-    assert [spawner.launch(slot).source for slot in slots] == ["standby", "fresh"]
-
-
 @pytest.mark.parametrize(
     ("policy", "options", "standbys"),
     [
