@@ -44,7 +44,7 @@ def test_the_checkpoint_of_several_hosts_is_an_ordinary_one_in_a_local_folder(
     keep(hosts, 0, 10)
     await_(lambda: hosts[0].news)
     assert [host.end() for host in hosts] == [["checkpoint_written 10"], []]
-    assert [host.page.checkpoints(1) for host in hosts] == [{10} if remote else None] * 2
+    assert [host.page.checkpoints(1) for host in hosts] == [{10}] * 2
     path = read_latest(folder)
     local = download(s3.root / "run/step-00000010", tmp_path / "copy") if remote else path
     for place in (path, local):

@@ -23,7 +23,7 @@ def test_the_switch_leaves_loading_alone_although_a_restart_may_skip_it(value, s
 
     monkeypatch.setattr(initial_weights, "_is_sharded_by_fsdp2", lambda trainer: True)
     monkeypatch.setattr(initial_weights, "SkipPermission", lambda key: SimpleNamespace(skips=True))
-    accelerator = SimpleNamespace(prepare=None)
+    accelerator = SimpleNamespace(prepare=None, is_fsdp2=True)
     trainer = SimpleNamespace(model=nn.Linear(1, 1), accelerator=accelerator, is_deepspeed_enabled=False)
     with ExitStack() as undo:
         assert initial_weights.InitialWeights(trainer, undo).are_skipped == skips
