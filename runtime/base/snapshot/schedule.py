@@ -109,6 +109,7 @@ class Schedule:
         """Whether the steps without a snapshot are held and recorded."""
         self.typical_step_s = 0.0
         self._records_gain_time = True
+        self._decided_at = 0  # the step at which that last changed
         self._forecast = ""
         self._holds: deque[float] = deque(maxlen=STEP_SAMPLES)  # what each held step has cost
         self._proposal = 0
@@ -152,6 +153,7 @@ class Schedule:
     def resumed(self, step: int) -> None:
         """Continue after `step`. The time of the recovery is not measured."""
         self._resumed = step
+        self._decided_at = step
         self._parity = _ParityPace()
         self._commits = (step, step)
         self._committed_s = self._updating_s = self._window = None
@@ -210,6 +212,8 @@ class Schedule:
         self._commits = (self._commits[1], step)
         self._committed_s = now_s
         self._updating_s = None
+        if self._costs and not self._forecast and (step - self._resumed) % TRIAL_STEPS < steps:
+            self._choose(exposure())  # The next snapshot may be far away.
 
     def _measure(self, window: _Window, exposure: Exposure) -> None:
         if not window.steps:
@@ -222,24 +226,30 @@ class Schedule:
         step_s = median(self._quiet) if self._quiet else window.seconds / window.steps
         self._costs.append(max(self._charged_s, window.seconds - window.steps * step_s))
         self.typical_step_s = step_s
-        self._choose(exposure, median(self._costs))
+        self._proposal = min(self._choose(exposure), 2 * max(1, self.every))
 
-    def _choose(self, exposure: Exposure, snapshot_s: float) -> None:
+    def _choose(self, exposure: Exposure) -> int:
+        """Decide whether records gain time, and return the best interval."""
+        snapshot_s = median(self._costs)
         step_s = self.typical_step_s
         rate = failure_rate(exposure.mtbf_s, exposure.failures, exposure.age_s)
         returning = fallback_fraction(
             replicated=exposure.replicated, several_hosts=exposure.several_hosts, updating=fmean(self._updates)
         )
-        self._records_gain_time = not self._holds or records_gain_time(
+        gains_time = not self._holds or records_gain_time(
             step_s=step_s, record_s=median(self._holds), snapshot_s=snapshot_s, rate=rate, returning=returning
         )
+        if gains_time != self._records_gain_time:
+            self._records_gain_time = gains_time
+            self._decided_at = self._commits[1]
         is_rescued = exposure.replicated and self.is_holding
         best = best_interval(step_s, snapshot_s, rate * returning if is_rescued else rate)
-        self._proposal = min(best, 2 * max(1, self.every))
-        if self._commits[1] >= self._resumed + 2 * TRIAL_STEPS:  # The ranks have agreed on holding by now.
+        proposed_at = max(self._decided_at, self._resumed + TRIAL_STEPS)
+        if self._commits[1] >= proposed_at + TRIAL_STEPS:  # The ranks have agreed on holding by now.
             self._forecast = _forecast(
                 max(best, self.every), step_s, is_rescued=is_rescued, has_replica=exposure.replicated
             )
+        return best
 
     def forecast(self) -> str:
         """With "auto", a line for the user about what a failure will repeat. Empty until that is known."""

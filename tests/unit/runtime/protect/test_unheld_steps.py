@@ -7,6 +7,7 @@ import pytest
 from holdfast.launcher.coordinator.script.retention import Retention
 from holdfast.proto.messages.rank import Holds
 from holdfast.proto.recovery.interval import records_gain_time
+from holdfast.runtime.base.snapshot.schedule import Exposure, Schedule
 from holdfast.runtime.protect.snapshot.unheld_steps import SuddenEnds, UnheldSteps
 
 
@@ -39,3 +40,16 @@ def test_one_rank_that_holds_its_steps_makes_all_hold_them(agrees):
     retention = Retention(1, 2, 0)
     retention.record(0, Holds(1, 70, frozenset({64}), unheld=agrees))
     assert retention.record(1, Holds(1, 70, frozenset({64}), unheld=True)).unheld is agrees
+
+
+def test_the_decision_and_its_forecast_do_not_wait_for_a_distant_snapshot():
+    schedule = Schedule("auto")
+    exposure = Exposure(mtbf_s=1e7, failures=0, age_s=0, replicated=True, several_hosts=False)
+    for step in range(1, 129):
+        assert not schedule.forecast()
+        schedule.committed(step, step / 10, 1, lambda: exposure, snapshot=step == 1)
+        assert schedule.holding_loses_time == (step >= 64)
+        schedule.is_holding = not schedule.holding_loses_time
+        if schedule.is_holding and step > 1:
+            schedule.charge_hold(0.004)
+    assert "replicas no longer save the last step" in schedule.forecast()
