@@ -35,6 +35,12 @@ def test_handovers_and_the_losses_that_parity_covers_never_discard_the_state() -
     assert seen["both"] >= seen["all"] // 2, seen
 
 
+def test_parity_follows_a_rank_that_changes_its_host_but_not_its_layers_after_a_repartition() -> None:
+    world = outlast(6572, reclaimed)
+    assert world.released
+    assert world.turned_away
+
+
 MUTANTS: dict[str, Any] = {"needs": False, "on_formed": NO_STEP, "before_change": Before.NOTHING}
 
 

@@ -93,28 +93,34 @@ class ParityPlacements:
     def on_formed(self, joins: Mapping[int, Join], partition: Partition, present: int) -> list[Action]:
         """Place parity for a new generation. `present` is the number of ranks that are not absent."""
         membership = self._membership
+        host_of = {rank: membership.ranks[rank].host for rank in joins}
         # A rank learns the size of its snapshots only when it has its new layers, so parity follows a generation later.
         if membership.policy.owns_step and any(one.partitions[-1].number != partition.number for one in joins.values()):
             if partition.number == membership.generation:
                 self._use(None)
-            self.is_deferred = self.current is None and len({membership.ranks[rank].host for rank in joins}) > 1
-            return []
+            self.is_deferred = self.current is None and len({*host_of.values()}) > 1
+            if self.current is None or {slot.slot for slot in self.current.slots} != joins.keys():
+                return []
+            # The partition is the same, and so are the sizes. A new process may be on another host, though.
+            slots = tuple(replace(slot, host=host_of[slot.slot]) for slot in self.current.slots)
+            stage_of = {rank: index for index, stage in enumerate(partition.stages) for rank in stage.ranks}
+            return self._place(joins, slots, stage_of if stage_of and _has_stages(joins) else None)
         self.is_deferred = False
-        return self._place(joins) if len(joins) >= present else []
+        return self._place(joins, _snapshots(joins, host_of), _stages_of(joins)) if len(joins) >= present else []
 
-    def _place(self, joins: Mapping[int, Join]) -> list[Action]:
+    def _place(
+        self, joins: Mapping[int, Join], slots: tuple[SlotInfo, ...], stage_of: dict[int, int] | None
+    ) -> list[Action]:
         """Make a new placement if the hosts or the snapshot sizes differ from those of the current one."""
-        host_of = {rank: self._membership.ranks[rank].host for rank in joins}
-        indices = sorted({*host_of.values()})
+        indices = sorted({slot.host for slot in slots})
         redundancy = fitting(self._redundancy, len(indices), next(iter(joins.values())).of_trainer.recovery)
-        if redundancy.m == 0 or not all(joined.image_bytes for joined in joins.values()):
+        if redundancy.m == 0 or not all(slot.nbytes for slot in slots):
             self._use(None)
             return []
-        slots = _snapshots(joins, host_of)
         hosts = tuple(HostInfo(index, self._book.all[index].domain or f"host-{index}") for index in indices)
         if self.current is not None and (self.current.slots, self.current.hosts) == (slots, hosts):
             return []
-        placement = place(slots, hosts, redundancy, self._membership.generation, stages=_stages_of(joins))
+        placement = place(slots, hosts, redundancy, self._membership.generation, stages=stage_of)
         self._use(placement)
         self.recent = [*self.recent, placement][-PLACEMENTS_KEPT:]
         event = {"placement": placement.number, "k": placement.k, "m": placement.m, "stripes": len(placement.stripes)}
@@ -267,7 +273,11 @@ def _snapshots(joins: Mapping[int, Join], host_of: Mapping[int, int]) -> tuple[S
     )
 
 
+def _has_stages(joins: Mapping[int, Join]) -> bool:
+    """False if only exact recovery is allowed, for which adjacent stages do not matter."""
+    return all(joined.of_trainer.layers for joined in joins.values())
+
+
 def _stages_of(joins: Mapping[int, Join]) -> dict[int, int] | None:
-    """Rank -> stage, or None if only exact recovery is allowed, for which adjacent stages do not matter."""
-    reports = [joined for _, joined in sorted(joins.items())]
-    return stages(reports) if all(report.of_trainer.layers for report in reports) else None
+    """Rank -> stage, if that matters."""
+    return stages([joined for _, joined in sorted(joins.items())]) if _has_stages(joins) else None
