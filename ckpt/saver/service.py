@@ -165,6 +165,7 @@ class Saver:
                 if was_paused or self._page.paused:
                     self._page.due = NO_STEP
                     changed_s = time.monotonic()
+                    self._paused_turn()
                     continue
                 self._schedule(buffers)
                 if self._turn(buffers):
@@ -174,6 +175,9 @@ class Saver:
             self._page.due = NO_STEP
             self._ended.set()
             beats.join()
+
+    def _paused_turn(self) -> None:
+        """Do what a pause still allows, which on a single host is nothing."""
 
     def _schedule(self, buffers: tuple[BufferInfo, ...]) -> None:
         """Update the due step. If a write may outlast the grace period, the first is early, in order to measure it."""
