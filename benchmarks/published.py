@@ -29,7 +29,7 @@ COMMANDS = (
     "startup --only compiled --rounds 1 --sides torchrun warm passive",
     "sharded --rounds 1 --kills 10 --torchrun-kills 5",
     "real_size --only growth",
-    "spare",
+    "spare --rounds 2",
     "tls --rounds 2 --kills 6 --preset tiny",
     "real_size --only model_replicas",
     "real_size --only model_pipeline",

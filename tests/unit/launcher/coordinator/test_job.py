@@ -581,7 +581,7 @@ def test_the_message_about_lost_state_names_the_placement_that_had_parity() -> N
     cluster.kill(1)
     # The first loss led to a new placement, and the second came before that had any parity.
     cluster.job.ranks[1].host = 2
-    cluster.job.parity._place({rank: cluster.joined(rank, 5) for rank in range(3)})
+    cluster.job.parity.on_formed({rank: cluster.joined(rank, 5) for rank in range(3)}, cluster.job.partitioner.now, 3)
     assert cluster.job.parity.current is not None
     assert (cluster.job.parity.current.k, cluster.job.parity.current.m) == (1, 1)
     cluster.kill(2)
@@ -599,7 +599,10 @@ def test_warnings_of_a_placement_are_printed_once() -> None:
         for told in crowded:
             job.book.all[told.index].domain = f"rack{round_}"
         job.parity.current = None
-        said += of(Announce, job.parity._place({rank: cluster.joined(rank, 5) for rank in range(3)}))
+        said += of(
+            Announce,
+            job.parity.on_formed({rank: cluster.joined(rank, 5) for rank in range(3)}, cluster.job.partitioner.now, 3),
+        )
     assert len(said) <= 2
     assert all("failure domain" in line.line for line in said if isinstance(line, Announce))
 
