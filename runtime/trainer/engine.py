@@ -125,8 +125,8 @@ class Engine:
 
     def _split_model(self) -> Layout:
         identity = self.identity
-        with self.prefetcher.sample() as sample:
-            self.model = model = SplitModel(self.config, self.device.device, sample, self.tensor_group)
+        with self.prefetcher.samples(self.config.step_microbatches) as samples:
+            self.model = model = SplitModel(self.config, self.device.device, samples, self.tensor_group)
         self.layers = [*model.layers]
         layout = Layout.of(
             self.config, self.layers, identity.world_size, identity.recovery, model.trace.costs, self.tensor_group

@@ -18,8 +18,10 @@ from .config import TrainerConfig
 from .layers.optimizers import classes_of
 from .layers.state import LayerSpec, ModelState, build_layer, make_layer, name_for_script, resting
 from .layers.tied_weights import Tie, equalise, find_ties, reject_hidden_ties, reunite, separate
+from .model.layers import has_extra_state
 from .model.split import SplitModel
 from .parameters.placeholders import is_absent
+from .parameters.registered import tensors_of
 
 _OPTIONS: Final = ("clip_norm", "autocast", "loss_scale", "skip_nonfinite", "spike_factor", "on_spike", "zero")
 """The settings that a resume compares, besides those that are keys of the origin."""
@@ -117,7 +119,22 @@ def setup_of(state: ModelState, model: SplitModel | None) -> ScriptSetup:
         complete = None if model is None else model.weights.initial(entry.name.partition(".")[2])
         return None if complete is None else view_of(complete, entry.region)
 
-    return ScriptSetup(state.initial, state.user, initial_weight, modules={MODEL: model.parts.model} if model else {})
+    if model is None:
+        return ScriptSetup(state.initial, state.user, initial_weight)
+    layers = [*enumerate(model.layers)]
+    return ScriptSetup(
+        state.initial,
+        state.user,
+        initial_weight,
+        modules={MODEL: model.parts.model},
+        split_tensors=[f"{index}.{name}" for index, layer in layers for name in tensors_of(layer)],
+        split_modules=[
+            f"{index}.{path}"
+            for index, layer in layers
+            for path, part in layer.named_modules()
+            if has_extra_state(part)
+        ],
+    )
 
 
 def _shown(option: Any) -> Any:

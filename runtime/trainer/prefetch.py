@@ -82,11 +82,11 @@ class Prefetcher:
         self._begun, self._before = step, before
 
     @contextmanager
-    def sample(self) -> Iterator[Batch]:
-        """Yield the job's first microbatch, and undo the changes that using it makes to the user's objects."""
+    def samples(self, count: int) -> Iterator[Iterator[Batch]]:
+        """Offer the job's first microbatches, and undo the changes that using them makes to the user's objects."""
         self.begin(1, None)
         try:
-            yield self.source.microbatch(1, 0)
+            yield (self.source.microbatch(1, microbatch) for microbatch in range(count))
         finally:
             self._put(self._after[1])
 

@@ -35,39 +35,62 @@ def split(model, sample, group=None, device=CPU, **options):
         microbatches=1,
         **options,
     )
-    return SplitModel(config, device, (sample, None), group), config
+    return SplitModel(config, device, [(sample, None)], group), config
+
+
+class Pipeline:
+    """The stages of a model. `cuts` lists each stage's first layer, or is a function of the number of layers."""
+
+    def __init__(self, model, sample, cuts=None, **options):
+        part, self.config = split(model, sample, **options)
+        self.layers = layers = part.trace.layers
+        cuts = cuts(layers) if callable(cuts) else cuts
+        self.stages = []
+        for first, end in pairwise([*(range(layers) if cuts is None else cuts), layers]):
+            part, config = split(model, sample, **options) if first else (part, self.config)
+            state = LayerBuilder(config, part.layers, part, CPU).build(range(first, end), filled=True, first=False)
+            self.stages.append((part, state, StageSpan(range(layers), first, end - 1, seed, config.checkpoint_activations)))
+        self.sent = []
+        """The tensors that each stage has sent for the latest microbatch."""
+
+    def run(self, batch):
+        """Return (total loss, count, gradients by name)."""
+        passes, crossing = [], ()
+        for part, state, span in self.stages:
+            inputs = tuple(tensor.detach().clone().requires_grad_(tensor.requires_grad) for tensor in crossing)
+            given = tuple(_crossed(tensor) if tensor.requires_grad else tensor for tensor in inputs)
+            with torch.autocast("cpu", self.config.autocast, enabled=self.config.autocast is not None):
+                crossing, scored, _ = part.forward(span, (batch, None), given, train=True)
+            passes.append((state, inputs, crossing))
+        self.sent = [outputs[1:] for _, _, outputs in passes[:-1]]
+        total, count = scored.loss if isinstance(scored.loss, tuple) else (scored.loss, 1.0)
+        gradients, incoming = {}, None
+        for state, inputs, outputs in reversed(passes):
+            if incoming is None:
+                total.backward()
+            else:
+                used = [pair for pair in zip(outputs, incoming, strict=True) if pair[1] is not None]
+                torch.autograd.backward([tensor for tensor, _ in used], [gradient for _, gradient in used])
+            incoming = [tensor.grad for tensor in inputs]
+            for (_, name), parameter in reversed(state.parameters.items()):
+                if parameter.grad is not None:
+                    gradients[name] = parameter.grad + gradients[name] if name in gradients else parameter.grad
+                parameter.grad = None
+        return total.detach(), count, gradients
 
 
 def staged(model, sample, batch, cuts=None, **options):
     """Return (total loss, count, gradients by name). `cuts` lists each stage's first layer, by default every layer."""
-    stages, crossing = [], ()
-    part, config = split(model, sample, **options)
-    layers = part.trace.layers
-    for first, end in pairwise([*(range(layers) if cuts is None else cuts), layers]):
-        if first:
-            part, config = split(model, sample, **options)
-        state = LayerBuilder(config, part.layers, part, CPU).build(range(first, end), filled=True, first=False)
-        inputs = tuple(tensor.detach().clone().requires_grad_(tensor.requires_grad) for tensor in crossing)
-        span = StageSpan(range(layers), first, end - 1, seed, config.checkpoint_activations)
-        given = tuple(_crossed(tensor) if tensor.requires_grad else tensor for tensor in inputs)
-        with torch.autocast("cpu", config.autocast, enabled=config.autocast is not None):
-            crossing, scored, _ = part.forward(span, (batch, None), given, train=True)
-        stages.append((state, inputs, crossing))
-    total, count = scored.loss if isinstance(scored.loss, tuple) else (scored.loss, 1.0)
-    gradients, incoming = {}, None
-    for state, inputs, outputs in reversed(stages):
-        if incoming is None:
-            total.backward()
-        else:
-            used = [
-                (tensor, gradient) for tensor, gradient in zip(outputs, incoming, strict=True) if gradient is not None
-            ]
-            torch.autograd.backward([tensor for tensor, _ in used], [gradient for _, gradient in used])
-        incoming = [tensor.grad for tensor in inputs]
-        for (_, name), parameter in reversed(state.parameters.items()):
-            if parameter.grad is not None:
-                gradients[name] = parameter.grad + gradients[name] if name in gradients else parameter.grad
-    return total.detach(), count, gradients
+    return Pipeline(model, sample, cuts, **options).run(batch)
+
+
+def unsplit(model, batch, count=1.0, **defaults):
+    """Return (loss times `count`, gradients by name) of a plain forward and backward, without any seeding."""
+    model = copy.deepcopy(model).train()
+    output = model(**copy.deepcopy(batch), **defaults)
+    total = getattr(output, "loss", output).float() * count
+    total.backward()
+    return total.detach(), {name: p.grad for name, p in model.named_parameters() if p.grad is not None}
 
 
 def plain(model, batch, count, layers, **defaults):
@@ -85,10 +108,7 @@ def plain(model, batch, count, layers, **defaults):
         block.register_forward_pre_hook(before)
         block.register_forward_hook(after)
     seed(0)
-    output = model(**copy.deepcopy(batch), **defaults)
-    total = getattr(output, "loss", output).float() * count
-    total.backward()
-    return total.detach(), {name: p.grad for name, p in model.named_parameters() if p.grad is not None}
+    return unsplit(model, batch, count, **defaults)
 
 
 def assert_same_as_plain(model, sample, batch, cuts=None, *, oracle=None, **options):

@@ -52,6 +52,7 @@ from ..snapshot.finite import checks_finite
 from ..state.owner import MODEL_STATES, StateOwner, is_selection
 from ..state.script import ScriptSetup
 from ..state.tensor_views import STORED, arena_entry, bytes_of, read_tensor
+from .relayered import relayer
 from .remap import Old, compose, trained, wanted
 from .restorable import Assumptions, FirstValues, Restorable
 from .rewrapped import rewrap
@@ -184,6 +185,9 @@ class Checkpoints:
             own = self._owner.metadata()
             if old.by_trainer == is_from_trainer(own["origin"]):
                 if old.by_trainer:
+                    script = self._script()
+                    layers = own["origin"]["units"]
+                    checkpoint, old = relayer(checkpoint, old, script.split_tensors, script.split_modules, layers)
                     names = [*(entry.name for entry in self._owner.entries()), *own.get("extra", ())]
                     checkpoint, old = rewrap(checkpoint, old, names)
                 kept = self._omitted_buffers(checkpoint, old)

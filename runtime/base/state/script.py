@@ -146,5 +146,8 @@ class ScriptSetup:
     implicit: Collection[str] = ()
     """The objects that Holdfast has found by itself. A checkpoint omits them while their state is empty."""
     modules: Mapping[str, torch.nn.Module] = field(default_factory=dict)
+    split_tensors: Collection[str] = ()
+    split_modules: Collection[str] = ()
+    """With a Trainer's `model`, the names of the tensors, and of the modules with extra state, in all of its layers."""
     optimizers: Mapping[str, int] = field(default_factory=lambda: {OPTIMIZER: 0})
     """The number of groups of each optimizer. 0 stands for all of the owner's."""

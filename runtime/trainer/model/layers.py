@@ -8,12 +8,13 @@ parameter that several layers use appears in each under its first name, which ma
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from torch import nn
 
 from ...base.state.extra_state import extra_state_of, load_extra_state
+from .components import UnusedTensors
 from .traced_layout import ModelParts, Trace, join
 
 
@@ -40,42 +41,39 @@ class _ExtraState(ModelLayer):
         load_extra_state(self._real[0], state)
 
 
-def make_layers(parts: ModelParts, traces: Iterable[Trace]) -> list[ModelLayer]:
-    """Return one module per layer. `traces` are the traces for training and for evaluation."""
-    traces = list(traces)
-    users = _users(parts, traces)
+def users_of(parts: ModelParts, traces: Sequence[Trace]) -> dict[str, frozenset[int]]:
+    """Map each tensor to the layers that have it. `traces` are the traces for training and for evaluation."""
+    unused = UnusedTensors(parts, traces[0].calls)
+    return {
+        name: frozenset(layer for trace in traces for layer in trace.users.get(name, ())) or unused.layers_of(name)
+        for name in (*parts.parameters, *parts.buffers)
+    }
+
+
+def make_layers(parts: ModelParts, trace: Trace) -> list[ModelLayer]:
+    """Return one module per layer. The `users` of `trace` are those of users_of()."""
+    users = trace.users
+    unused = UnusedTensors(parts, trace.calls)
     own: dict[str, set[int]] = {}  # module path -> layers that use its own tensors
     below: dict[str, set[int]] = {}  # the same, including submodules; contains -1 if something in it is an alias
     for path, module in reversed(parts.modules.items()):
         names = [parts.parameter_names[id(p)] for p in module._parameters.values() if p is not None]
         names += [join(path, key) for key in module._buffers if join(path, key) in parts.buffers]
         own[path] = {layer for name in names for layer in users[name]}
-        if _has_extra_state(module) and not own[path]:
-            own[path] = {_nearest_layer(path, traces[0])}
+        if has_extra_state(module) and not own[path]:
+            own[path] = {min(unused.layers_of(path))}
         aliased = any(
             p is not None and parts.parameter_names[id(p)] != join(path, key) for key, p in module._parameters.items()
         )
         aliased |= any(m is not None and parts.paths[id(m)] != join(path, key) for key, m in module._modules.items())
         children = [below[join(path, key)] for key in module._modules if join(path, key) in below]
         below[path] = own[path].union(*children, {-1} if aliased else ())
-    blocks = ["", *traces[0].calls, ""]
+    blocks = ["", *trace.calls, ""]
     return [_view(parts, "", layer, block, users, own, below) for layer, block in enumerate(blocks)]
 
 
-def _users(parts: ModelParts, traces: list[Trace]) -> dict[str, set[int]]:
-    """Map each tensor to the layers that use it. An unused tensor is still state, so it goes to its nearest layer."""
-    return {
-        name: {layer for trace in traces for layer in trace.users.get(name, ())} or {_nearest_layer(name, traces[0])}
-        for name in (*parts.parameters, *parts.buffers)
-    }
-
-
-def _nearest_layer(name: str, trace: Trace) -> int:
-    inside = (layer for layer, block in enumerate(trace.calls, 1) if f"{name}.".startswith(f"{block}."))
-    return next(inside, 0)
-
-
-def _has_extra_state(module: nn.Module) -> bool:
+def has_extra_state(module: nn.Module) -> bool:
+    """Whether the module defines get_extra_state()."""
     return type(module).get_extra_state is not nn.Module.get_extra_state
 
 
@@ -84,12 +82,12 @@ def _view(
     path: str,
     layer: int,
     block: str,
-    users: Mapping[str, set[int]],
+    users: Mapping[str, frozenset[int]],
     own: Mapping[str, set[int]],
     below: Mapping[str, set[int]],
 ) -> ModelLayer:
     real = parts.modules[path]
-    shell = _ExtraState(block, real) if _has_extra_state(real) and layer == min(own[path]) else ModelLayer(block)
+    shell = _ExtraState(block, real) if has_extra_state(real) and layer == min(own[path]) else ModelLayer(block)
     for key, parameter in real._parameters.items():
         if layer in users.get(join(path, key), ()):
             shell._parameters[key] = parameter

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
@@ -37,9 +38,13 @@ class Objective:
         taken = inspect.signature(model.forward).parameters
         self._named = set(taken)
         any_keyword = any(parameter.kind is parameter.VAR_KEYWORD for parameter in taken.values())
-        # A transformers model fills a key-value cache by default, which training never reads.
+        # A transformers model fills a key-value cache by default, which training never reads. With a cache, it also
+        # lets packed documents attend to each other.
         caches = getattr(getattr(model, "config", None), "use_cache", None) is True
         self._defaults = {"use_cache": False} if caches and (any_keyword or "use_cache" in taken) else {}
+        configs = (vars(module).get("config") for module in model.modules())
+        caching = {id(config): config for config in configs if getattr(config, "use_cache", None) is True}
+        self._caching = [config for config in caching.values() if hasattr(config, "to_json_string")]
 
     def prepare(self, batch: tuple[Any, Any], device: torch.device) -> Callable[[], Scored]:
         """Return a function that runs a copy of `batch`: a model may modify its input, and a step may be repeated."""
@@ -63,7 +68,8 @@ class Objective:
         return lambda: self._score(args, kwargs, target)
 
     def _score(self, args: tuple[Any, ...], kwargs: dict[str, Any], target: Any) -> Scored:
-        output = self._model(*args, **kwargs)
+        with _without_caches(self._caching):
+            output = self._model(*args, **kwargs)
         loss = _own_loss(output) if self._loss is None else self._loss(output, target)
         with torch.no_grad():
             return Scored(loss, None if self._metrics is None else self._metrics(output, target), target)
@@ -72,6 +78,28 @@ class Objective:
     def uses_own_loss(self) -> bool:
         """Whether the loss is the one that the model returns."""
         return self._loss is None
+
+
+def form_of(batch: Any) -> Hashable:
+    """Return the fields of a microbatch, without their sizes. A model may take another path for other fields."""
+    if isinstance(batch, Mapping):
+        return frozenset((name, form_of(value)) for name, value in batch.items() if value is not None)
+    if isinstance(batch, (tuple, list)):
+        return frozenset((index, form) for index, value in enumerate(batch) if (form := form_of(value)) != ())
+    return None if batch is None else ()
+
+
+@contextmanager
+def _without_caches(configs: Sequence[Any]) -> Iterator[None]:
+    """Turn off the cache of each component, which the keyword of a wrapper or composite model may not reach."""
+    before = [config.use_cache for config in configs]
+    try:
+        for config in configs:
+            config.use_cache = False
+        yield
+    finally:
+        for config, value in zip(configs, before, strict=True):
+            config.use_cache = value
 
 
 def _own_loss(output: Any) -> torch.Tensor:

@@ -7,7 +7,10 @@ each process fills from its own trace of the model, so nothing that another rank
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Iterator, Mapping, MutableMapping
+import sys
+from abc import ABCMeta
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
 from typing import Any, Final
 
 import torch
@@ -77,6 +80,16 @@ def _build(kind: Any, items: list[tuple[Any, Any]]) -> Any:
     return built
 
 
+def container_types(python_modules: Iterable[str]) -> dict[str, type]:
+    """Return the containers that untraced code may return: Python's, torch's, and those that these modules name."""
+    spaces = [
+        vars(sys.modules[name]) for name in ("torch.return_types", *sorted(python_modules)) if name in sys.modules
+    ]
+    classes = [value for space in spaces for value in space.values() if type(value) in (type, ABCMeta)]
+    named = [kind for kind in classes if issubclass(kind, tuple) or dataclasses.is_dataclass(kind)]
+    return {kind.__qualname__: kind for kind in (*named, tuple, list, dict, OrderedDict, slice, torch.Size)}
+
+
 def describe(value: Any, slot: str, types: dict[str, type], leaf: Callable[[Any, str], Description]) -> Description:
     """`value` as JSON.
 
@@ -91,7 +104,7 @@ def describe(value: Any, slot: str, types: dict[str, type], leaf: Callable[[Any,
     if items is None:
         return leaf(value, slot)
     name = type(value).__qualname__
-    types.setdefault(name, type(value))
+    types[name] = type(value)
     keys = [describe(key, slot, types, leaf) for key, _ in items]
     return {"type": name, "keys": keys, "items": [describe(item, f"{slot}.{key}", types, leaf) for key, item in items]}
 

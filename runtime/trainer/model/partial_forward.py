@@ -78,6 +78,16 @@ def version(tensor: torch.Tensor) -> int:
     return 0 if tensor.is_inference() else tensor._version
 
 
+def memory_of(tensor: torch.Tensor) -> int:
+    """Return a number that is equal for a tensor and its views."""
+    return tensor.untyped_storage()._cdata if tensor.layout is torch.strided else id(tensor)
+
+
+def autograd_clock() -> int:
+    """Return the sequence number of this thread's next autograd node."""
+    return torch._C._autograd._get_sequence_nr()
+
+
 class Recording(TorchFunctionMode):
     """One forward of one microbatch. Subclasses decide what happens at the start of each layer."""
 
@@ -91,8 +101,8 @@ class Recording(TorchFunctionMode):
         self.received: Mapping[Key, torch.Tensor] = {}
         self.values: dict[Key, torch.Tensor] = {}
         """Results of numbered operations whose values are available on this stage."""
-        self.count = 0
-        """Numbered operations so far."""
+        self.names: list[str] = []
+        """The numbered operations that have ended."""
         self.in_block = False
         self.keys: dict[int, Key] = {}
         self.objects: dict[Key, torch.Tensor] = {}
@@ -101,6 +111,11 @@ class Recording(TorchFunctionMode):
         self.buffer_names = {id(module._buffers[key]): name for name, (module, key) in parts.buffers.items()}
         self._held = [module._buffers[key] for module, key in parts.buffers.values()]
         """Keeps tensors alive while their id is used as a key."""
+
+    @property
+    def count(self) -> int:
+        """The number of the current or next numbered operation."""
+        return len(self.names)
 
     # ---- for subclasses -----------------------------------------------------------------------------
 
@@ -115,6 +130,13 @@ class Recording(TorchFunctionMode):
     def call_block(self, path: str, forward: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         """Handle the model's call of a block."""
         raise NotImplementedError
+
+    def reading(self, tensors: list[torch.Tensor]) -> None:
+        """Called before each numbered operation outside of blocks, with the tensors whose values it reads."""
+
+    def replay(self, done: effects.Effects, arguments: Sequence[Any]) -> None:
+        """Apply the side effects of a skipped block."""
+        effects.replay(self.parts, done, arguments, UNKNOWN)
 
     def unnumbered(self, name: str, call: Callable[[], Any], tensors: list[torch.Tensor]) -> Any:
         """Run an operation that depends only on the batch."""
@@ -165,6 +187,7 @@ class Recording(TorchFunctionMode):
             result = self.unnumbered(name, lambda: func(*args, **keywords), tensors)
             # The result would inherit the strides of its argument, which is a placeholder on some stages.
             return result.contiguous() if _LIKE_FIRST.fullmatch(name) and args and self.is_tracked(args[0]) else result
+        self.reading(tensors)
         read = {id(tensor) for tensor in tensors}
 
         def compute() -> tuple[Any, effects.Effects]:
@@ -180,8 +203,10 @@ class Recording(TorchFunctionMode):
 
     # ---- numbered operations ------------------------------------------------------------------------
 
-    def block_operation(self, path: str, run: Callable[..., Any], args: Any, kwargs: Any, *, hooks: bool) -> Any:
-        """Run or skip the call of a block; `run` is called with its arguments."""
+    def block_operation(
+        self, path: str, run: Callable[..., Any], args: Any, kwargs: Any, *, hooks: bool, attributes: effects.Places
+    ) -> Any:
+        """Run or skip the call of a block. `run` is called with its arguments, and may add to the `attributes`."""
         arguments = [*args, *kwargs.values()]
 
         def compute() -> tuple[Any, effects.Effects]:
@@ -192,12 +217,12 @@ class Recording(TorchFunctionMode):
                     result = run(*given[0], **given[1])
             finally:
                 self.in_block = False
-            done["attributes"] = effects.read_attributes(self.parts, self.trace.attributes.get(self.layer, ()))
+            done["attributes"] = effects.read_attributes(self.parts, attributes)
             return result, done
 
         result, done = self.operation(f"block {path}", compute, arguments, always_new=True)
         if self.layer < self.first:
-            effects.replay(self.parts, done, arguments, UNKNOWN)
+            self.replay(done, arguments)
         return result
 
     def operation(
@@ -210,12 +235,20 @@ class Recording(TorchFunctionMode):
         plain = [tensor for tensor in tensors_in(arguments) if not self.is_tracked(tensor)]
         plain += [base for tensor in plain if (base := tensor._base) is not None and not self.is_tracked(base)]
         skipped = self.layer < self.first
-        found = self._rebuild(plain, arguments) if skipped else self._compute(compute, plain, arguments, always_new)
-        self.count += 1
+        if skipped:
+            found = self._rebuild(name, plain, arguments)
+        else:
+            found = self._compute(name, compute, plain, arguments, always_new)
+        self.names.append(name)
         return found
 
     def _compute(
-        self, compute: Callable[[], Any], plain: list[torch.Tensor], arguments: Sequence[Any], always_new: bool
+        self,
+        name: str,
+        compute: Callable[[], Any],
+        plain: list[torch.Tensor],
+        arguments: Sequence[Any],
+        always_new: bool,
     ) -> tuple[Any, effects.Effects]:
         passed = [self.values.get(self.keys.get(id(tensor), ""), tensor) for tensor in tensors_in(arguments)]
         versions = {id(tensor): version(tensor) for tensor in (*passed, *plain)}
@@ -232,7 +265,7 @@ class Recording(TorchFunctionMode):
             self.track(f"{self.count}:written.{index}", plain[index], plain[index])
         leaf = partial(self._describe, plain, arguments)
         note = [describe(part, slot, self.trace.types, leaf) for slot, part in (("result", result), ("effects", done))]
-        self.notes.append([*note, written])
+        self.notes.append([name, *note, written])
         return result, done
 
     def _describe(self, plain: list[torch.Tensor], arguments: Sequence[Any], value: Any, slot: str) -> Description:
@@ -257,8 +290,13 @@ class Recording(TorchFunctionMode):
             self.keys[id(value)], self.values[key] = key, value
             self._held.append(value)
 
-    def _rebuild(self, plain: list[torch.Tensor], arguments: Sequence[Any]) -> tuple[Any, effects.Effects]:
-        result, done, written = self.notes[self.count]
+    def _rebuild(self, name: str, plain: list[torch.Tensor], arguments: Sequence[Any]) -> tuple[Any, effects.Effects]:
+        if self.count == len(self.notes) or self.notes[self.count][0] != name:
+            self.refuse(
+                f"in layer {self.layer} it runs {name}, unlike on the stage that has this layer; the forward may "
+                "depend only on the batch, the weights and random numbers"
+            )
+        _, result, done, written = self.notes[self.count]
         for index in written:
             value = self.received.get(key := f"{self.count}:written.{index}")
             if value is not None and not in_autograd_function():
@@ -269,7 +307,7 @@ class Recording(TorchFunctionMode):
         try:
             return rebuild(result, self.trace.types, leaf), rebuild(done, self.trace.types, leaf)
         except KeyError as error:
-            self.refuse(f"{self.trace.operations[self.count]} returns a {error}, unlike for the first microbatch")
+            self.refuse(f"{name} returns a {error}, unlike for the traced microbatch")
 
     def _rebuild_leaf(self, plain: list[torch.Tensor], arguments: Sequence[Any], description: list[Any]) -> Any:
         match description:

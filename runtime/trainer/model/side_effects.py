@@ -7,7 +7,7 @@ object that it is passed. The trace refuses a tensor that leaves a block in any 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, MutableMapping, Sequence
+from collections.abc import Callable, Collection, Iterator, MutableMapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -15,9 +15,12 @@ from typing import Any
 import torch
 from torch import nn
 
+from .nested_tensors import SCALARS, tensors_in
 from .traced_layout import ModelParts
 
 Effects = dict[str, Any]
+Places = Collection[tuple[str, str]]
+"""Attributes of modules, as (module path, name)."""
 
 
 class ObservingHook(partial[None]):
@@ -65,8 +68,29 @@ def _containers(arguments: Sequence[Any]) -> Iterator[tuple[int, MutableMapping[
             yield index, vars(value)
 
 
-def read_attributes(parts: ModelParts, attributes: Iterable[tuple[str, str]]) -> dict[tuple[str, str], Any]:
-    """Return the current values of the `attributes`, given as (module path, name), that exist."""
+def noting_attributes(
+    parts: ModelParts, block: str, forward: Callable[..., Any], found: list[tuple[str, str]]
+) -> Callable[..., Any]:
+    """Wrap a block's `forward`, so that it adds the attributes that it sets to `found`."""
+    modules = [*parts.inner[block], *parts.outer]
+
+    def run(*args: Any, **kwargs: Any) -> Any:
+        before = [dict(vars(module)) for module in modules]
+        result = forward(*args, **kwargs)
+        changed = [
+            (parts.paths[id(module)], name)
+            for module, old in zip(modules, before, strict=True)
+            for name, value in vars(module).items()
+            if old.get(name, old) is not value and (isinstance(value, SCALARS) or any(True for _ in tensors_in(value)))
+        ]
+        found.extend(place for place in changed if place not in found)
+        return result
+
+    return run
+
+
+def read_attributes(parts: ModelParts, attributes: Places) -> dict[tuple[str, str], Any]:
+    """Return the current values of those `attributes` that exist."""
     held = {(path, name): vars(parts.modules[path]) for path, name in attributes}
     return {place: values[place[1]] for place, values in held.items() if place[1] in values}
 

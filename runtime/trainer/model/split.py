@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import hashlib
 import warnings
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import islice
 from typing import Any, Final, Protocol
 
 import torch
@@ -22,18 +23,19 @@ from ..layers.state import ModelState, is_out_of_memory, one_line
 from ..parallel.tensor_group import TensorGroup
 from ..parameters.registered import missing_from, tensors_of
 from .blocks import SplitAt, find_blocks
-from .layers import make_layers
-from .loss import Objective, Scored
+from .layers import make_layers, users_of
+from .loss import Objective, Scored, form_of
 from .loss_terms import StepTargets, as_sum, is_only_term
 from .partial_model_guard import install_guard, remove_hooks, take_over
 from .saved_names import SavedNames, observe_names, refusing_other_state
 from .slices.model import SlicedModel
-from .stage import StageForward, StageSpan
+from .stage import HostedWeights, StageForward, StageSpan
 from .traced_layout import ModelParts, Trace, join
 from .tracing import trace_model
 from .weight_residency import Weights, is_partial
 
 Batch = tuple[Any, Any]
+_SAMPLES_MAX: Final = 16
 _OTHER_TERMS: Final = (
     "the model's loss was one cross-entropy for the first microbatch and has other terms now, which Trainer cannot "
     "weight correctly: compute every term for every microbatch, or pass loss="
@@ -89,9 +91,9 @@ class SplitModel:
     """The script's model on one rank. Its parameters are placeholders until host() is called."""
 
     def __init__(
-        self, config: ModelOptions, device: torch.device, sample: Batch, group: TensorGroup | None = None
+        self, config: ModelOptions, device: torch.device, samples: Iterable[Batch], group: TensorGroup | None = None
     ) -> None:
-        """Trace the model on `sample`, its first microbatch. Raises ConfigError if it cannot be split."""
+        """Trace the model on one of `samples`, its first microbatches. Raises ConfigError if it cannot be split."""
         assert config.model is not None
         self.module = model = config.model
         _check(model)
@@ -107,16 +109,21 @@ class SplitModel:
         self._training = [module for module in model.modules() if module.training]
         self._owned: dict[int, dict[int, nn.Parameter]] = {}
         self.sliced = SlicedModel(self.parts, config.tensor_plan, group, device) if group and group.slices > 1 else None
-        modes = (True,) if config.validation is None else (True, False)
-        self._traces = {train: self._trace(config, sample, train) for train in modes}
+        self._resident = config.zero != 3
+        sample, trace = self._widest_trace(config, samples)
+        self._traces = {True: trace}
+        if config.validation is not None:
+            self._traces[False] = self._trace(config, sample, train=False)
         self.set_mode(train=True)
-        self.trace = trace = self._traces[True]
         if any(other.calls != trace.calls for other in self._traces.values()):
             raise ConfigError(f"cannot split {type(model).__name__}: it calls different blocks in evaluation mode")
         if self.sliced is not None:
             self.sliced.decide(config.autocast)
         self.weights.divide(self.sliced.slicings if self.sliced is not None else {}, on_demand=config.zero == 3)
-        self.layers = make_layers(self.parts, self._traces.values())
+        users = users_of(self.parts, [*self._traces.values()])
+        self._traces = {train: replace(found, users=users) for train, found in self._traces.items()}
+        self.trace = self._traces[True]
+        self.layers = make_layers(self.parts, self.trace)
         for name in missing_from([*self.layers], model):
             raise ConfigError(f"cannot initialise, snapshot or save {name}: none of the model's layers has it")
         regions = [region.path for region in self.sliced.regions] if self.sliced is not None else []
@@ -126,7 +133,17 @@ class SplitModel:
         """Metadata that lets a checkpoint be exported under the model's own tensor names."""
         self.guard = install_guard(self.parts, self.layers)
 
-    def _trace(self, config: ModelOptions, sample: Batch, train: bool) -> Trace:
+    def _widest_trace(self, config: ModelOptions, samples: Iterable[Batch]) -> tuple[Batch, Trace]:
+        """Find the microbatch that uses the most weights. Each form is traced once, until one uses all of them."""
+        traced: dict[Hashable, tuple[Batch, Trace]] = {}
+        for sample in islice(samples, _SAMPLES_MAX):
+            if (form := form_of(sample)) not in traced:
+                traced[form] = sample, self._trace(config, sample, train=True)
+                if self.parts.parameters.keys() <= traced[form][1].users.keys():
+                    break
+        return max(traced.values(), key=lambda pair: len(pair[1].users))
+
+    def _trace(self, config: ModelOptions, sample: Batch, *, train: bool) -> Trace:
         self.set_mode(train=train)
         cast = torch.autocast(self._device.type, dtype=config.autocast, enabled=config.autocast is not None)
         forward = self._objective.prepare(sample, self._device)
@@ -134,7 +151,8 @@ class SplitModel:
         try:
             with torch.set_grad_enabled(train), cast, flow.watching() if flow else nullcontext():
                 check = refusing_other_state(self.parts, self._saved)
-                return trace_model(self.parts, forward, self._device, flow.operation if flow else None, check)
+                trace = trace_model(self.parts, forward, self._device, flow.operation if flow else None, check)
+                return replace(trace, form=form_of(sample))
         except (RuntimeError, ValueError, IndexError, TypeError) as error:
             if is_out_of_memory(error) or is_device_error(error):
                 raise
@@ -179,8 +197,11 @@ class SplitModel:
             The tensors for the next stage, the loss if this is the last stage, and the seconds spent in each layer.
         """
         scale = None if targets is None else partial(targets.scaled, batch=batch[0])
-        stage = StageForward(self.parts, self._traces[train], self._device, span, self._owned, inputs, scale)
-        outputs, scored = stage.run(self._objective.prepare(batch, self._device))
+        trace = self._traces[train]
+        weights = HostedWeights(self._owned, self._resident)
+        off_trace = form_of(batch) != trace.form
+        stage = StageForward(self.parts, trace, self._device, span, weights, off_trace=off_trace, scale=scale)
+        outputs, scored = stage.run(partial(self._objective.prepare, batch, self._device), inputs)
         if scored is not None and self._objective.uses_own_loss and self.trace.one_term:
             if not is_only_term(stage.entropies, scored.loss):
                 warnings.warn(_OTHER_TERMS, stacklevel=1)

@@ -4,12 +4,12 @@
     layer 1 .. N   one call of a block, and the code up to the next call
     layer N + 1    everything after the last call, with the loss and the metrics
 
-A trace contains no tensors. It depends only on the model's code and the first microbatch, so it is equal on all ranks.
+A trace contains no tensors. It depends only on the model's code and one microbatch, so it is equal on all ranks.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Hashable, Mapping
 from dataclasses import dataclass, field
 
 from torch import Tensor, nn
@@ -18,6 +18,11 @@ from ..parameters.registered import buffer_places
 
 Key = str
 """Names a tensor that a recorded operation produced: the operation's number, then the place in its result."""
+
+
+def operation_of(key: Key) -> int:
+    """Return the number of the operation that produced a tensor."""
+    return int(key.partition(":")[0])
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,10 +35,18 @@ class Trace:
     """Names of the recorded operations before the last layer, in order."""
     live: tuple[tuple[Key, ...], ...] = ()
     """By layer: the tensors that earlier layers produce and that this layer or a later one uses."""
+    made: frozenset[Key] = frozenset()
+    """All tensors that the recorded operations produce."""
+    crossing: frozenset[int] = frozenset()
+    """The operations that produce a `live` tensor."""
+    form: Hashable = ()
+    """The fields of the traced microbatch."""
     users: Mapping[str, frozenset[int]] = field(default_factory=dict)
     """Name of a parameter or persistent buffer -> the layers that use it."""
     attributes: Mapping[int, tuple[tuple[str, str], ...]] = field(default_factory=dict)
     """Layer -> (module path, attribute) that its block sets, such as an auxiliary loss."""
+    untraced_attributes: dict[str, list[tuple[str, str]]] = field(default_factory=dict)
+    """The same by path, for calls that have no layer of their own. It is filled in as they happen."""
     replays_hooks: bool = False
     """Whether a tensor that a forward hook collected inside a block is used later, as router logits are."""
     types: dict[str, type] = field(default_factory=dict)

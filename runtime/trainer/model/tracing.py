@@ -24,9 +24,10 @@ from holdfast.proto.planning.memory import LOOKUP_COST
 
 from ...base.device import rng
 from .loss_terms import MeanEntropy, is_only_term
-from .nested_tensors import SCALARS, tensors_in
-from .partial_forward import Recording, checkpoint_region, operands, operation_name, version
-from .traced_layout import Key, ModelParts, Trace
+from .nested_tensors import container_types, tensors_in
+from .partial_forward import Recording, autograd_clock, checkpoint_region, memory_of, operands, operation_name, version
+from .side_effects import noting_attributes
+from .traced_layout import Key, ModelParts, Trace, operation_of
 
 Watch = Callable[[str, list[torch.Tensor], list[torch.Tensor]], None]
 """Receives each operation's name, the tensors that it read, and inside a block those that it made or modified."""
@@ -41,7 +42,7 @@ def trace_model(
     watch: Watch | None,
     check: AbstractContextManager[None],
 ) -> Trace:
-    """Trace `forward`, which calls the model and the loss on the first microbatch, inside the context `check`.
+    """Trace `forward`, which calls the model and the loss on one microbatch, inside the context `check`.
 
     Raises:
         ConfigError: The forward cannot be split; the message names the reason.
@@ -148,7 +149,8 @@ class _Tracer(Recording):
     def __init__(self, parts: ModelParts, device: torch.device, watch: Watch | None) -> None:
         self.watch: Watch = watch or (lambda name, read, made: None)
         self._attributes: dict[int, tuple[tuple[str, str], ...]] = {}
-        super().__init__(parts, Trace(attributes=self._attributes), device)
+        types = container_types({type(module).__module__ for module in parts.modules.values()})
+        super().__init__(parts, Trace(attributes=self._attributes, types=types), device)
         self.phase = 1
         self.hidden = WeakIdKeyDictionary()
         """Tensors computed inside a block -> the phase of that call."""
@@ -166,7 +168,7 @@ class _Tracer(Recording):
         self._nodes = [0]
         """Autograd's sequence number at the start of each phase."""
         self._functions: list[tuple[int, int, str]] = []
-        self._weight_memory = {name: _memory(parameter) for name, parameter in parts.parameters.items()}
+        self._weight_memory = {name: memory_of(parameter) for name, parameter in parts.parameters.items()}
         self._weight_writes: set[tuple[int, int]] = set()
         self._entropies: list[MeanEntropy] = []
         """The mean cross-entropies since the latest call of a block."""
@@ -196,7 +198,7 @@ class _Tracer(Recording):
                 self.refuse(f"its forward changes the buffer {name}, which several layers use")
         for name, parameter in self.parts.parameters.items():
             writes = any((phase, parameter.numel()) in self._weight_writes for phase in self._users.get(name, ()))
-            if len(trace.users.get(name, ())) > 1 and (writes or _memory(parameter) != self._weight_memory[name]):
+            if len(trace.users.get(name, ())) > 1 and (writes or memory_of(parameter) != self._weight_memory[name]):
                 self.refuse(f"its forward changes the parameter {name}, which several layers use")
         self._check_aliases(trace)
         return trace
@@ -215,6 +217,8 @@ class _Tracer(Recording):
             calls=tuple(self._calls),
             operations=tuple(name for name, phase in self._operations if phase < self.phase),
             live=live,
+            made=frozenset(self._born),
+            crossing=frozenset(operation_of(key) for keys in live for key in keys),
             users=users,
             replays_hooks=any(":effects.hooks." in key for key in spans),
             costs=self._costs(users),
@@ -237,7 +241,7 @@ class _Tracer(Recording):
             versions = self._versions[2 * layer - 2 if layer < trace.layers - 1 else -1]
             changed = {key for key in trace.live[layer] if version(self.objects[key]) != versions[key]}
             for one, other in combinations(trace.live[layer], 2) if changed else ():
-                if one in changed and _memory(self.objects[one]) == _memory(self.objects[other]):
+                if one in changed and memory_of(self.objects[one]) == memory_of(self.objects[other]):
                     self.refuse(
                         f"a tensor is modified in place in layer {layer} or later while a view of it is also in use"
                     )
@@ -248,7 +252,7 @@ class _Tracer(Recording):
         self.phase += 1
         self._entropies.clear()
         self._versions.append({key: version(tensor) for key, tensor in self.objects.items()})
-        self._nodes.append(torch._C._autograd._get_sequence_nr())
+        self._nodes.append(autograd_clock())
 
     def call_block(self, path: str, forward: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         """Run a block, and record what it uses and modifies."""
@@ -259,24 +263,18 @@ class _Tracer(Recording):
             self.use(parameter)
         for buffer in self.parts.blocks[path].buffers():
             self.use(buffer)
-        modules = [*self.parts.inner[path], *self.parts.outer]
 
         def run(*given: Any, **named: Any) -> Any:
-            before = [dict(vars(module)) for module in modules]
             with _saving_nothing(), _InsideBlock(self):
                 result = forward(*given, **named)
-            self._attributes[self.layer] = tuple(
-                (self.parts.paths[id(module)], name)
-                for module, old in zip(modules, before, strict=True)
-                for name, value in vars(module).items()
-                if old.get(name, old) is not value
-                and (isinstance(value, SCALARS) or any(True for _ in tensors_in(value)))
-            )
             for tensor in tensors_in(result):
                 self.use(tensor)
             return result
 
-        result = self.block_operation(path, run, args, kwargs, hooks=True)
+        attributes: list[tuple[str, str]] = []
+        noting = noting_attributes(self.parts, path, run, attributes)
+        result = self.block_operation(path, noting, args, kwargs, hooks=True, attributes=attributes)
+        self._attributes[self.layer] = tuple(attributes)
         self._next_phase()
         return result
 
@@ -312,7 +310,7 @@ class _Tracer(Recording):
     def note_writes(self, tensors: list[torch.Tensor], versions: list[int]) -> None:
         """Record in-place changes of weights. All weights share memory here, so only their sizes identify them."""
         for tensor, before in zip(tensors, versions, strict=True):
-            if version(tensor) != before and _memory(tensor) in self._weight_memory.values():
+            if version(tensor) != before and memory_of(tensor) in self._weight_memory.values():
                 self._weight_writes.add((self.phase, tensor.numel()))
 
     def track(self, key: Key, handed: torch.Tensor, value: torch.Tensor | None) -> None:
@@ -320,7 +318,7 @@ class _Tracer(Recording):
         super().track(key, handed, value)
         self._born[key] = self.phase
         if ":written." in key:
-            self._written.add(_memory(handed))
+            self._written.add(memory_of(handed))
 
     def undescribable(self, value: Any, slot: str) -> None:
         """Record a result that cannot be sent to another stage."""
@@ -353,9 +351,5 @@ class _Tracer(Recording):
         if tensor.grad_fn is not None:
             made = sum(start <= tensor.grad_fn._sequence_nr() for start in self._nodes)
             self._functions.append((made, self.phase, tensor.grad_fn.name()))
-        if self._written and _memory(tensor) in self._written:
+        if self._written and memory_of(tensor) in self._written:
             self._problems.append((0, "a tensor is written to between blocks while an older view of it is in use"))
-
-
-def _memory(tensor: torch.Tensor) -> int:
-    return tensor.untyped_storage()._cdata if tensor.layout is torch.strided else id(tensor)
