@@ -1,8 +1,9 @@
 """Checkpoints and run folders that earlier releases wrote still open with the values that those jobs had.
 
 Each folder in stored/ was written by the commit that it is named after, running stored/train.py with one injected kill.
-a6affdf6-loop comes from stored/loop.py instead, 526d1601-divided from stored/divided.py, and e2393a22-protect from
-stored/frameworks.py, stored/preempted.py and stored/stream.py. tests/interop/test_stream_anchors.py resumes the last.
+a6affdf6-loop comes from stored/loop.py instead, 526d1601-divided from stored/divided.py, e2393a22-towers from
+stored/towers.py, and e2393a22-protect from stored/frameworks.py, stored/preempted.py and stored/stream.py.
+tests/interop/test_stream_anchors.py resumes the last.
 `bucket` holds the objects that it wrote to S3. Only the host name and absolute paths in the event records were
 replaced. Never regenerate them; add a folder instead.
 """
@@ -67,6 +68,16 @@ def test_ranks_that_divide_a_model_resume_from_a_stored_checkpoint_as_the_old_re
     first, second = (json.loads((tmp_path / f"weights-{rank}.json").read_text()) for rank in (0, 1))
     then = expected(job)["weights"]["6"]
     assert first | second == {name: pytest.approx(values, abs=1e-6) for name, values in then.items()}
+
+
+@pytest.mark.job
+def test_a_model_resumes_although_the_old_release_kept_its_unused_blocks_in_another_layer(tmp_path):
+    job = STORED / "e2393a22-towers"
+    resume(job / "step-00000004", tmp_path, "--log-dir", "run", STORED / "towers.py", "6")
+    events = map(json.loads, (tmp_path / "run" / "events.jsonl").read_text().splitlines())
+    assert [event["resume_step"] for event in events if event["event"] == "formed"] == [4]
+    weights = json.loads((tmp_path / "weights.json").read_text())
+    assert weights == {name: pytest.approx(values, abs=1e-6) for name, values in expected(job).items()}
 
 
 @pytest.mark.job

@@ -22,6 +22,7 @@ HELPERS = Path(__file__).resolve().parents[1] / "support"
 
 
 SCRIPT = HELPERS / "scripts" / "modeljob.py"
+IN_CI = (*zoo.NAMES[:3], "qwen3_vl")
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -34,7 +35,7 @@ def shared_imports():
 
 @pytest.fixture(scope="module")
 def alone(tmp_path_factory):
-    names = zoo.NAMES if LONG else dict.fromkeys((*zoo.NAMES[:3], "llama"))
+    names = (*zoo.NAMES, "qwen3_vl") if LONG else IN_CI
     return jobs.reference(tmp_path_factory.mktemp("alone"), SCRIPT, *names, "--save-at", "2")
 
 
@@ -55,7 +56,7 @@ def assert_equal(found, expected):
 @pytest.mark.parametrize(
     "names",
     [
-        zoo.NAMES[:3],
+        IN_CI,
         pytest.param(zoo.NAMES[3:6], marks=pytest.mark.long),
         pytest.param(zoo.NAMES[6:], marks=pytest.mark.long),
     ],
@@ -100,6 +101,30 @@ def test_saved_and_exported_weights_load_in_transformers_and_a_checkpoint_resume
     assert second.code == 0, second.err
     assert_equal(weights(second, "llama"), weights(alone, "llama"))
     assert history(second, "llama") == history(alone, "llama")
+
+
+@pytest.mark.slow("two jobs that import transformers")
+def test_mixed_batches_keep_their_bits_with_zero3_and_a_checkpoint_resumes_in_other_layers(alone, tmp_path):
+    run = tmp_path / "checkpoints"
+    arguments = ("qwen3_vl", "--options", json.dumps({"zero": 3}))
+    options = ("--checkpoint-dir", str(run), "--checkpoint-every", "3")
+    first = jobs.job(tmp_path / "first", 2, SCRIPT, *arguments, options=options, faults=["rank=1,step=2,at=scatter"])
+    assert first.code == 0, first.err
+    assert sum(first.started().values()) == 3
+    assert_equal(weights(first, "qwen3_vl"), weights(alone, "qwen3_vl"))
+    assert history(first, "qwen3_vl") == history(alone, "qwen3_vl")
+
+    # The layers' numbers seed the dropout, so the text blocks must keep theirs for the same bits.
+    blocks = [
+        "model.visual.patch_embed",
+        "model.visual.blocks.0",
+        "model.visual.blocks.2",
+        "model.language_model.layers",
+    ]
+    arguments = ("qwen3_vl", "--options", json.dumps({"split_at": blocks}))
+    second = jobs.job(tmp_path / "second", 2, SCRIPT, *arguments, options=("--resume", str(run / "step-00000003")))
+    assert second.code == 0, second.err
+    assert_equal(weights(second, "qwen3_vl"), weights(alone, "qwen3_vl"))
 
 
 @pytest.mark.long

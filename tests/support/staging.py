@@ -49,7 +49,9 @@ class Pipeline:
         for first, end in pairwise([*(range(layers) if cuts is None else cuts), layers]):
             part, config = split(model, sample, **options) if first else (part, self.config)
             state = LayerBuilder(config, part.layers, part, CPU).build(range(first, end), filled=True, first=False)
-            self.stages.append((part, state, StageSpan(range(layers), first, end - 1, seed, config.checkpoint_activations)))
+            self.stages.append(
+                (part, state, StageSpan(range(layers), first, end - 1, seed, config.checkpoint_activations))
+            )
         self.sent = []
         """The tensors that each stage has sent for the latest microbatch."""
 

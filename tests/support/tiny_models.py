@@ -20,13 +20,13 @@ from support.small_configs import SMALL
 
 CAUSAL = modeling_auto.MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
 IMAGE_TEXT = modeling_auto.MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING_NAMES
-PARAMETERS_MAX = 8_000_000
+PARAMETERS_MAX = 12_000_000
 IMAGE_TOKEN = zoo.VOCABULARY
 SIDE, PATCH = 16, 4
 _SIZES = {
     32: """out_hidden_size projection_dim projector_hidden_size text_hidden_size output_channels encoder_hidden_size
         image_text_hidden_size decoder_hidden_size output_dim output_proj_dims projection_hidden_size hidden_dim
-        projector_input_dim projector_output_dim vision_output_dim vision_hidden_size mm_embed_dim projection_hidden_dim
+        projector_input_dim projector_output_dim vision_hidden_size mm_embed_dim projection_hidden_dim
         adapter_out_dim position_embedding_size image_token_embed_dim base_channels latent_channels num_embeddings""",
     48: "mlp_dim projection_intermediate_size dense_intermediate_size shared_experts_intermediate_size",
     2: "depth num_global_layers resampler_depth resampler_n_heads num_attention_groups",
@@ -45,7 +45,10 @@ _SETTINGS = {
     "deepstack_visual_indexes": [0],
     "fullatt_block_indexes": [1],
     "cross_attention_layers": [1],
-    "intermediate_layers_indices": [],
+    "intermediate_layers_indices": [0],
+    "vision_output_dim": 64,
+    "pooling_kernel_size": 2,
+    "projector_patch_to_query_dict": {16: 4},
     "image_grid_pinpoints": [[SIDE, SIDE], [SIDE, 2 * SIDE]],
 }
 _NOISE = re.compile(r".*(dropout|pdrop|jitter_noise|drop_path_rate|dropout_prob|dropout_rate|layerdrop|_drop)")
@@ -55,6 +58,8 @@ def _settings(default):
     """The arguments of a small configuration like `default`, and of each of its components."""
     values = default.to_dict()
     found = {name: value for name, value in _SETTINGS.items() if name in values}
+    by_layer = [name for name in found if isinstance(values[name], (list, tuple)) and isinstance(found[name], int)]
+    found |= {name: [found[name]] * len(values[name]) for name in by_layer}
     found |= {name: 0.0 for name, value in values.items() if _NOISE.fullmatch(name) and isinstance(value, float)}
     special = [name for name in values if re.search("_token_(id|index)$", name) and name not in found]
     found |= {name: 64 + at for at, name in enumerate(special) if isinstance(values[name], int) and values[name] > 60}
@@ -62,8 +67,11 @@ def _settings(default):
         found["head_dim"] = SMALL["qk_rope_head_dim"]
     if isinstance(rope := values.get("rope_parameters"), dict) and "rope_theta" in rope and "vocab_size" in values:
         found |= _multimodal_rope(default, rope)
-    for name in default.sub_configs:
-        if (component := getattr(default, name, None)) is not None:
+    for name, kind in default.sub_configs.items():
+        component = getattr(default, name, None)
+        if component is None and name == "vision_config" and kind is not transformers.AutoConfig:
+            component = kind()
+        if component is not None:
             found[name] = type(component)(**_settings(component))
     return found
 
@@ -125,6 +133,7 @@ def _forms(config, count):
         {"pixel_values": values(count, 2, 3, SIDE, SIDE), "image_sizes": sizes},
         {"pixel_values": tiles},
         {"pixel_values_images": pictures},
+        {"image_patches": values(count, patches, patch)},
         {
             "pixel_values": values(count, 1, 4, 3, SIDE, SIDE),
             "aspect_ratio_ids": torch.ones(count, 1, dtype=torch.long),

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import torch
 from torch import nn
+from torch.utils.data import default_collate
 
 VOCABULARY = 61
 
@@ -26,6 +27,31 @@ def images(count=32):
     return [
         {"pixel_values": torch.randn(3, 16, 16, generator=generator), "labels": index % 2} for index in range(count)
     ]
+
+
+def conversations(count=32):
+    """Samples for Qwen3-VL with up to two images each. The first two have none, nor has the third batch of eight."""
+    generator = torch.Generator().manual_seed(5)
+    samples = []
+    for index, text in enumerate(texts(count)):
+        pictures = 0 if index < 2 or 16 <= index < 24 else (0, 1, 0, 0, 2)[index % 5]
+        tokens = text["input_ids"].clone()
+        tokens[1 : 2 * pictures : 2] = VOCABULARY
+        marks = tokens == VOCABULARY
+        sample = {**text, "input_ids": tokens, "labels": text["labels"].masked_fill(marks, -100)}
+        sample["mm_token_type_ids"] = marks.long()
+        if pictures:
+            sample["pixel_values"] = torch.randn(4 * pictures, 96, generator=generator)
+            sample["image_grid_thw"] = torch.tensor([[1, 2, 2]] * pictures)
+        samples.append(sample)
+    return samples
+
+
+def collate(samples):
+    """Like a processor, stack the texts and concatenate the images, if there are any."""
+    names = [name for name in ("pixel_values", "image_grid_thw") if any(name in sample for sample in samples)]
+    batch = default_collate([{name: sample[name] for name in sample if name not in names} for sample in samples])
+    return batch | {name: torch.cat([sample[name] for sample in samples if name in sample]) for name in names}
 
 
 class Cell(nn.Module):
@@ -76,6 +102,13 @@ def build(name, dropout=0.1):
 
         adapter = peft.LoraConfig(r=2, lora_dropout=dropout, target_modules=["q_proj", "v_proj"], task_type="CAUSAL_LM")
         return peft.get_peft_model(build("llama", dropout), adapter)
+    if name == "qwen3_vl":
+        rope = {"rope_type": "default", "rope_theta": 1e4, "mrope_section": [2, 1, 1]}
+        text = decoder | {"vocab_size": VOCABULARY + 1, "num_hidden_layers": 2, "rope_parameters": rope}
+        tower = {"depth": 3, "hidden_size": 32, "intermediate_size": 96, "num_heads": 2, "patch_size": 4}
+        tower |= {"out_hidden_size": 16, "num_position_embeddings": 4, "deepstack_visual_indexes": [0]}
+        config = hf.Qwen3VLConfig(text_config=text, vision_config=tower, image_token_id=VOCABULARY)
+        return hf.Qwen3VLForConditionalGeneration(config)
     windows = ["sliding_attention", "full_attention"] * 2
     drops = dict.fromkeys(("resid_pdrop", "embd_pdrop", "attn_pdrop"), dropout)
     return {
@@ -110,7 +143,7 @@ def build(name, dropout=0.1):
 
 
 def data(name):
-    return images() if name == "vit" else texts()
+    return {"vit": images, "qwen3_vl": conversations}.get(name, texts)()
 
 
 NAMES = ("llama", "qwen3", "gemma3", "gpt2", "mixtral", "t5", "bert", "vit", "lora", "handwritten")

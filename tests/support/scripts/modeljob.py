@@ -4,9 +4,11 @@ import argparse
 import json
 import os
 import signal
+from functools import partial
 from pathlib import Path
 
 import torch
+from torch.utils.data import DataLoader
 
 from holdfast import Trainer
 
@@ -48,12 +50,13 @@ for index, name in enumerate(arguments.names):
         next(model.parameters()).data.add_(RANK)
         [*model.parameters()][-1].data.add_(RANK)
     data = zoo.data(name)
+    mixed = partial(DataLoader, collate_fn=zoo.collate) if name == "qwen3_vl" else list
     trainer = Trainer(
         model=model,
         optimizer=optimizer,
         metrics=metrics,
-        data=data,
-        validation=data[:8],
+        data=mixed(data),
+        validation=mixed(data[:8]),
         validate_every=3,
         microbatch_size=2,
         microbatches=4,

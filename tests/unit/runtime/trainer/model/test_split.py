@@ -324,10 +324,6 @@ STRANGER = nn.Parameter(torch.ones(4))
         (Net(lambda net, x: chain(net, x).a, lambda _, x: SimpleNamespace(a=getattr(x, "a", x))), "a SimpleNamespace"),
         (Net(lambda net, x: chain(net, x) * STRANGER), r"shape \[4\] is used that is not registered"),
         (Net(lambda net, x: x), "calls none of its blocks"),
-        (Net(layer_drop), "runs block blocks.2, where it ran block blocks.1 for the first microbatch"),
-        (Net(lambda net, x: chain(net, x) if len(x) == 2 else x), "runs square, where it ran block blocks.0"),
-        (Net(lambda net, x: chain(net, x.relu() if len(x) == 2 else x.exp())), "runs exp, where it ran relu"),
-        (Net(lambda net, x: chain(net, x) * (net.scale if len(x) == 3 else 1)), "layer 4 uses scale, unlike"),
         (Net(lambda net, x: chain(net, x) + (x if len(x) == 3 else 1)), "layer 4 uses a result of linear, unlike"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
@@ -336,6 +332,28 @@ STRANGER = nn.Parameter(torch.ones(4))
 def test_a_forward_that_cannot_be_split_is_refused_by_name_in_every_layout(net, words, cuts):
     with pytest.raises(ConfigError, match=f"cannot split Net: .*{words}"):
         staged(net, SAMPLE, BATCH, cuts)
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        layer_drop,
+        lambda net, x: chain(net, x) if len(x) == 2 else x,
+        lambda net, x: chain(net, x.relu() if len(x) == 2 else x.exp()),
+    ],
+    ids=["one block less", "no block", "another operation"],
+)
+@pytest.mark.parametrize("cuts", [None, [0]], ids=["every layer", "no cut"])
+def test_a_microbatch_may_run_other_operations_than_the_traced_one(body, cuts):
+    net = Net(body, lambda block, x: block.linear(x).tanh())
+    assert_same_as_plain(net, SAMPLE, BATCH, cuts)
+
+
+def test_a_weight_that_the_trace_has_not_used_serves_later_layers_of_its_stage_only():
+    net = Net(lambda net, x: chain(net, x) * (net.scale if len(x) == 3 else 1))
+    assert_same_as_plain(net, SAMPLE, BATCH, [0])
+    with pytest.raises(ConfigError, match=r"cannot split Net: layer 4 uses scale, unlike"):
+        staged(net, SAMPLE, BATCH)
 
 
 # ---- blocks and weights -----------------------------------------------------------------------------------------
