@@ -47,8 +47,9 @@ def agree_on_start(
     layers["kinds"] = [*engine.kinds().items()] if engine.lossy.allowed and engine.may_move else []
     lease.renew(Phase.WAITING)
     rows = group.allgather_bytes(json.dumps(layers).encode())
-    own = allgather_json(group, [data, holdings, engine.identity.host, engine.unrepeatable])
-    engine.hosts = {rank: host for rank, (_, _, host, _) in own.items()}
+    own = allgather_json(group, [data, holdings, engine.identity.host, engine.loop.report(), engine.unrepeatable])
+    engine.hosts = {rank: host for rank, (_, _, host, *_) in own.items()}
+    engine.loop.agree(copies for *_, copies, _ in own.values())
     lease.renew(Phase.RECOVERING)
     first = {row: rank for rank, row in reversed(rows.items())}  # the replicas of a stage send identical rows
     reports = {rank: json.loads(rows[rank]) for rank in sorted(first.values())}

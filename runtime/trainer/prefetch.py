@@ -7,9 +7,9 @@ identify the data that followed it. A rank that lost its data resumes from that 
 - It differs, and another rank still has the original: that rank forwards it in every later step. The recovery is exact.
 - It differs, and no rank has the original: all ranks resume from the position. The recovery is reported as not exact.
 
-Reading may modify the user's objects (Trainer's `state`), and is not repeated when a step is repeated. Their state
-after reading is therefore cached, while snapshots contain their state before reading. parallel/step_barrier.py compares
-the data between ranks in every step.
+Reading may modify the user's objects (Trainer's `state`), and is not repeated when a step is repeated. The objects
+that it has changed are therefore cached with the data, while snapshots contain their state before reading.
+parallel/step_barrier.py compares the data between ranks in every step.
 """
 
 from __future__ import annotations
@@ -39,6 +39,20 @@ from .data_source import StreamSource, make_source, wanted
 log = logging.getLogger(__name__)
 
 
+def _is_same(first: Any, second: Any) -> bool:
+    """Whether two copies of a state are known to be equal. Tensors on a device are not read, which would wait."""
+    if type(first) is not type(second):
+        return False
+    if isinstance(first, Mapping):
+        return list(first) == list(second) and all(map(_is_same, first.values(), second.values()))
+    if isinstance(first, (list, tuple)):
+        return len(first) == len(second) and all(map(_is_same, first, second))
+    if isinstance(first, torch.Tensor):
+        is_readable = first.is_cpu and second.is_cpu and first.layout is second.layout is torch.strided
+        return is_readable and first.dtype == second.dtype and first.equal(second)
+    return first is second or (isinstance(first, (int, float, str, bytes)) and first == second)
+
+
 class Prefetcher:
     """One rank's training data across steps and generations. Main thread only."""
 
@@ -59,11 +73,8 @@ class Prefetcher:
         self._begun = NO_STEP
         self._before: dict[str, Any] = {}
         """State of the user's objects before the most recently started step's data was read."""
-        self._after: dict[int, dict[str, Any]] = {}
-        """Step -> state of the user's objects after its data was read."""
         self._giver, self._takers = -1, frozenset[int]()
         self._given = 0
-        self._forgotten = NO_STEP
 
     def begin(self, step: int, group: Group | None) -> None:
         """Read the data of `step` unless it was already read. Raises Fenced or PeerLost while forwarding data."""
@@ -75,20 +86,31 @@ class Prefetcher:
         except BaseException:
             self._put(before)  # undo the effects of a partial read
             raise
-        if step == self._begun:
+        if step != self._begun:
+            self._begun_with(step, before)
+
+    def _begun_with(self, step: int, before: dict[str, Any]) -> None:
+        """Note what reading `step` has changed in the user's objects, or repeat that if its data was cached."""
+        self._begun = step
+        self._before = before
+        if not isinstance(position := self.source.position, Steps):
             return
-        self._put(self._after.get(step, {}))
-        self._after[step] = self._states()
-        self._begun, self._before = step, before
+        if (effects := position.effects(step)) is not None:
+            self._put(effects)
+        else:
+            changed = {name: state for name, state in self._states().items() if not _is_same(state, before[name])}
+            position.note_effects(step, changed)
+        position.trim(step)
 
     @contextmanager
     def samples(self, count: int) -> Iterator[Iterator[Batch]]:
         """Offer the job's first microbatches, and undo the changes that using them makes to the user's objects."""
         self.begin(1, None)
+        states = self._states()
         try:
             yield (self.source.microbatch(1, microbatch) for microbatch in range(count))
         finally:
-            self._put(self._after[1])
+            self._put(states)
 
     def follow(self, plan: Plan, rank: int) -> None:
         """Load the microbatches that `rank` needs under a new plan."""
@@ -97,9 +119,6 @@ class Prefetcher:
     def forget(self, step: int) -> None:
         """Drop the cached data up to and including `step`, which will not be repeated."""
         self.source.position.forget(step)
-        if step != self._forgotten:
-            self._forgotten = step
-            self._after = {later: made for later, made in self._after.items() if later > step}
 
     def _states(self) -> dict[str, Any]:
         return {name: self._histories[name].copied(value.state_dict()) for name, value in self._objects.items()}
@@ -131,7 +150,6 @@ class Prefetcher:
     def load(self, step: int, metadata: Mapping[str, Any]) -> None:
         """Resume after `step`. The user's objects must already be restored."""
         self._begun = NO_STEP
-        self._after = {old: made for old, made in self._after.items() if old <= step + 1}
         self.source.position.load_state(step, metadata["data"])
         self._catch_up()
 
@@ -151,7 +169,7 @@ class Prefetcher:
         reads = isinstance(position, Steps) and position.unsure
         lost = position.differs(step)
         if reads:
-            self._begun, self._before, self._after[step + 1] = step + 1, before, self._states()
+            self._begun_with(step + 1, before)
         if lost:
             return "lost"
         if not isinstance(self.source, StreamSource):
@@ -176,7 +194,8 @@ class Prefetcher:
             return ""
         if self._begun == first:
             self._put(self._before)  # it will be read again
-        self._takers, self._after, self._begun = frozenset(), {}, NO_STEP
+        self._takers = frozenset()
+        self._begun = NO_STEP
         self.source.position.reload(step)
         self._catch_up()
         log.warning("starting at step %d, the data differs from the data read before the failure", first)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 import torch
@@ -32,7 +32,15 @@ PAUSE_S: Final = 0.05
 class BarrierRetention:
     """Starts a rank's snapshots according to the barrier's reports. Main thread only."""
 
-    def __init__(self, snapshots: Snapshots, session: Session, device: torch.device) -> None:
+    def __init__(
+        self,
+        snapshots: Snapshots,
+        session: Session,
+        device: torch.device,
+        is_incomplete: Callable[[int], bool] = lambda step: False,
+    ) -> None:
+        """`is_incomplete` names the steps that must get no snapshot, and gives the same result on all ranks."""
+        self._is_incomplete = is_incomplete
         self._snapshots = snapshots
         self._arenas = snapshots.arenas
         self._session = session
@@ -48,6 +56,9 @@ class BarrierRetention:
         snapshots = self._snapshots
         steps = self._arenas.steps()
         snapshots.saver.publish(self._session.identity.rank, steps, snapshots.durability)
+        if self._is_incomplete(step):
+            snapshots.just_in_time.nothing_to_save()
+            return
         if snapshots.paused and not must:
             keep = barrier_keep(steps, step, snapshots.durability, must=True)
             snapshots.hold_paused(snapshots.capture(step), keep)
@@ -64,6 +75,8 @@ class BarrierRetention:
     def rescue(self, step: int) -> None:
         """Snapshot the live state after `step` for a host that stops, or lost replicas that no peer can restore."""
         snapshots = self._snapshots
+        if self._is_incomplete(step):
+            return
         if step > 0 and snapshots.enabled and snapshots.holds_steps and (self._needs_records() or snapshots.is_ending):
             snapshots.hold(
                 step, snapshots.held_state(step), snapshots.just_in_time.keep, recorded=self._needs_records()

@@ -91,7 +91,7 @@ class Worker:
         exact = config.exact and is_repeatable(engine.device.device)
         self.snapshots = Snapshots(engine, session, engine.device, every=config.snapshot_every, exact=exact)
         self.snapshots.arenas.reserve()
-        self._retention = BarrierRetention(self.snapshots, session, engine.device.device)
+        self._retention = BarrierRetention(self.snapshots, session, engine.device.device, engine.loop.is_lost)
         self._state_check = StateCheck(engine, self.snapshots, session)
         self._losses = RepeatedLosses(engine, session)
         self.memory = Memory(engine, self.snapshots, session)
@@ -178,8 +178,9 @@ class Worker:
         if (pace := self._pace.add(self.runner.pace(session.generation, seconds), seconds)) and pace.seconds:
             session.send(pace)
         lease.renew(Phase.USER)
-        for kept in (engine.prefetcher, engine.loop):
-            kept.forget(durability.reached() if snapshots.enabled else step - 2)
+        reached = durability.reached() if snapshots.enabled else step - 2
+        engine.prefetcher.forget(reached)
+        engine.loop.forget(reached, snapshots.submitted)
         if self.gatherer is not None:
             self.gatherer.publish()
         if engine.report is not None and not engine.report.skipped:
@@ -325,7 +326,7 @@ class Worker:
             before=tuple(HeldBefore(partition, slots) for partition, slots in held.items()),
             holds_steps=snapshots.schedule.auto,
             of_trainer=TrainerJoin(
-                ready_step=engine.roll_forward.ready_step,
+                ready_step=self._if_complete(engine.roll_forward.ready_step),
                 partial_step=engine.roll_forward.partial_step,
                 reported_step=engine.roll_forward.reported_step,
                 layers=engine.kinds() if lossy.allowed else {},
@@ -366,7 +367,11 @@ class Worker:
             if shards.stale and self.engine.lossy.allowed:
                 return NO_STEP  # A lost rank would be rebuilt from the ungathered weights.
             lost |= shards.stale  # A repartition at step 0 would take the ungathered weights for the initial ones.
-        return NO_STEP if self.step == 0 and (lost or self.checkpoints.resumes) else self.step
+        return NO_STEP if self.step == 0 and (lost or self.checkpoints.resumes) else self._if_complete(self.step)
+
+    def _if_complete(self, step: int) -> int:
+        """Return `step`, or NO_STEP if only an earlier snapshot can give a replacement its `trainer.memory`."""
+        return NO_STEP if self.snapshots.enabled and self.engine.loop.is_lost(step) else step
 
     def enter(self, formed: Form, group: Group | None) -> Restored:
         """Restore the generation's resume state and attach to `group`, which is None if this rank is alone."""

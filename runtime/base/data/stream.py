@@ -8,19 +8,22 @@ Each step is read with generators seeded from the job's seed and the step number
 seeded from the epoch number, whatever the script has seeded. A surviving rank recomputes a step from the items that it
 retained. A restarted rank resumes from the snapshotted position, and uses the digests to check that it reads the same
 items, because a stream's state may be incomplete (a shuffle buffer, a generator in a worker process). trainer/engine.py
-handles a mismatch.
+handles a mismatch. So that memory does not depend on the interval between snapshots, the retained steps have a bounded
+size, and a rank that returns further resumes from the position too.
 """
 
 from __future__ import annotations
 
 import copy
+import sys
 import time
-from collections import deque
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
+from collections import UserDict, deque
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field, is_dataclass
 from itertools import islice, takewhile
 from typing import Any, Final, Protocol
 
+import numpy as np
 import torch
 
 from holdfast.proto.errors import ConfigError
@@ -28,15 +31,19 @@ from holdfast.proto.inputs.limits import NESTING
 
 from ..device import rng
 from ..state.digest import digest
-from ..state.inspection import all_items, instances_in
+from ..state.inspection import all_items, attributes_of
 from .anchors.trainer_stream import AnchoredStream, is_anchored
 from .hugging_face import forget_loaded_state
 from .loaders import END as END
 from .rereading import RereadCost, why_state_rereads
 
 CPU: Final = torch.device("cpu")
-KEPT_BYTES_MAX: Final = 1 << 28
-"""Items of older steps are dropped beyond this size. Rolling back to those steps rewinds the stream itself."""
+KEPT_BYTES_MAX: Final = 16 << 20
+"""Older steps are dropped beyond this size. Rolling back to those steps rewinds the stream itself."""
+RECENT_STEPS: Final = 8
+RECENT_BYTES_MAX: Final = 256 << 20
+"""The limit for the last few steps, to which a job returns if its parity lags."""
+_TENSOR_BYTES: Final = 512
 _EPOCH, _STEP = 0xE90C, 0x57E9
 
 
@@ -75,6 +82,23 @@ class _Read:
     items: list[Any]
     digests: list[int] = field(default_factory=list)
     size_bytes: int = 0
+    effects: Mapping[str, Any] | None = None
+    """See Steps.effects()."""
+
+
+def _size_of(value: Any, depth: int = NESTING) -> int:
+    """Estimate the bytes that a batch or a position occupies."""
+    if isinstance(value, (torch.Tensor, np.ndarray)):
+        is_dense = isinstance(value, np.ndarray) or value.layout is torch.strided
+        return _TENSOR_BYTES + (value.nbytes if is_dense else 0)
+    size = sys.getsizeof(value)
+    if not depth:
+        return size
+    if isinstance(value, (list, tuple)) and value and {type(value[0]), type(value[-1])} <= {int, float}:
+        return size + len(value) * sys.getsizeof(value[0])
+    is_record = isinstance(value, UserDict) or is_dataclass(type(value))
+    parts = attributes_of(value).items() if is_record else all_items(value)
+    return size + sum(_size_of(part, depth - 1) for _, part in parts)
 
 
 class Steps:
@@ -158,13 +182,31 @@ class Steps:
         return item
 
     def _retain(self, step: int, read: _Read) -> None:
-        """Add or replace the newest step, and drop the oldest ones that no longer fit."""
-        tensors = instances_in(enumerate(read.items), torch.Tensor, NESTING, all_items)
-        read.size_bytes = sum(tensor.nbytes for tensor in tensors)
-        self._kept_bytes += read.size_bytes - (self._read[step].size_bytes if step in self._read else 0)
+        """Add or replace the newest step."""
+        replaced = self._read.get(step)
+        read.effects = replaced.effects if replaced is not None else None
+        read.size_bytes = _size_of((read.items, read.before, read.effects))
+        self._kept_bytes += read.size_bytes - (replaced.size_bytes if replaced is not None else 0)
         self._read[step] = read
-        while self._kept_bytes > KEPT_BYTES_MAX and (oldest := next(iter(self._read))) < self._newest - 1:
-            self.forget(oldest)
+
+    def trim(self, step: int) -> None:
+        """Drop the oldest steps that no longer fit. `step` is the one that is computed next."""
+        while (old := next(iter(self._read))) < step - 1:
+            if self._kept_bytes <= (KEPT_BYTES_MAX if old <= step - RECENT_STEPS else RECENT_BYTES_MAX):
+                return
+            self.forget(old)
+
+    def effects(self, step: int) -> Mapping[str, Any] | None:
+        """What reading `step` has changed outside the stream. None if that has not been noted since it was read."""
+        return self._read[step].effects
+
+    def note_effects(self, step: int, effects: Mapping[str, Any]) -> None:
+        """Retain the effects of reading `step` for as long as its items, because a repeated step is not read again."""
+        read = self._read[step]
+        read.effects = effects
+        size_bytes = _size_of(effects)
+        read.size_bytes += size_bytes
+        self._kept_bytes += size_bytes
 
     # ---- position -------------------------------------------------------------------------------------
 
