@@ -63,7 +63,7 @@ class StepResult:
     loss: float
     """Mean loss over the global batch; NaN if the total count is 0 (for example, if all targets are padding)."""
     validation_loss: float | None
-    """Mean loss over the validation microbatches, or None if no validation was due at this step."""
+    """Mean loss over the validated samples, weighted by their targets, or None if no validation was due."""
     tokens: int
     """Number of elements in all targets of the global batch."""
     seconds: float
@@ -185,7 +185,8 @@ class Trainer:
             state "fp32", and ZeRO-1 shards them. The next update overwrites any other change to such a weight.
         validation: Validation data, in any form that `data` accepts. It is evaluated inside `step.run()`.
         validate_every: Steps between validations; 0 disables validation.
-        validation_microbatches: Microbatches per validation. Defaults to the number in a training step.
+        validation_microbatches: "all" scores each sample of `validation` once. A number scores at most that many
+            microbatches, and defaults to the number in a training step. The job warns once if that leaves samples out.
         stages: Number of pipeline stages. By default, all ranks form one pipeline.
         replicas: Number of data-parallel replicas. Ranks are numbered `replica * stages + stage`.
         split: Number of layers in each stage. By default, the stages are balanced automatically.
@@ -258,7 +259,7 @@ class Trainer:
         master_weights: bool = False,
         validation: Any = None,
         validate_every: int = 0,
-        validation_microbatches: int | None = None,
+        validation_microbatches: int | Literal["all"] | None = None,
         stages: int | None = None,
         replicas: int | None = None,
         split: Sequence[int] | None = None,

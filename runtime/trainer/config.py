@@ -35,7 +35,7 @@ class TrainerConfig:
     scheduler: Callable[[torch.optim.Optimizer], Any] | None = None
     validation: Any = None
     validate_every: int = 0
-    validation_microbatches: int | None = None
+    validation_microbatches: int | Literal["all"] | None = None
     stages: int | None = None
     replicas: int | None = None
     split: Sequence[int] | None = None
@@ -72,9 +72,11 @@ class TrainerConfig:
             _positive("snapshot_every", self.snapshot_every, ' or "auto"')
         for name in ("microbatch_size", "interleave", "accumulate", "tensor_parallel"):
             _positive(name, getattr(self, name))
-        for name in ("microbatches", "batch_size", "stages", "replicas", "validation_microbatches", "tensor_slices"):
+        for name in ("microbatches", "batch_size", "stages", "replicas", "tensor_slices"):
             if getattr(self, name) is not None:
                 _positive(name, getattr(self, name))
+        if self.validation_microbatches not in (None, "all"):
+            _positive("validation_microbatches", self.validation_microbatches, ' or "all"')
         if (self.microbatches is None) == (self.batch_size is None):
             raise ConfigError("pass either microbatches (per step) or batch_size (samples per step)")
         if self.batch_size is not None and self.batch_size % self.microbatch_size:
@@ -202,6 +204,18 @@ class TrainerConfig:
             return self.microbatches
         assert self.batch_size is not None
         return self.batch_size // self.microbatch_size
+
+    @property
+    def validation_limit(self) -> int | None:
+        """The most microbatches that a validation scores; None for all."""
+        if isinstance(self.validation_microbatches, str):
+            return None
+        return self.validation_microbatches or self.step_microbatches
+
+    @property
+    def validation_round(self) -> int:
+        """How many microbatches of a validation run together."""
+        return min(self.step_microbatches, self.validation_limit or self.step_microbatches)
 
 
 def _has_own_buffers(loss: object) -> bool:

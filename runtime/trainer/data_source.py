@@ -28,13 +28,20 @@ from ..base.data.hugging_face import loses_samples
 from ..base.data.loaders import has_state, is_map_style
 from ..base.data.microbatch import Batch, copied, pair, stacked
 from ..base.data.sampler import Counted, order_of
-from ..base.data.stream import Position, Steps
+from ..base.data.stream import Position, Steps, Stream
 
 log = logging.getLogger(__name__)
 
 
-class DataSource(Protocol):
+class Microbatches(Protocol):
     """The interface through which the executor reads microbatches."""
+
+    def microbatch(self, step: int, microbatch: int) -> Batch:
+        """(inputs, targets) of one microbatch of the current step."""
+
+
+class DataSource(Microbatches, Protocol):
+    """The training data, step by step."""
 
     names: tuple[str, ...] | None
     """How dictionary batches are unpacked; see microbatch.pair()."""
@@ -51,9 +58,6 @@ class DataSource(Protocol):
 
     def begin(self, step: int) -> None:
         """Prepare for requests for the microbatches of `step`. May be called early, and repeatedly."""
-
-    def microbatch(self, step: int, microbatch: int) -> Batch:
-        """(inputs, targets) of one microbatch of the step passed to begin()."""
 
     def digests(self, step: int) -> Mapping[int, int]:
         """The digest of each microbatch of `step` that this rank has read."""
@@ -124,7 +128,6 @@ def make_source(
     seed: int,
     shuffle: bool = True,
     wanted: Mapping[int, int] | None = None,
-    once: bool = False,
 ) -> DataSource:
     """Create the source for a user's data.
 
@@ -135,42 +138,61 @@ def make_source(
         seed: The job's seed.
         shuffle: Whether to shuffle a plain dataset. A DataLoader uses its own setting.
         wanted: The result of wanted(); None for all microbatches.
-        once: Whether only step 1 is read.
 
     Raises:
         ConfigError: `data` is of an unsupported kind.
     """
     wanted = dict.fromkeys(range(microbatches), 2) if wanted is None else wanted
-    size = microbatch_size
-    if is_map_style(data) and not _positioned(data):
-        collate = stacked if data.collate_fn is default_collate else data.collate_fn
-        reader = SampleReader(data.dataset, collate, seed, batched=data.batch_sampler is None)
-        order = order_of(data, size=size, count=microbatches, seed=seed)
-        return DatasetSource(reader, order, wanted=wanted, loader=data, once=once)
-    if _needs_anchors(data) and not (once and has_state(data)):
-        return StreamSource(AnchoredStream(data), microbatches=microbatches, seed=seed)
-    if has_state(data) and hasattr(data, "__iter__"):
-        if not once and loses_samples(data):
+    if not has_random_access(data):
+        stream = stream_of(data)
+        if stream is data and loses_samples(data):
             log.warning(
                 "the state of this Hugging Face stream may omit samples in its shuffle buffer, map() or filter(), so "
                 "the data may change when all ranks restart: use a map-style dataset to resume exactly"
             )
-        return StreamSource(data, microbatches=microbatches, seed=seed)
+        return StreamSource(stream, microbatches=microbatches, seed=seed)
+    if isinstance(data, DataLoader):
+        order = order_of(data, size=microbatch_size, count=microbatches, seed=seed)
+        return DatasetSource(reader_of(data, seed), order, wanted=wanted, loader=data)
+    counted = Counted(len(data), size=microbatch_size, count=microbatches, seed=seed, shuffle=shuffle)
+    return DatasetSource(reader_of(data, seed), counted, wanted=wanted)
+
+
+def has_random_access(data: Any) -> bool:
+    """Whether the data is read by index, and not as a stream."""
+    if isinstance(data, DataLoader):
+        return is_map_style(data) and not _positioned(data)
+    is_stream = needs_anchors(data) or (has_state(data) and hasattr(data, "__iter__"))
+    return not is_stream and hasattr(data, "__getitem__") and hasattr(data, "__len__")
+
+
+def reader_of(data: Any, seed: int) -> SampleReader:
+    """Return the reader of data that has random access."""
+    if not isinstance(data, DataLoader):
+        return SampleReader(data, stacked, seed)
+    collate = stacked if data.collate_fn is default_collate else data.collate_fn
+    return SampleReader(data.dataset, collate, seed, batched=data.batch_sampler is None)
+
+
+def stream_of(data: Any) -> Stream:
+    """Return data without random access as a stream that has a position. Raises ConfigError if that is impossible."""
+    if needs_anchors(data):
+        return AnchoredStream(data)
+    if has_state(data) and hasattr(data, "__iter__"):
+        stream: Stream = data
+        return stream
     if isinstance(data, DataLoader):
         raise ConfigError(
             "a DataLoader over an iterable dataset cannot be rewound after a failure: use torchdata's "
             "StatefulDataLoader, which takes the same arguments"
         )
-    if hasattr(data, "__getitem__") and hasattr(data, "__len__"):
-        counted = Counted(len(data), size=size, count=microbatches, seed=seed, shuffle=shuffle)
-        return DatasetSource(SampleReader(data, stacked, seed), counted, wanted=wanted, once=once)
     raise ConfigError(
         "data must be a map-style dataset (__len__, __getitem__), a DataLoader, or an iterable with state_dict and "
         f"load_state_dict, got {type(data).__module__}.{type(data).__qualname__}"
     )
 
 
-def _needs_anchors(data: Any) -> bool:
+def needs_anchors(data: Any) -> bool:
     """Whether it is a stream whose own state is missing or incomplete, and whose position can be followed."""
     is_complete = has_state(data) and not loses_samples(data) and not calls_functions(data)
     if is_complete or not can_anchor(data) or _positioned(data):

@@ -91,7 +91,8 @@ class Engine:
         layout = Layout.of(config, self.layers, ranks, identity.recovery) if config.model is None else None
         # Fork the data loader workers before the device is initialized.
         self.prefetcher = Prefetcher(config, layout.training() if layout is not None else None, self.rank)
-        self.validation = Validation(config, layout, self.rank, lease) if config.validation is not None else None
+        self.validation = Validation(config, layout, identity, lease) if config.validation is not None else None
+        self._loss = config.loss if self.validation is None else self.validation.loss
         self.device = choose_device(config.device, identity.local_rank)
         lease.watch(self.device.device)
         if config.exact:
@@ -125,8 +126,9 @@ class Engine:
 
     def _split_model(self) -> Layout:
         identity = self.identity
-        with self.prefetcher.samples(self.config.step_microbatches) as samples:
-            self.model = model = SplitModel(self.config, self.device.device, samples, self.tensor_group)
+        config = replace(self.config, loss=self._loss)
+        with self.prefetcher.samples(config.step_microbatches) as samples:
+            self.model = model = SplitModel(config, self.device.device, samples, self.tensor_group)
         self.layers = [*model.layers]
         layout = Layout.of(
             self.config, self.layers, identity.world_size, identity.recovery, model.trace.costs, self.tensor_group
@@ -155,7 +157,8 @@ class Engine:
         self.worked = self.state.keys(self.plan.worked(self.rank))
         self.shadows = Shadows(self.plan, self.rank, self.state)
         if self.validation is not None:
-            self.validation.prepare(self.layout, self.division, self.prefetcher.source.names, self.make_executor)
+            names = self.prefetcher.source.names
+            self.validation.prepare(self.layout, self.division, names, self.make_executor, self.model)
         origin = origin_of(self.config, self.plan, self.rank, self.state, self.ties, self.compute_identity)
         self._origin = cast("PlanOrigin", origin)
         if self.partition:
@@ -202,7 +205,7 @@ class Engine:
             schedule=make_schedule(plan, layer_costs=costs).ranks[self.rank],
             rank=self.rank,
             modules=self.state.modules,
-            loss=self.config.loss,
+            loss=self._loss,
             numerics=self.numerics,
             device=self.device.device,
             lease=self._lease,
@@ -271,9 +274,9 @@ class Engine:
 
     def leave(self) -> None:
         """Close the data sources after training."""
-        for user in (self.prefetcher, self.validation):
-            if user is not None:
-                user.source.close()
+        self.prefetcher.source.close()
+        if self.validation is not None:
+            self.validation.data.close()
 
     @property
     def group(self) -> Group:

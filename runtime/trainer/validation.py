@@ -1,46 +1,64 @@
-"""Validation of a committed state: the mean loss over the same microbatches every time.
+"""Validation of a committed state: the mean loss over the same samples every time, each of them once.
 
 It is a collective that runs forward passes in the training layout, changes no state, and gives every rank the same
-result.
+result. validation_data.py divides the data into rounds, and validation_weights.py weights the microbatches.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 
 import torch
 
+from holdfast.proto.errors import ConfigError
 from holdfast.proto.lease import Phase
+from holdfast.proto.log import terminal
 from holdfast.proto.planning.plan import Partition, Plan
 
+from ..base.data.microbatch import Batch
+from ..base.rank.config import Identity
 from ..base.rank.heartbeat import Lease
-from .comm.group import Group
+from .comm.group import Group, allgather_json
 from .config import TrainerConfig
-from .data_source import make_source, wanted
+from .data_source import has_random_access, wanted
 from .layout import Layout
-from .parallel.metrics import gather_metrics
-from .parallel.step_barrier import mean, merge
-from .pipeline.executor import Executor
+from .model.loss_terms import count_targets
+from .model.split import SplitModel
+from .parallel.metrics import Scalar, Sums
+from .pipeline.executor import Executor, Outcome
+from .validation_data import Round, ValidationDataset, ValidationStream
+from .validation_weights import CountedLoss, ValidationTargets, size_of
 
 
 class Validation:
     """A job's validation data and its latest result."""
 
-    def __init__(self, config: TrainerConfig, layout: Layout | None, rank: int, lease: Lease) -> None:
-        """Create the data source and fork its worker processes. `layout` is None until a model is traced."""
-        self._count = config.validation_microbatches or config.step_microbatches
-        self.source = make_source(
-            config.validation,
-            microbatch_size=config.microbatch_size,
-            microbatches=self._count,
-            seed=config.seed,
-            shuffle=False,
-            wanted=wanted(layout.validation(self._count), rank) if layout is not None else {0: 1},
-            once=True,
-        )
+    def __init__(self, config: TrainerConfig, layout: Layout | None, identity: Identity, lease: Lease) -> None:
+        """Open the data and fork its worker processes. `layout` is None until a model is traced. Raises ConfigError."""
+        self._config = config
+        self._rank = identity.rank
+        self._lease = lease
+        self.data: ValidationDataset | ValidationStream
+        if has_random_access(config.validation):
+            own = wanted(layout.validation(config.validation_round), self._rank) if layout is not None else {0: 1}
+            self.data = ValidationDataset(config, own)
+        else:
+            self.data = ValidationStream(config, is_first_process=not identity.incarnation)
+        if self.data.is_partial and config.validate_every and not (identity.rank or identity.incarnation):
+            terminal.warning(
+                f"validation scores only the first {config.validation_limit} of its data's microbatches: pass "
+                'validation_microbatches="all" to score every sample'
+            )
+        self.loss = CountedLoss(config.loss) if config.loss is not None else None
+        """The function that must be called in place of the user's loss."""
         self._executor: Executor | None = None
-        self._config, self._rank, self._lease = config, rank, lease
+        self._model: SplitModel | None = None
+        self._scored: list[int] = []  # the microbatches of a round whose loss this rank reports
+        self._sizes: dict[int, int] = {}  # of the current round's microbatches
+        self._targets: ValidationTargets | None = None
         self.newest: tuple[int, float] | None = None
         """Step and loss of the latest validation in this generation."""
         self.metrics: dict[str, float] = {}
@@ -52,17 +70,22 @@ class Validation:
         division: Partition,
         names: tuple[str, ...] | None,
         make_executor: Callable[[Plan], Executor],
+        model: SplitModel | None,
     ) -> None:
         """Set up validation after the layers of a partition are built. For `names`, see DataSource."""
-        plan = layout.validation(self._count, division)  # has at least one path per replica
-        self.source.want(wanted(plan, self._rank, every_hop=self._config.model is not None))
-        self.source.names, self._executor = names, make_executor(plan)
+        plan = layout.validation(self._config.validation_round, division)  # has at least one path per replica
+        self.data.follow(wanted(plan, self._rank, every_hop=model is not None), names)
+        self._executor = make_executor(plan)
+        self._model = model
+        ending = [at for at, path in enumerate(plan.paths) if path.hops[-1].rank == self._rank]
+        self._scored = [] if layout.group.index else ending
 
     def attach(self, group: Group) -> None:
         """Start a new generation. A replacement may have to repeat the last validation, so all ranks repeat it."""
         assert self._executor is not None
         self._executor.attach(group)
         self.newest = None
+        self._targets = None
 
     def is_due(self, step: int) -> bool:
         """Whether the state after `step` has yet to be validated."""
@@ -74,16 +97,73 @@ class Validation:
         return (self.newest[1], self.metrics) if self.newest is not None and self.newest[0] == step else (None, {})
 
     def run(self, group: Group, step: int) -> tuple[int, float]:
-        """Validate the state after `step`. Raises Fenced or PeerLost."""
-        self._lease.renew(Phase.USER)
+        """Validate the state after `step`. Raises Fenced, PeerLost or ConfigError."""
         assert self._executor is not None
-        self.source.begin(1)  # every validation uses the same data
-        outcome = self._executor.run(1, self.source, None, first=self._count)
-        vector = torch.full((2 * self._count,), math.nan, dtype=torch.float64)
-        for microbatch, (value, tokens) in outcome.losses.items():
-            vector[microbatch], vector[self._count + microbatch] = value, tokens
+        if self._targets is None and self._model is not None and self._model.ignore_indices:
+            self._targets = self._count_targets(group, self._model.ignore_indices)
+        losses = Sums()
+        metrics = Sums()
+        with self.loss.validating() if self.loss is not None else nullcontext():
+            for part in self._rounds(group):
+                outcome = self._executor.run(
+                    part.number, self, None, first=part.microbatches, targets=self._targets, mean_count=math.nan
+                )
+                self._add(outcome, losses, metrics)
         self._lease.renew(Phase.WAITING)
-        values = merge(group.allgather(vector))
-        self.metrics = gather_metrics(group, outcome.metrics) if self._config.metrics is not None else {}
-        self.newest = (step, mean(values[: self._count], values[self._count :]))
+        loss = losses.gather(group)["loss"]
+        self.metrics = metrics.gather(group) if self._config.metrics is not None else {}
+        self.newest = (step, loss)
         return self.newest
+
+    def microbatch(self, step: int, microbatch: int) -> Batch:
+        """Read a microbatch of the current round for the executor, and note its size."""
+        batch = self.data.microbatch(step, microbatch)
+        self._sizes[microbatch] = size_of(batch)
+        return batch
+
+    def _rounds(self, group: Group) -> Iterator[Round]:
+        """Yield each round once all ranks have it, which also keeps a first stage from running far ahead."""
+        self._lease.renew(Phase.USER)
+        for part in self.data.rounds():
+            self._lease.renew(Phase.WAITING)
+            rows = group.allgather(torch.tensor(part, dtype=torch.int64))
+            for rank in (rank for rank, row in zip(group.ranks, rows, strict=True) if not row.equal(rows[0])):
+                raise ConfigError(
+                    f"ranks {group.ranks[0]} and {rank} have different validation data. Pass the same data on every "
+                    "rank: do not shard it by rank or draw it from a generator with a rank-dependent seed"
+                )
+            if not part.microbatches:
+                return
+            self._lease.renew(Phase.USER)
+            yield part
+            self._lease.renew(Phase.USER)
+
+    def _count_targets(self, group: Group, ignore_indices: frozenset[int]) -> ValidationTargets:
+        """Make a pass that only reads the data. Collective."""
+        counts: Counter[str] = Counter()
+        size = 0
+        for part in self._rounds(group):
+            batches = [self.data.microbatch(part.number, at) for at in self._scored if at < part.microbatches]
+            counts.update(count_targets((inputs for inputs, _ in batches), ignore_indices))
+            size += sum(map(size_of, batches))
+        rows = allgather_json(group, [counts, size]).values()
+        total: Counter[str] = sum((Counter(row[0]) for row in rows), Counter())
+        return ValidationTargets(total, sum(row[1] for row in rows))
+
+    def _add(self, outcome: Outcome, losses: Sums, metrics: Sums) -> None:
+        """Add a round's results, in which a mean has the count NaN."""
+        has_class_weights = self.loss is not None and self.loss.has_class_weights
+        for microbatch, loss in outcome.losses.items():
+            size = self._sizes[microbatch]
+            total, count = _counted(*loss, weight=size)
+            losses.add({"loss": (total, count)})
+            weight = size if has_class_weights else count
+            own = outcome.metrics.get(microbatch, {})
+            metrics.add({name: _counted(*metric, weight=weight) for name, metric in own.items()})
+
+
+def _counted(value: Scalar, count: Scalar, *, weight: float) -> tuple[float, float]:
+    """Return (sum, count). A mean over nothing, which is usually NaN, adds nothing."""
+    if not math.isnan(count):
+        return float(value), float(count)
+    return (float(value) * weight if weight else 0.0), weight

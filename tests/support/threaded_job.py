@@ -237,7 +237,7 @@ class ThreadedJob:
         identity = replace(self.identity, rank=rank, incarnation=incarnation, host=self.hosts.get(rank, 0))
         own = {
             name: copy.deepcopy(self.arguments[name])
-            for name in ("layers", "model", "data", "state", "loss")
+            for name in ("layers", "model", "data", "validation", "state", "loss")
             if name in self.arguments
         }
         worker = Worker(TrainerConfig(**{**self.arguments, **own}), FakeSession(identity))  # type: ignore[arg-type]

@@ -30,6 +30,7 @@ from ..device.backend import uses_gpu
 from ..state.digest import digest
 from .microbatch import Batch, pair
 from .sampler import Counted
+from .single_pass import SinglePass
 from .stream import CPU, Steps
 from .workers import WorkerInit, unchanged
 
@@ -151,13 +152,11 @@ class DatasetSource:
         *,
         wanted: Mapping[int, int],
         loader: DataLoader[Any] | None = None,
-        once: bool = False,
     ) -> None:
-        """`wanted` maps each microbatch to this rank's requests for it per step. With `once`, only step 1 exists."""
+        """`wanted` maps each microbatch to this rank's requests for it per step."""
         self.position = order
         self.names: tuple[str, ...] | None = ()
         self._reader = reader
-        self._once = once
         self._step = self._shared = 0
         self._here: dict[tuple[int, int], tuple[Batch, int]] = {}
         self._digests: dict[int, int] = {}
@@ -178,13 +177,13 @@ class DatasetSource:
 
     def begin(self, step: int) -> None:
         """Prepare for requests for the microbatches of `step`."""
-        if step == self._step and not self._once:
+        if step == self._step:
             return
         before, self._step = self._step, step
         self._here, self._digests = {}, {}
         if isinstance(self.position, Steps):
             self.position.read(step)  # Its position then includes the digests of the items that follow.
-        if before == 0 and not self._once:
+        if before == 0 and not isinstance(self.position, SinglePass):
             self._shared = step
         if self._ahead is not None and (before == 0 or before + 1 != step):
             self._ahead.restart()
@@ -243,8 +242,10 @@ class DatasetSource:
 
     def _tasks(self) -> Iterator[Task]:
         """All tasks of this rank, from the current step on."""
+        order = self.position
         for step in count(self._step):
-            for microbatch in sorted({*self._wanted, *([0] if step == self._shared else [])}):
-                yield self._task(step, microbatch)
-            if self._once:
+            if isinstance(order, SinglePass) and not order.microbatches(step):
                 return
+            for microbatch in sorted({*self._wanted, *([0] if step == self._shared else [])}):
+                if not isinstance(order, SinglePass) or microbatch < order.microbatches(step):
+                    yield self._task(step, microbatch)

@@ -176,13 +176,16 @@ class Drawn:
         while batch := list(islice(items, self._size)):
             yield batch
 
+    def epoch(self, epoch: int, *, skip: int = 0) -> Iterator[Any]:
+        """The sampler's own items in that epoch, after the first `skip`. The position does not change."""
+        value = rng.key(self._seed, _DRAWN, epoch)
+        self._shuffler.own.manual_seed(value)
+        return epoch_of(self._sampler, epoch, value, self._shuffler, skip=skip, at_once=_CHUNK)
+
     def _items(self) -> Iterator[Any]:
         """Yield the items from the current position on, across epochs. Stops at an empty epoch."""
         while True:
-            value = rng.key(self._seed, _DRAWN, self._epoch)
-            self._shuffler.own.manual_seed(value)
-            skip = 0 if self._size is None else self._taken
-            items = epoch_of(self._sampler, self._epoch, value, self._shuffler, skip=skip, at_once=_CHUNK)
+            items = self.epoch(self._epoch, skip=0 if self._size is None else self._taken)
             for item in self._unused(items) if self._size is None else items:
                 self._taken += 1
                 yield item
@@ -225,14 +228,19 @@ def order_of(loader: DataLoader[Any], *, size: int, count: int, seed: int) -> Co
     its batch size is ignored, and the sampler's indices are grouped into microbatches of `size` samples.
     """
     sampler: Any = loader.sampler
-    if loader.batch_size is not None and (shuffle := _shuffles(sampler)) is not None:
-        data: Any = sampler.dataset if isinstance(sampler, DistributedSampler) else sampler.data_source
-        return Counted(len(data), size=size, count=count, seed=seed, shuffle=shuffle)
+    if loader.batch_size is not None and (shuffle := shuffles(sampler)) is not None:
+        return Counted(samples_of(sampler), size=size, count=count, seed=seed, shuffle=shuffle)
     drawn = Drawn(sampler, size, seed) if loader.batch_size is not None else Drawn(items_of(loader), None, seed)
     return Steps(drawn, count=count, seed=seed, what="the DataLoader's sampler", skip=drawn.skip)
 
 
-def _shuffles(sampler: Any) -> bool | None:
+def samples_of(sampler: Any) -> int:
+    """The length of the dataset of a sampler that shuffles() knows."""
+    data: Any = sampler.dataset if isinstance(sampler, DistributedSampler) else sampler.data_source
+    return len(data)
+
+
+def shuffles(sampler: Any) -> bool | None:
     """Whether a sampler that yields every sample once per epoch shuffles; None for any other sampler."""
     if isinstance(sampler, DistributedSampler) and type(sampler).__iter__ is DistributedSampler.__iter__:
         return bool(sampler.shuffle)

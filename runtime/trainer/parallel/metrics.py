@@ -45,7 +45,7 @@ def _on_device(values: Any, replace: Callable[[torch.Tensor], Any]) -> Any:
     return replace(values) if isinstance(values, torch.Tensor) and values.device.type != "cpu" else values
 
 
-def totals_of(metrics: Any) -> Totals:
+def totals_of(metrics: Any, mean_count: float = 1.0) -> Totals:
     """Validate and convert the result of `Trainer(metrics=...)` for one microbatch. Raises ConfigError."""
     advice = "metrics must return a dictionary of name -> scalar or (sum, count)"
     if not isinstance(metrics, Mapping):
@@ -53,22 +53,38 @@ def totals_of(metrics: Any) -> Totals:
     found: Totals = {}
     for name, value in metrics.items():
         try:
-            total, count = value if isinstance(value, tuple) else (value, 1.0)
+            total, count = value if isinstance(value, tuple) else (value, mean_count)
             found[str(name)] = scalar(total), scalar(count)
         except (TypeError, ValueError, RuntimeError):
             raise ConfigError(f"{advice}, and {name!r} is neither") from None
     return found
 
 
+class Sums:
+    """One rank's running totals, which are exact, so that the result does not depend on the rank that added each."""
+
+    def __init__(self) -> None:
+        self._own: dict[str, list[tuple[float, ...]]] = {}
+
+    def add(self, totals: Totals) -> None:
+        """Add the values of one microbatch."""
+        for name, pair in totals.items():
+            sums = self._own.get(name, [(), ()])
+            self._own[name] = [exact((*parts, float(value))) for parts, value in zip(sums, pair, strict=True)]
+
+    def gather(self, group: Group) -> dict[str, float]:
+        """Return each name's total sum divided by its total count. Collective. Raises Fenced or PeerLost."""
+        rows = allgather_json(group, self._own).values()
+        found = {}
+        for name in sorted({name for row in rows for name in row}):
+            total, count = (exact(value for row in rows if name in row for value in row[name][at])[0] for at in (0, 1))
+            found[name] = total / count if count else math.nan
+        return found
+
+
 def gather_metrics(group: Group, microbatches: Mapping[int, Totals]) -> dict[str, float]:
-    """Return each metric's total sum divided by its total count. Collective. Raises Fenced or PeerLost."""
-    own = {
-        name: [exact(float(one[name][part]) for one in microbatches.values() if name in one) for part in (0, 1)]
-        for name in sorted({name for totals in microbatches.values() for name in totals})
-    }
-    rows = allgather_json(group, own).values()
-    found = {}
-    for name in sorted({name for row in rows for name in row}):
-        total, count = (exact(value for row in rows if name in row for value in row[name][part])[0] for part in (0, 1))
-        found[name] = total / count if count else math.nan
-    return found
+    """Combine the metrics of a step's microbatches. See Sums.gather()."""
+    sums = Sums()
+    for totals in microbatches.values():
+        sums.add(totals)
+    return sums.gather(group)

@@ -233,12 +233,6 @@ def check_data(step: int, rows: Mapping[int, torch.Tensor]) -> None:
     )
 
 
-def merge(rows: Sequence[torch.Tensor]) -> list[float]:
-    """Return each position's value from the first row that does not have NaN there."""
-    values: list[float] = _merged(rows).tolist()
-    return values
-
-
 def _merged(rows: Sequence[torch.Tensor]) -> torch.Tensor:
     merged = rows[0].clone()
     for row in rows[1:]:

@@ -34,7 +34,7 @@ from ...base.rank.heartbeat import Lease
 from ...base.rank.layer_timer import LayerTimer
 from ..comm.activations import Gradients, Tensors, Transfer, Wire, as_if_transferred
 from ..comm.group import Group
-from ..data_source import DataSource
+from ..data_source import Microbatches
 from ..layers.state import is_out_of_memory
 from ..model.loss_terms import StepTargets, count_targets
 from ..model.split import SplitModel
@@ -179,22 +179,27 @@ class Executor:
     def run(
         self,
         step: int,
-        source: DataSource,
+        source: Microbatches,
         reducer: Collector | None,
         *,
         loss_scale: float = 1.0,
         first: int | None = None,
         evidence: Evidence | None = None,
         training_mode: bool = False,
+        targets: StepTargets | None = None,
+        mean_count: float = 1.0,
     ) -> Outcome:
         """Run this rank's actions for the `first` microbatches. Without a `reducer`, only evaluate them.
 
         With `training_mode`, such forward passes compute what they would in a step, and may change buffers.
+        `targets` replaces the count of these microbatches' targets. A loss or metric without a count gets `mean_count`.
 
         Raises Fenced, PeerLost, ConfigError, or any exception from the user's layers.
         """
         train = training_mode or reducer is not None
         run = _Run(self, step, source, reducer, loss_scale, first, evidence, training_mode=train)
+        run.targets = targets
+        run.mean_count = mean_count
         self._set_mode(train)
         try:
             with rng.preserved(self._device), torch.set_grad_enabled(train), run.collectives():
@@ -226,7 +231,7 @@ class _Run:
         self,
         executor: Executor,
         step: int,
-        source: DataSource,
+        source: Microbatches,
         reducer: Collector | None,
         loss_scale: float,
         first: int | None,
@@ -256,6 +261,7 @@ class _Run:
         self.timer = LayerTimer(executor._device)
         self.read_early: dict[int, tuple[Any, Any]] = {}
         self.targets: StepTargets | None = None
+        self.mean_count = 1.0
         self.running = InPass(executor._group, executor._lease, executor._injector if self.train else None, step)
         self.walk: LayerWalk | None = None
 
@@ -290,7 +296,7 @@ class _Run:
 
     def all(self) -> Outcome:
         x = self.x
-        if x._model is not None and x._model.ignore_indices:
+        if self.targets is None and x._model is not None and x._model.ignore_indices:
             self.targets = self.count_targets(x._model.ignore_indices)
         actions, launches = x._schedule.actions, x._schedule.launches
         last_launch = max((index for index, some in enumerate(launches) if some), default=0)
@@ -521,13 +527,13 @@ class _Run:
 
     def record(self, microbatch: int, result: Any, targets: Any, metrics: Any) -> torch.Tensor:
         """Validate and record the results of the loss and the metrics. Returns the tensor to differentiate."""
-        value, count = result if isinstance(result, tuple) else (result, 1.0)
+        value, count = result if isinstance(result, tuple) else (result, self.mean_count)
         if not isinstance(value, torch.Tensor) or value.numel() != 1:
             raise ConfigError("the loss must return a scalar tensor, or (sum, count); see Trainer's docstring")
         if self.train and not value.requires_grad and count:
             raise ConfigError("the loss does not depend on any trainable parameter: check that it is not detached")
         if self.x._metrics is not None:
-            self.outcome.metrics[microbatch] = totals_of(metrics)
+            self.outcome.metrics[microbatch] = totals_of(metrics, self.mean_count)
         self.outcome.losses[microbatch] = (value.detach(), count := scalar(count))
         self.outcome.tokens[microbatch] = targets.numel() if isinstance(targets, torch.Tensor) else count
         return value
