@@ -289,7 +289,7 @@ class Sharded(list):
     [
         (Stream(DATA, is_endless=True), "needs data that ends"),
         (Stream([]), "yields no items"),
-        (DataLoader(Iterated(iter(DATA))), "does not start with the same microbatches"),
+        (DataLoader(Iterated(iter(DATA[:9]))), "does not start with the same microbatches"),
         ([], "is empty"),
         (DataLoader(DATA, sampler=torch.tensor([4, 7, 4]).unbind()), "repeats sample 4"),
         (Sharded(DATA), "ranks 0 and 1 have different validation data"),
