@@ -48,7 +48,7 @@ def _is_same(first: Any, second: Any) -> bool:
     if isinstance(first, (list, tuple)):
         return len(first) == len(second) and all(map(_is_same, first, second))
     if isinstance(first, torch.Tensor):
-        is_readable = first.is_cpu and second.is_cpu and first.layout is second.layout is torch.strided
+        is_readable = all(tensor.device.type == "cpu" and tensor.layout is torch.strided for tensor in (first, second))
         return is_readable and first.dtype == second.dtype and first.equal(second)
     return first is second or (isinstance(first, (int, float, str, bytes)) and first == second)
 
