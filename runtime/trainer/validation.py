@@ -47,7 +47,8 @@ class Validation:
             self.data = ValidationDataset(config, own)
         else:
             self.data = ValidationStream(config, is_first_process=not identity.incarnation)
-        if self.data.is_partial and config.validate_every and not (identity.rank or identity.incarnation):
+        self._warns = not (identity.rank or identity.incarnation)
+        if self.data.is_partial and config.validate_every and self._warns:
             terminal.warning(
                 f"validation scores only the first {config.validation_limit} of its data's microbatches: pass "
                 'validation_microbatches="all" to score every sample'
@@ -128,15 +129,25 @@ class Validation:
             self._lease.renew(Phase.WAITING)
             rows = group.allgather(torch.tensor(part, dtype=torch.int64))
             for rank in (rank for rank, row in zip(group.ranks, rows, strict=True) if not row.equal(rows[0])):
-                raise ConfigError(
-                    f"ranks {group.ranks[0]} and {rank} have different validation data. Pass the same data on every "
-                    "rank: do not shard it by rank or draw it from a generator with a rank-dependent seed"
-                )
-            if not part.microbatches:
+                self._report_difference(group, rank)
+            common = part._replace(microbatches=min(Round(*row.tolist()).microbatches for row in rows))
+            if not common.microbatches:
                 return
             self._lease.renew(Phase.USER)
-            yield part
+            yield common
             self._lease.renew(Phase.USER)
+
+    def _report_difference(self, group: Group, rank: int) -> None:
+        """Replicas can score a number of microbatches from their own data, but not each sample once."""
+        message = (
+            f"ranks {group.ranks[0]} and {rank} have different validation data. Pass the same data on every rank: do "
+            "not shard it by rank or draw it from a generator with a rank-dependent seed"
+        )
+        if self._config.validation_limit is None:
+            raise ConfigError(message)
+        if self._warns:
+            self._warns = False
+            terminal.warning(message)
 
     def _count_targets(self, group: Group, ignore_indices: frozenset[int]) -> ValidationTargets:
         """Make a pass that only reads the data. Collective."""

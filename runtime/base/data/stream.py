@@ -38,11 +38,12 @@ from .loaders import END as END
 from .rereading import RereadCost, why_state_rereads
 
 CPU: Final = torch.device("cpu")
-KEPT_BYTES_MAX: Final = 16 << 20
+KEPT_BYTES_MAX: Final = 256 << 20
 """Older steps are dropped beyond this size. Rolling back to those steps rewinds the stream itself."""
+STATE_BYTES_MAX: Final = 16 << 20
+"""The limit for their positions and effects alone, which are copies of state that each snapshot has too."""
 RECENT_STEPS: Final = 8
-RECENT_BYTES_MAX: Final = 256 << 20
-"""The limit for the last few steps, to which a job returns if its parity lags."""
+"""The last few steps, to which a job returns if its parity lags, are exempt from that second limit."""
 _TENSOR_BYTES: Final = 512
 _EPOCH, _STEP = 0xE90C, 0x57E9
 
@@ -82,6 +83,8 @@ class _Read:
     items: list[Any]
     digests: list[int] = field(default_factory=list)
     size_bytes: int = 0
+    state_bytes: int = 0
+    """The part of `size_bytes` that is not the items'."""
     effects: Mapping[str, Any] | None = None
     """See Steps.effects()."""
 
@@ -123,6 +126,7 @@ class Steps:
         self._given: Any = None
         self._read: dict[int, _Read] = {}
         self._kept_bytes = 0
+        self._state_bytes = 0
         self._expected: list[int] = []
         self._lost = False
         self._resuming = False  # Whether a position was loaded, and nothing was read since.
@@ -185,14 +189,22 @@ class Steps:
         """Add or replace the newest step."""
         replaced = self._read.get(step)
         read.effects = replaced.effects if replaced is not None else None
-        read.size_bytes = _size_of((read.items, read.before, read.effects))
-        self._kept_bytes += read.size_bytes - (replaced.size_bytes if replaced is not None else 0)
+        read.state_bytes = _size_of((read.before, read.effects))
+        read.size_bytes = _size_of(read.items) + read.state_bytes
+        if replaced is not None:
+            self._account(replaced, -1)
+        self._account(read, 1)
         self._read[step] = read
+
+    def _account(self, read: _Read, sign: int) -> None:
+        self._kept_bytes += sign * read.size_bytes
+        self._state_bytes += sign * read.state_bytes
 
     def trim(self, step: int) -> None:
         """Drop the oldest steps that no longer fit. `step` is the one that is computed next."""
         while (old := next(iter(self._read))) < step - 1:
-            if self._kept_bytes <= (KEPT_BYTES_MAX if old <= step - RECENT_STEPS else RECENT_BYTES_MAX):
+            state_fits = self._state_bytes <= STATE_BYTES_MAX or old > step - RECENT_STEPS
+            if state_fits and self._kept_bytes <= KEPT_BYTES_MAX:
                 return
             self.forget(old)
 
@@ -203,10 +215,12 @@ class Steps:
     def note_effects(self, step: int, effects: Mapping[str, Any]) -> None:
         """Retain the effects of reading `step` for as long as its items, because a repeated step is not read again."""
         read = self._read[step]
+        self._account(read, -1)
         read.effects = effects
         size_bytes = _size_of(effects)
         read.size_bytes += size_bytes
-        self._kept_bytes += size_bytes
+        read.state_bytes += size_bytes
+        self._account(read, 1)
 
     # ---- position -------------------------------------------------------------------------------------
 
@@ -252,6 +266,7 @@ class Steps:
         self._iterator, self._epoch, self._newest, self._begun = None, state["epoch"], step, True
         self._read, self._expected, self._lost = {}, state["next"], False
         self._kept_bytes = 0
+        self._state_bytes = 0
 
     def catch_up(self) -> bool:
         """After a position was loaded, repeat the reads that lead to it. Returns whether the stream needs any."""
@@ -262,7 +277,7 @@ class Steps:
     def forget(self, step: int) -> None:
         """See Position."""
         for old in list(takewhile(lambda old: old <= step, self._read)):
-            self._kept_bytes -= self._read.pop(old).size_bytes
+            self._account(self._read.pop(old), -1)
 
     @property
     def unsure(self) -> bool:

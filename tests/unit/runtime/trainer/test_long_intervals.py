@@ -89,7 +89,7 @@ def test_all_ranks_know_the_repeated_steps_whose_memory_one_of_them_lacks():
 
 @pytest.mark.parametrize("large", ["batch", "position", "object that reading changes", "other object"])
 def test_the_data_that_is_cached_between_snapshots_has_a_bounded_size(large, monkeypatch):
-    monkeypatch.setattr(stream, "KEPT_BYTES_MAX", 1024 * KIB)
+    monkeypatch.setattr(stream, "KEPT_BYTES_MAX" if large == "batch" else "STATE_BYTES_MAX", 1024 * KIB)
 
     def payload(place):
         return [Tracked(), torch.rand(16 * KIB)] if place == large else []

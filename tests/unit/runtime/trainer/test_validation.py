@@ -304,3 +304,9 @@ def test_data_that_cannot_be_scored_once_is_refused(data, message, monkeypatch):
 def test_another_word_than_all_is_refused():
     with pytest.raises(ConfigError, match='validation_microbatches must be an integer of at least 1 or "all"'):
         job_of(1, DATA, validation_microbatches="every")
+
+
+def test_replicas_with_their_own_validation_data_score_a_number_of_microbatches_with_a_warning(capsys):
+    job = job_of(2, Sharded(DATA), stages=1, validation_microbatches=1)
+    validate(job)
+    assert capsys.readouterr().err.count("ranks 0 and 1 have different validation data") == 1
