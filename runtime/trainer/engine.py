@@ -141,7 +141,8 @@ class Engine:
         """Build this rank's layers and optimizer. Unless `filled`, the weights stay uninitialized until load()."""
         config, identity = self.config, self.identity
         first = not identity.incarnation and self.division is INITIAL_PARTITION
-        self.state = self._builder.build(self.plan.hosted(self.rank), filled=filled, first=first)
+        hosted = self.plan.hosted(self.rank)
+        self.state = self._builder.build(hosted, filled=filled, first=first, elastic=identity.elastic)
         self.ties, self._filled = self._builder.ties, filled
         self.outside = UnprotectedState(self.state.modules if self.model is None else {"the model": self.model.module})
         adapted = hasattr(config.model, "peft_config")  # Its base weights are constant, and most of its state.

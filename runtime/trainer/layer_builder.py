@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from functools import partial
 from typing import Any, Final
 
 import torch
@@ -22,6 +23,7 @@ from .model.layers import has_extra_state
 from .model.split import SplitModel
 from .parameters.placeholders import is_absent
 from .parameters.registered import tensors_of
+from .stage_check import StageCheck
 
 _OPTIONS: Final = ("clip_norm", "autocast", "loss_scale", "skip_nonfinite", "spike_factor", "on_spike", "zero")
 """The settings that a resume compares, besides those that are keys of the origin."""
@@ -40,12 +42,14 @@ class LayerBuilder:
         self.resting: list[nn.Module] = []
         """Modules that stay in evaluation mode."""
 
-    def build(self, hosted: Sequence[int], *, filled: bool, first: bool) -> ModelState:
+    def build(self, hosted: Sequence[int], *, filled: bool, first: bool, elastic: bool = False) -> ModelState:
         """Build the `hosted` layers and return their state. Raises ConfigError.
 
         Args:
             filled: False skips the initialisation of weights, which a restore is about to overwrite.
-            first: This rank has never built layers in any process, so layer functions are checked for hidden ties.
+            first: This rank has never built layers in any process, so layer functions are checked for hidden ties,
+                and the optimizer for coupled parameters.
+            elastic: The layers may later be divided into other stages.
         """
         config, layers, device, kept = self._config, self._layers, self._device, self._kept
         if self._model is not None:
@@ -70,7 +74,8 @@ class LayerBuilder:
         same = equalise(self.ties, layers, modules, config.seed, device, one_memory=one_memory, filled=filled)
         if self._model is not None:
             self._model.bind(modules)
-        state = ModelState(
+        make_state = partial(
+            ModelState,
             modules,
             config.optimizer,
             config.scheduler,
@@ -81,6 +86,12 @@ class LayerBuilder:
             model_weights=self._model.parts.parameters.values() if self._model is not None else (),
             other_stages=lambda: self._other_parameters(hosted),
         )
+        state = make_state()
+        if first and (elastic or len(hosted) < len(layers) or config.shadows):
+            check = StageCheck(config, state, self.ties, lambda: self._other_parameters(hosted), elastic=elastic)
+            check.run()
+            if check.has_called_script:  # The script may keep the last optimizer that its function has returned.
+                state = make_state()
         if self._model is not None and config.master_weights:
             self._model.mastered = state
         return state

@@ -37,9 +37,10 @@ from ...base.state.script import SCHEDULER, InitialSettings
 from ...base.state.skip_init import unfilled
 from ..parallel.collectives import InPass
 from ..parallel.grad_buckets import sum_dtype
+from ..parallel.optimizer_trial import created_state
 from ..parallel.owners import Division, Owners, divisions_of
 from ..parallel.zero1 import Shards, make_shards
-from ..parallel.zero1_check import created_state, prove
+from ..parallel.zero1_check import prove
 from ..parameters.optimizer_views import with_parameters
 from ..parameters.placeholders import is_absent, stand_in, with_data
 from ..parameters.registered import missing_from, persistent_buffers
@@ -570,8 +571,9 @@ class ModelState:
 
     @property
     def learning_rate(self) -> float:
-        """The learning rate of the first group, or NaN if this rank has no trainable parameters."""
-        return float(self.optimizer.param_groups[0]["lr"]) if self.optimizer is not None else float("nan")
+        """The learning rate of the first group, or NaN if it has none or this rank has no trainable parameters."""
+        rate = self.optimizer.param_groups[0].get("lr") if self.optimizer is not None else None
+        return math.nan if rate is None else float(rate)
 
 
 class _Shaped(Mapping[tuple[str, str], torch.Tensor]):

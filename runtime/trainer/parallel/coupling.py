@@ -1,0 +1,180 @@
+"""Tests whether an optimizer's update of a parameter depends on the other parameters.
+
+    three tensors, of which two are watched
+      ── the first has other values and gradients ──▶ the same bits?     global norms, Prodigy's step size
+      ── one tensor alone ──────────────────────────▶ the same update?   a count or a position; random numbers
+
+The first comparison keeps all shapes and random numbers, so an optimizer that batches tensors or draws noise passes it.
+Both are made after each step, with small and with large gradients. Gradients keep a direction, because optimizers that
+estimate their step size raise it only then. Weights span many magnitudes, so that rounding hides no update.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+from typing import Any, Final, NamedTuple
+
+import torch
+from torch import nn
+from torch.overrides import TorchFunctionMode
+
+from holdfast.proto.errors import is_device_error
+
+from ...base.device import rng
+from ...base.state.optimizer import is_torchs
+from ...base.state.optimizer_wrappers import state_of
+from .optimizer_trial import FIRST_STEPS, SPIKES, Clock, Sample, same, samples_of, step_with
+
+SMALL_SCALE: Final = 1e-2
+ROUNDING: Final = 1e-3
+"""The fraction of an update by which a kernel for several tensors may differ from the kernel for one."""
+_RATES: Final = ("lr", "initial_lr")
+
+
+class Dependence(Enum):
+    """What an update depends on, besides the parameter's own values, gradients and state."""
+
+    NONE = auto()
+    COUPLED = auto()
+    RANDOM = auto()
+    """The parameter gets other random numbers if the optimizer has other parameters."""
+    UNKNOWN = auto()
+    """The optimizer does not run on the example."""
+
+
+def dependences(optimizer: torch.optim.Optimizer, *, masters: bool) -> dict[Sample, Dependence]:
+    """Test each kind of parameter. Groups that differ only in their learning rate share a trial.
+
+    torch's own optimizers need none: all of them that can step without a closure update each parameter separately.
+    """
+    found: dict[Sample, Dependence] = {}
+    known: dict[str, Dependence] = {}
+    for kind, alike in samples_of(optimizer, masters=masters) if not is_torchs(optimizer) else ():
+        for parameter in {min(parameter.dim(), 2): parameter for parameter in (*alike, kind.parameter)}.values():
+            sample = replace(kind, parameter=parameter)
+            settings = {name: value for name, value in sample.settings().items() if not name.endswith(_RATES)}
+            key = repr((settings, sample.traits, parameter.dim(), sample.dtype, bool(sample.group.get("lr"))))
+            if key not in known:
+                known[key] = _dependence(sample, apart=False)
+            found[sample] = known[key]
+    return found
+
+
+def couples_groups(sample: Sample) -> bool:
+    """Whether a coupled parameter also depends on the parameters of other groups."""
+    return _dependence(sample, apart=True) in (Dependence.COUPLED, Dependence.UNKNOWN)
+
+
+@dataclass(frozen=True, slots=True)
+class _Example:
+    """The initial weights, and the gradients of each step by its number."""
+
+    weights: Sequence[torch.Tensor]
+    gradients: Mapping[int, Sequence[torch.Tensor]]
+
+    def mapped(self, change: Callable[[Sequence[torch.Tensor]], Sequence[torch.Tensor]]) -> _Example:
+        return _Example(change(self.weights), {number: change(own) for number, own in self.gradients.items()})
+
+
+def _example(sample: Sample, scale: float) -> _Example:
+    generator = torch.Generator().manual_seed(1)
+    dims = sample.parameter.dim()
+    shapes = tuple((rows, 8, *[2] * dims)[:dims] for rows in (12, 16, 12))
+    weights = [tensor * (-4 * tensor.abs()).exp() for tensor in sample.drawn(shapes, generator)]
+    directions = sample.drawn(shapes, generator)
+    gradients = {}
+    for number in sample.step_numbers():
+        pairs = zip(directions, sample.drawn(shapes, generator), strict=True)
+        gradients[number] = [(direction + noise / 2) * (scale * SPIKES[number % 3]) for direction, noise in pairs]
+    return _Example(weights, gradients)
+
+
+def _changed(tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+    return [tensors[0].flatten().roll(1).view_as(tensors[0]).abs() * 7, *tensors[1:]]
+
+
+class _Result(NamedTuple):
+    """A parameter after a step."""
+
+    weight: torch.Tensor
+    state: dict[str, Any]
+
+
+class _Draws(TorchFunctionMode):
+    """Notices random numbers from an optimizer's own generator."""
+
+    seen = False
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        self.seen |= (kwargs or {}).get("generator") is not None
+        return func(*args, **(kwargs or {}))
+
+
+def _steps(sample: Sample, example: _Example, *, apart: bool) -> Iterator[list[_Result]]:
+    made, parameters = sample.build(example.weights)
+    if apart:
+        made.param_groups[:] = [made.param_groups[0] | {"params": [parameter]} for parameter in parameters]
+    clock = Clock(made)
+    for number, gradients in example.gradients.items():
+        clock.before(number)
+        step_with(made, parameters, gradients)
+        yield [_Result(p.detach().clone(), _tensors_of(made, p)) for p in parameters]
+
+
+def _tensors_of(optimizer: torch.optim.Optimizer, parameter: nn.Parameter) -> dict[str, Any]:
+    """A number in the state may only be a statistic for the log. One that matters shows in the other tensors."""
+    state = state_of(optimizer).get(parameter, {})
+    return {name: kept.clone() for name, kept in state.items() if type(kept) is torch.Tensor and kept.numel() > 1}
+
+
+def _run(sample: Sample, example: _Example, *, apart: bool) -> list[list[_Result]]:
+    """Return the results of the steps before the first one that fails, as it may beyond the end of a schedule."""
+    results: list[list[_Result]] = []
+    try:
+        with sample.isolated():
+            results.extend(_steps(sample, example, apart=apart))
+    except Exception as error:  # An optimizer may raise errors of its own classes.
+        if is_device_error(error):
+            raise
+    return results
+
+
+def _is_random(sample: Sample, example: _Example) -> bool:
+    """Whether the optimizer draws from any generator."""
+    with sample.isolated():
+        before = rng.capture(sample.parameter.device)
+        with _Draws() as draws, suppress(Exception):
+            deque(_steps(sample, example, apart=False), maxlen=0)
+        return draws.seen or not same(before, rng.capture(sample.parameter.device))
+
+
+def _is_close(start: torch.Tensor, first: torch.Tensor, second: torch.Tensor) -> bool:
+    allowed = max(ROUNDING, 8 * torch.finfo(start.dtype).eps) * (first - start).abs().max()
+    return not bool((first - second).abs().max() > allowed)
+
+
+def _dependence(sample: Sample, *, apart: bool) -> Dependence:
+    """With `apart`, each tensor is in a group of its own."""
+    found = Dependence.NONE
+    for scale in (SMALL_SCALE, sample.large_scale()):
+        example = _example(sample, scale)
+        together = _run(sample, example, apart=apart)
+        changed = _run(sample, example.mapped(_changed), apart=apart)
+        for first, second in zip(together, changed, strict=False):
+            if not same(first[1:], second[1:]):
+                return Dependence.COUPLED
+        alone = _run(sample, example.mapped(lambda tensors: tensors[1:2]), apart=apart)
+        if scale == SMALL_SCALE and min(map(len, (together, changed, alone))) < FIRST_STEPS:
+            return Dependence.UNKNOWN
+        pairs = [(first[1].weight, second[0].weight) for first, second in zip(together, alone, strict=False)]
+        if found is Dependence.RANDOM or all(same(*pair) for pair in pairs):
+            continue
+        if _is_random(sample, example):
+            found = Dependence.RANDOM
+        elif not all(_is_close(example.weights[1], *pair) for pair in pairs):
+            return Dependence.COUPLED
+    return found
