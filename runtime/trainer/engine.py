@@ -141,8 +141,13 @@ class Engine:
         """Build this rank's layers and optimizer. Unless `filled`, the weights stay uninitialized until load()."""
         config, identity = self.config, self.identity
         first = not identity.incarnation and self.division is INITIAL_PARTITION
-        hosted = self.plan.hosted(self.rank)
-        self.state = self._builder.build(hosted, filled=filled, first=first, elastic=identity.elastic)
+        self.state = self._builder.build(
+            self.plan.hosted(self.rank),
+            filled=filled,
+            first=first,
+            elastic=identity.elastic,
+            shadows=self.layout.shadows,
+        )
         self.ties, self._filled = self._builder.ties, filled
         self.outside = UnprotectedState(self.state.modules if self.model is None else {"the model": self.model.module})
         adapted = hasattr(config.model, "peft_config")  # Its base weights are constant, and most of its state.

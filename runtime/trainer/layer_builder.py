@@ -42,7 +42,9 @@ class LayerBuilder:
         self.resting: list[nn.Module] = []
         """Modules that stay in evaluation mode."""
 
-    def build(self, hosted: Sequence[int], *, filled: bool, first: bool, elastic: bool = False) -> ModelState:
+    def build(
+        self, hosted: Sequence[int], *, filled: bool, first: bool, elastic: bool = False, shadows: bool = False
+    ) -> ModelState:
         """Build the `hosted` layers and return their state. Raises ConfigError.
 
         Args:
@@ -50,6 +52,7 @@ class LayerBuilder:
             first: This rank has never built layers in any process, so layer functions are checked for hidden ties,
                 and the optimizer for coupled parameters.
             elastic: The layers may later be divided into other stages.
+            shadows: Stages have copies of each other's layers.
         """
         config, layers, device, kept = self._config, self._layers, self._device, self._kept
         if self._model is not None:
@@ -74,6 +77,7 @@ class LayerBuilder:
         same = equalise(self.ties, layers, modules, config.seed, device, one_memory=one_memory, filled=filled)
         if self._model is not None:
             self._model.bind(modules)
+        other_stages = partial(self._other_parameters, hosted)
         make_state = partial(
             ModelState,
             modules,
@@ -84,11 +88,11 @@ class LayerBuilder:
             master_weights=config.master_weights,
             gradient_dtype=config.gradient_dtype,
             model_weights=self._model.parts.parameters.values() if self._model is not None else (),
-            other_stages=lambda: self._other_parameters(hosted),
+            other_stages=other_stages,
         )
         state = make_state()
-        if first and (elastic or len(hosted) < len(layers) or config.shadows):
-            check = StageCheck(config, state, self.ties, lambda: self._other_parameters(hosted), elastic=elastic)
+        if first and (elastic or len(hosted) < len(layers) or shadows):
+            check = StageCheck(config, state, self.ties, other_stages, elastic=elastic, shadows=shadows)
             check.run()
             if check.has_called_script:  # The script may keep the last optimizer that its function has returned.
                 state = make_state()

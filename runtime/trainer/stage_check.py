@@ -17,7 +17,7 @@ from holdfast.proto.errors import ConfigError, is_device_error
 
 from .config import TrainerConfig
 from .layers.optimizers import NamedParameters, Names, classes_of, members_of, parameters_of
-from .layers.state import ModelState, name_for_script
+from .layers.state import Key, ModelState, name_for_script
 from .layers.tied_weights import Tie
 from .parallel.coupling import Dependence, couples_groups, dependences
 
@@ -35,6 +35,7 @@ class StageCheck:
         other_stages: Callable[[], Names],
         *,
         elastic: bool,
+        shadows: bool,
     ) -> None:
         """`other_stages` returns the trainable parameters of the layers that this rank does not host."""
         self._config = config
@@ -42,6 +43,7 @@ class StageCheck:
         self._ties = ties
         self._other_stages = other_stages
         self._elastic = elastic
+        self._shadows = shadows
         self.has_called_script = False
         """Whether the check has called the script's optimizer function."""
 
@@ -71,13 +73,16 @@ class StageCheck:
     def _remedy(self) -> str:
         return "train in one stage" + (", without --min-ranks and --nnodes MIN:MAX" if self._elastic else "")
 
+    def _copied(self) -> list[Key]:
+        """Return the local parameters of which another stage has a copy, or may get one."""
+        trained = self._state.trained
+        apart = [tie for tie in self._ties if self._elastic or not trained.keys() >= {*tie.places}]
+        return [key for key in trained if self._shadows or any(key in tie.places for tie in apart)]
+
     def _check_random(self, optimizer: Optimizer) -> None:
         state = self._state
         updated = {*parameters_of(optimizer)}
-        places = [tie.places for tie in self._ties]
-        apart = [tied for tied in places if self._elastic or any(key not in state.trained for key in tied)]
-        copied = state.trained if self._config.shadows else [key for tied in apart for key in tied]
-        for layer, name in (key for key in copied if state.trained.get(key) in updated):
+        for layer, name in (key for key in self._copied() if state.trained[key] in updated):
             raise ConfigError(
                 f"{classes_of(optimizer)} draws random numbers, so the copies of "
                 f"{name_for_script(layer, state.modules[layer], name)} on different stages would drift apart: give "
@@ -92,10 +97,8 @@ class StageCheck:
         """Whether no cut between stages can separate coupled parameters from one of this rank's."""
         state = self._state
         names: dict[nn.Parameter, str] = {}
-        layers: dict[nn.Parameter, set[int]] = {}
         for (layer, name), parameter in state.trained.items():
             names.setdefault(parameter, name_for_script(layer, state.modules[layer], name))
-            layers.setdefault(parameter, set()).add(layer)
         trainable = {**self._other_stages(), **names}
         self.has_called_script = True
         try:
@@ -109,19 +112,17 @@ class StageCheck:
                 together = trainable.keys() & listed
                 if len(together) < 2 or together.isdisjoint(names):
                     continue
-                if not together <= names.keys() or self._is_separable(together, layers):
+                if not together <= names.keys() or self._is_separable(together):
                     return False
         return True
 
-    def _is_separable(self, together: set[nn.Parameter], layers: dict[nn.Parameter, set[int]]) -> bool:
+    def _is_separable(self, together: set[nn.Parameter]) -> bool:
         """Whether another rank has, or may get, only some of these local parameters."""
-        state = self._state
-        for tie in self._ties:
-            is_coupled = any(state.trained.get(key) in together for key in tie.places)
-            if is_coupled and (self._elastic or any(key not in state.trained for key in tie.places)):
-                return True
-        may_be_cut = self._elastic or self._config.shadows
-        return may_be_cut and len({layer for parameter in together for layer in layers[parameter]}) > 1
+        keys = {key for key, parameter in self._state.trained.items() if parameter in together}
+        has_one_layer = len({layer for layer, _ in keys}) == 1
+        if self._elastic or self._shadows:
+            return not has_one_layer or any(key in tie.places for tie in self._ties for key in keys)
+        return not keys.isdisjoint(self._copied())
 
     def _coupled_sets(self, optimizer: Optimizer) -> Iterator[list[nn.Parameter]]:
         found = dependences(optimizer, masters=self._config.master_weights)

@@ -131,6 +131,8 @@ def make_optimizer(make: MakeOptimizer, names: Names, elsewhere: Callable[[], Na
     for member in members:
         if not isinstance(member, Optimizer):
             raise ConfigError(f"the optimizer function must return a torch optimizer, got {type(member).__qualname__}")
+        if not hasattr(member, "param_groups"):
+            raise ConfigError(f"{type(member).__qualname__} has no param_groups: return the optimizer that it wraps")
         _restrict(member, names)
     for first, second in itertools.combinations(members, 2):
         if both := {*parameters_of(first)} & {*parameters_of(second)}:

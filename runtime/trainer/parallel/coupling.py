@@ -11,6 +11,7 @@ estimate their step size raise it only then. Weights span many magnitudes, so th
 
 from __future__ import annotations
 
+import random
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -18,6 +19,7 @@ from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import Any, Final, NamedTuple
 
+import numpy as np
 import torch
 from torch import nn
 from torch.overrides import TorchFunctionMode
@@ -26,12 +28,17 @@ from holdfast.proto.errors import is_device_error
 
 from ...base.device import rng
 from ...base.state.optimizer import is_torchs
-from ...base.state.optimizer_wrappers import state_of
-from .optimizer_trial import FIRST_STEPS, SPIKES, Clock, Sample, same, samples_of, step_with
+from ...base.state.optimizer_wrappers import layers_of, state_of
+from .optimizer_trial import FIRST_STEPS, SPIKES, Clock, Sample, numbers_of, same, samples_of, step_with
 
+ROWS: Final = (12, 16, 12)
+"""The tensor that also runs alone has a shape of its own, so that no optimizer batches it with another."""
+EQUAL_ROWS: Final = (12, 12, 12)
 SMALL_SCALE: Final = 1e-2
 ROUNDING: Final = 1e-3
 """The fraction of an update by which a kernel for several tensors may differ from the kernel for one."""
+STEADY_STEPS: Final = 100
+"""A statistic of all parameters may be only for the log, or take many steps to have an effect, as in D-Adaptation."""
 _RATES: Final = ("lr", "initial_lr")
 
 
@@ -80,10 +87,10 @@ class _Example:
         return _Example(change(self.weights), {number: change(own) for number, own in self.gradients.items()})
 
 
-def _example(sample: Sample, scale: float) -> _Example:
+def _example(sample: Sample, scale: float, rows: Sequence[int]) -> _Example:
     generator = torch.Generator().manual_seed(1)
     dims = sample.parameter.dim()
-    shapes = tuple((rows, 8, *[2] * dims)[:dims] for rows in (12, 16, 12))
+    shapes = tuple((count, 8, *[2] * dims)[:dims] for count in rows)
     weights = [tensor * (-4 * tensor.abs()).exp() for tensor in sample.drawn(shapes, generator)]
     directions = sample.drawn(shapes, generator)
     gradients = {}
@@ -98,10 +105,12 @@ def _changed(tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
 
 
 class _Result(NamedTuple):
-    """A parameter after a step."""
+    """The outcome of a step."""
 
-    weight: torch.Tensor
-    state: dict[str, Any]
+    parameters: list[tuple[torch.Tensor, dict[str, Any]]]
+    """Each weight, with the tensors of its state."""
+    numbers: list[float]
+    """All numbers of the optimizer, except those of the first parameter."""
 
 
 class _Draws(TorchFunctionMode):
@@ -114,7 +123,7 @@ class _Draws(TorchFunctionMode):
         return func(*args, **(kwargs or {}))
 
 
-def _steps(sample: Sample, example: _Example, *, apart: bool) -> Iterator[list[_Result]]:
+def _steps(sample: Sample, example: _Example, *, apart: bool) -> Iterator[_Result]:
     made, parameters = sample.build(example.weights)
     if apart:
         made.param_groups[:] = [made.param_groups[0] | {"params": [parameter]} for parameter in parameters]
@@ -122,7 +131,8 @@ def _steps(sample: Sample, example: _Example, *, apart: bool) -> Iterator[list[_
     for number, gradients in example.gradients.items():
         clock.before(number)
         step_with(made, parameters, gradients)
-        yield [_Result(p.detach().clone(), _tensors_of(made, p)) for p in parameters]
+        numbers = [float(table[key]) for table, key in numbers_of(made, without=parameters[0])]
+        yield _Result([(p.detach().clone(), _tensors_of(made, p)) for p in parameters], numbers)
 
 
 def _tensors_of(optimizer: torch.optim.Optimizer, parameter: nn.Parameter) -> dict[str, Any]:
@@ -131,9 +141,9 @@ def _tensors_of(optimizer: torch.optim.Optimizer, parameter: nn.Parameter) -> di
     return {name: kept.clone() for name, kept in state.items() if type(kept) is torch.Tensor and kept.numel() > 1}
 
 
-def _run(sample: Sample, example: _Example, *, apart: bool) -> list[list[_Result]]:
+def _run(sample: Sample, example: _Example, *, apart: bool) -> list[_Result]:
     """Return the results of the steps before the first one that fails, as it may beyond the end of a schedule."""
-    results: list[list[_Result]] = []
+    results: list[_Result] = []
     try:
         with sample.isolated():
             results.extend(_steps(sample, example, apart=apart))
@@ -145,6 +155,9 @@ def _run(sample: Sample, example: _Example, *, apart: bool) -> list[list[_Result
 
 def _is_random(sample: Sample, example: _Example) -> bool:
     """Whether the optimizer draws from any generator."""
+    attributes = (value for layer in layers_of(sample.optimizer) for value in vars(layer).values())
+    if any(isinstance(value, (random.Random, np.random.Generator, np.random.RandomState)) for value in attributes):
+        return True
     with sample.isolated():
         before = rng.capture(sample.parameter.device)
         with _Draws() as draws, suppress(Exception):
@@ -159,22 +172,37 @@ def _is_close(start: torch.Tensor, first: torch.Tensor, second: torch.Tensor) ->
 
 def _dependence(sample: Sample, *, apart: bool) -> Dependence:
     """With `apart`, each tensor is in a group of its own."""
-    found = Dependence.NONE
-    for scale in (SMALL_SCALE, sample.large_scale()):
-        example = _example(sample, scale)
-        together = _run(sample, example, apart=apart)
-        changed = _run(sample, example.mapped(_changed), apart=apart)
-        for first, second in zip(together, changed, strict=False):
-            if not same(first[1:], second[1:]):
-                return Dependence.COUPLED
-        alone = _run(sample, example.mapped(lambda tensors: tensors[1:2]), apart=apart)
-        if scale == SMALL_SCALE and min(map(len, (together, changed, alone))) < FIRST_STEPS:
-            return Dependence.UNKNOWN
-        pairs = [(first[1].weight, second[0].weight) for first, second in zip(together, alone, strict=False)]
-        if found is Dependence.RANDOM or all(same(*pair) for pair in pairs):
-            continue
-        if _is_random(sample, example):
-            found = Dependence.RANDOM
-        elif not all(_is_close(example.weights[1], *pair) for pair in pairs):
+    found = _compare(sample, _example(sample, SMALL_SCALE, ROWS), apart=apart)
+    rows = ROWS
+    if found is Dependence.UNKNOWN:  # It may stack the tensors of a group.
+        rows = EQUAL_ROWS
+        found = _compare(sample, _example(sample, SMALL_SCALE, rows), apart=apart)
+    if found in (Dependence.COUPLED, Dependence.UNKNOWN):
+        return found
+    large = _compare(sample, _example(sample, sample.large_scale(), rows), apart=apart)
+    return large if large in (Dependence.COUPLED, Dependence.RANDOM) else found
+
+
+def _compare(sample: Sample, example: _Example, *, apart: bool) -> Dependence:
+    together = _run(sample, example, apart=apart)
+    changed = _run(sample, example.mapped(_changed), apart=apart)
+    compared = list(zip(together, changed, strict=False))
+    if not all(same(first.parameters[1:], second.parameters[1:]) for first, second in compared):
+        is_repeatable = same(together, _run(sample, example, apart=apart))
+        return Dependence.COUPLED if is_repeatable else Dependence.RANDOM
+    has_common_statistic = not all(same(first.numbers, second.numbers) for first, second in compared)
+    if has_common_statistic and len(example.gradients) < STEADY_STEPS:
+        steady = _Example(example.weights, dict.fromkeys(range(1, STEADY_STEPS + 1), example.gradients[1]))
+        if _compare(sample, steady, apart=apart) is Dependence.COUPLED:
             return Dependence.COUPLED
-    return found
+    alone = _run(sample, example.mapped(lambda tensors: tensors[1:2]), apart=apart)
+    if min(map(len, (together, changed, alone))) < FIRST_STEPS:
+        return Dependence.UNKNOWN
+    pairs = [(first.parameters[1][0], second.parameters[0][0]) for first, second in zip(together, alone, strict=False)]
+    if all(same(*pair) for pair in pairs):
+        return Dependence.NONE
+    if _is_random(sample, example):
+        return Dependence.RANDOM
+    may_be_stacked = example.weights[0].shape == example.weights[1].shape  # and then round in 16 bits
+    is_close = may_be_stacked or all(_is_close(example.weights[1], *pair) for pair in pairs)
+    return Dependence.NONE if is_close else Dependence.COUPLED

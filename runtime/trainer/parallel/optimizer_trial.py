@@ -10,10 +10,11 @@ from __future__ import annotations
 import copy
 import inspect
 from collections import Counter, defaultdict, deque
-from collections.abc import Iterator, Mapping, MutableMapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from enum import Enum
+from types import FunctionType, MethodType, ModuleType
 from typing import Any, Final
 
 import torch
@@ -30,12 +31,14 @@ Shapes = tuple[tuple[int, ...], ...]
 
 CHOICES_MAX: Final = 16
 """An attribute with more values than this, such as a name, does not get a trial for each."""
+COPY_DEPTH: Final = 5
 FIRST_STEPS: Final = 6
 LAST_STEP: Final = 840_000
 """Follows any usual warm-up, and is a multiple of the usual periods."""
 SPIKES: Final = (1.0, 1.0, 30.0)
 """Factors of the gradients in successive steps, for optimizers that compare a norm with its running average."""
 _PLAIN: Final = (int, float, str, Enum, type(None))
+_NO_OPTION: Final = (nn.Module, torch.optim.Optimizer, type(None))
 _OF_OPTIMIZER: Final = ("state", "param_groups", "defaults", "step")
 
 
@@ -111,6 +114,20 @@ def step_with(optimizer: torch.optim.Optimizer, parameters: Sequence[nn.Paramete
     optimizer.step()
 
 
+def numbers_of(
+    optimizer: torch.optim.Optimizer, without: nn.Parameter | None = None
+) -> Iterator[tuple[MutableMapping[Any, Any], Any]]:
+    """Yield the table and key of each number in groups, attributes and state, except in the state of `without`."""
+    layers = layers_of(optimizer)
+    tables = [*optimizer.param_groups, *map(vars, layers), *(layer.state for layer in layers)]
+    states = (kept for layer in layers for key, kept in layer.state.items() if key is not without)
+    for table in {id(table): table for table in (*tables, *states) if isinstance(table, dict)}.values():
+        for key, value in [*table.items()]:
+            is_single = type(value) is torch.Tensor and value.numel() == 1 and not value.is_complex()
+            if is_single or type(value) in (int, float):
+                yield table, key
+
+
 class Clock:
     """Finds an optimizer's step counters, which are the numbers that each step raises by one, and sets them forward."""
 
@@ -119,24 +136,14 @@ class Clock:
         self._number = 0
         self._history: defaultdict[tuple[int, Any], list[float]] = defaultdict(list)
 
-    def _numbers(self) -> Iterator[tuple[MutableMapping[Any, Any], Any]]:
-        layers = layers_of(self._optimizer)
-        tables = [*self._optimizer.param_groups, *map(vars, layers), *(layer.state for layer in layers)]
-        tables += [kept for layer in layers for kept in layer.state.values() if isinstance(kept, dict)]
-        for table in {id(table): table for table in tables}.values():
-            for key, value in [*table.items()]:
-                is_single = type(value) is torch.Tensor and value.numel() == 1 and not value.is_complex()
-                if is_single or type(value) in (int, float):
-                    yield table, key
-
     def before(self, number: int) -> None:
         """Call before each step, with the result of step_numbers() in order."""
         skipped = number - self._number - 1
         self._number = number
         if FIRST_STEPS - 3 < number <= FIRST_STEPS:
-            for table, key in self._numbers():
+            for table, key in numbers_of(self._optimizer):
                 self._history[id(table), key].append(float(table[key]))
-        for table, key in self._numbers() if skipped else ():
+        for table, key in numbers_of(self._optimizer) if skipped else ():
             seen = self._history[id(table), key]
             if seen and seen == [seen[0], seen[0] + 1, seen[0] + 2]:
                 table[key] = table[key] + skipped
@@ -196,9 +203,11 @@ def _like(
     attributes = {name: value for name, value in vars(optimizer).items() if isinstance(value, _PLAIN)}
     taken = inspect.signature(kind).parameters
     others = {name: value for name, value in vars(optimizer).items() if name not in (*attributes, *_OF_OPTIMIZER)}
-    options = _detached(optimizer, {name: value for name, value in others.items() if name in taken}, {})
+    # A constructor that gets the script's model might register hooks on it.
+    options = {
+        name: _detached(others[name], {}) for name in [*taken][1:] if not isinstance(others.get(name), _NO_OPTION)
+    }
     arguments = {name: value for name, value in (options | attributes | settings).items() if name in taken}
-    arguments.pop(next(iter(taken), ""), None)  # the parameters, or the wrapped optimizer
     inner = next((_like(wrapped, group, parameters) for wrapped in layers_of(optimizer)[1:]), None)
     for first in [parameters] if inner is None else [inner, parameters]:
         with suppress(Exception):  # The constructor may need other arguments.
@@ -206,7 +215,7 @@ def _like(
             made.param_groups[0].update({k: v for k, v in settings.items() if k not in taken})  # such as a mode flag
             vars(made).update({name: value for name, value in attributes.items() if name not in arguments})
             unset = {name: value for name, value in others.items() if vars(made).get(name, ...) is None}
-            vars(made).update(_detached(optimizer, unset, {id(optimizer): made}))
+            vars(made).update(_detached(unset, {id(optimizer): made}))
             if [*map(type, layers_of(made))] == [*map(type, layers_of(optimizer))]:
                 return made
     return _copied(optimizer, [{**settings, "params": parameters}], inner)
@@ -222,22 +231,42 @@ def _copied(
         wrapped = layers_of(optimizer)[1]
         replaced |= {id(wrapped): inner, id(wrapped.state): inner.state, id(optimizer.param_groups): inner.param_groups}
     attributes = {name: kept for name, kept in vars(optimizer).items() if name != "step"}
-    vars(made).update(_detached(optimizer, attributes, replaced | {id(optimizer): made}))
+    vars(made).update(_detached(attributes, replaced | {id(optimizer): made}))
     return made
 
 
-def _detached(optimizer: torch.optim.Optimizer, values: Mapping[str, Any], replaced: dict[int, Any]) -> dict[str, Any]:
-    """Copy attributes of an optimizer, so that a trial does not change the script's. `replaced` is deepcopy's memo.
+def _detached(value: Any, copies: dict[int, Any], depth: int = COPY_DEPTH) -> Any:
+    """Copy an optimizer's attribute, so that a trial does not change the script's. `copies` has those made so far.
 
-    Empty parameters stand for the script's. Modules, and objects that cannot be copied, are shared.
+    Unlike deepcopy(), this never copies a model: modules are shared, and parameters become empty ones.
     """
-    if not values:
-        return {}
-    memo: dict[int, Any] = {id(value): value for value in values.values() if isinstance(value, nn.Module)}
-    memo |= {id(p): nn.Parameter(p.new_empty(0)) for group in optimizer.param_groups for p in group["params"]}
-    memo |= replaced
-    copies = dict(values)
-    for name, value in values.items():
+    if id(value) not in copies:
+        if not depth or isinstance(value, (*_PLAIN, nn.Module, type, FunctionType, ModuleType)):
+            return value
+        copies[id(value)] = value  # in a cycle, or if it cannot be copied
         with suppress(Exception):
-            copies[name] = copy.deepcopy(value, dict(memo))
-    return copies
+            copies[id(value)] = _copy_of(value, lambda inner: _detached(inner, copies, depth - 1))
+    return copies[id(value)]
+
+
+def _copy_of(value: Any, detach: Callable[[Any], Any]) -> Any:
+    match value:
+        case nn.Parameter():
+            return nn.Parameter(value.new_empty(0), value.requires_grad)
+        case torch.Tensor():
+            return value.detach().clone()
+        case MethodType():
+            return MethodType(value.__func__, detach(value.__self__))
+        case list() | tuple() | set():
+            return type(value)(map(detach, value))
+        case dict():
+            made = copy.copy(value)
+            made.clear()
+            made.update({detach(key): detach(item) for key, item in value.items()})
+            return made
+    if not hasattr(value, "__dict__"):  # such as a generator of random numbers
+        return copy.deepcopy(value)
+    other = copy.copy(value)
+    if other is not value:
+        vars(other).update({name: detach(item) for name, item in vars(value).items()})
+    return other

@@ -10,7 +10,7 @@ import torch
 from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 
-from .table import STEPS
+from .table import STEPS, THIRD_PARTY
 
 WIDTH = 16
 TOKENS = 23
@@ -136,6 +136,19 @@ def _shrink_weights(optimizer, *_):
         weight.div_(1 + 0.02 * weight.norm())
 
 
+def _third_party(name, parameters, adam):
+    import pytorch_optimizer  # Other jobs do not wait for this import.
+
+    match name:
+        case "Adan with clipping":
+            return pytorch_optimizer.Adan(parameters, max_grad_norm=CLIP_NORM, **adam)
+        case "AdaGC":
+            return pytorch_optimizer.AdaGC(parameters, lambda_abs=CLIP_NORM, warmup_steps=3, **adam)
+        case "SOAP":
+            return pytorch_optimizer.SOAP(parameters, precondition_frequency=3, **adam)
+    return pytorch_optimizer.Lookahead(torch.optim.AdamW(parameters, **adam), k=3)
+
+
 def optimizers_of(job, named, build=lambda kind, parameters, **options: kind(parameters, **options)):
     """The optimizers for these named parameters. Adam's large epsilon keeps it from amplifying rounding errors."""
     named = dict(named)
@@ -151,6 +164,8 @@ def optimizers_of(job, named, build=lambda kind, parameters, **options: kind(par
             optimizers = [build(torch.optim.AdamW, groups, **adam)]
         case "Adafactor":
             optimizers = [build(torch.optim.Adafactor, parameters, lr=0.05, eps=(1e-4, 1e-3))]
+        case name if name in THIRD_PARTY:
+            optimizers = [_third_party(name, parameters, adam)]
         case _:
             hidden = [named.pop(name) for name in list(named) if "mlp" in name and named[name].ndim == 2]
             optimizers = [build(torch.optim.Muon, hidden, lr=0.05, ns_steps=2)] if hidden else []

@@ -48,7 +48,18 @@ DIMENSIONS = {
     "resume": ["none", "same layout", "other layout"],
 }
 """The first value of each is the plainest."""
+THIRD_PARTY = {
+    "Adan with clipping": ["one rank", "replicas"],
+    "AdaGC": ["one rank", "replicas"],
+    "Lookahead": ["one rank", "replicas", "stages", "interleaved", "zero1", "zero2", "stages, zero1"],
+    "SOAP": [name for name in LAYOUTS["trainer"] if "tensor" not in name],
+}
+"""Further optimizers of a Trainer, from pytorch-optimizer, and their layouts. The others refuse the first three."""
 RULES = {
+    ("layout", "optimizer"): lambda job: job["layout"] in THIRD_PARTY.get(job["optimizer"], [job["layout"]]),
+    # SOAP amplifies the last bit of a gradient, which ties, clipping and tensor slices round differently.
+    ("optimizer", "tied"): lambda job: job["optimizer"] != "SOAP" or job["tied"] == "none",
+    ("optimizer", "hook"): lambda job: job["optimizer"] != "SOAP" or job["hook"] != "clipping",
     ("end", "resume"): lambda job: job["end"] != "stop" or job["resume"] != "none",
     # A script has master weights only from FSDP2.
     ("api", "layout", "precision"): lambda job: (
@@ -102,11 +113,17 @@ def plainest(api, **values):
 def all_pairs(api, seed):
     """Jobs among which every two values meet."""
     rules = [{"operator": "fn", "requires": list(names), "evaluate": rule} for names, rule in RULES.items()]
-    return [plainest(**job) for job in covertable.make(_dimensions(api), salt=str(seed), constraints=rules)]
+    tables = [_dimensions(api)]
+    if api == "trainer":
+        tables.append(_dimensions(api) | {"optimizer": list(THIRD_PARTY), "layout": THIRD_PARTY["SOAP"]})
+    return [plainest(**job) for table in tables for job in covertable.make(table, salt=str(seed), constraints=rules)]
 
 
 def at_random(api, seed):
     chance = random.Random(f"{api} {seed}")
-    while not exists(job := {name: chance.choice(values) for name, values in _dimensions(api).items()}):
+    table = _dimensions(api)
+    if api == "trainer":
+        table["optimizer"] = [*table["optimizer"], *THIRD_PARTY]
+    while not exists(job := {name: chance.choice(values) for name, values in table.items()}):
         pass
     return job

@@ -65,6 +65,8 @@ class Overflowing(torch.optim.AdamW):
     def step(self, closure: Any = None) -> None:
         super().step()
         weight = self.param_groups[0]["params"][0]
+        if weight.shape != (DIM, DIM):  # The trial at the start of a pipeline would refuse the planted fault.
+            return
         step = int(self.state[weight]["step"])
         if step == options.overflow or (step == options.overflow_once and RANK == 1):
             options.overflow_once = -1
