@@ -14,9 +14,9 @@ from __future__ import annotations
 import random
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from enum import Enum, auto
+from itertools import islice
 from typing import Any, Final, NamedTuple
 
 import numpy as np
@@ -153,15 +153,15 @@ def _run(sample: Sample, example: _Example, *, apart: bool) -> list[_Result]:
     return results
 
 
-def _is_random(sample: Sample, example: _Example) -> bool:
-    """Whether the optimizer draws from any generator."""
+def _is_random(sample: Sample, example: _Example, steps: int, *, apart: bool) -> bool:
+    """Whether the optimizer draws from any generator in its first `steps` steps."""
     attributes = (value for layer in layers_of(sample.optimizer) for value in vars(layer).values())
     if any(isinstance(value, (random.Random, np.random.Generator, np.random.RandomState)) for value in attributes):
         return True
     with sample.isolated():
         before = rng.capture(sample.parameter.device)
-        with _Draws() as draws, suppress(Exception):
-            deque(_steps(sample, example, apart=False), maxlen=0)
+        with _Draws() as draws:
+            deque(islice(_steps(sample, example, apart=apart), steps), maxlen=0)
         return draws.seen or not same(before, rng.capture(sample.parameter.device))
 
 
@@ -201,7 +201,7 @@ def _compare(sample: Sample, example: _Example, *, apart: bool) -> Dependence:
     pairs = [(first.parameters[1][0], second.parameters[0][0]) for first, second in zip(together, alone, strict=False)]
     if all(same(*pair) for pair in pairs):
         return Dependence.NONE
-    if _is_random(sample, example):
+    if _is_random(sample, example, len(together), apart=apart):
         return Dependence.RANDOM
     may_be_stacked = example.weights[0].shape == example.weights[1].shape  # and then round in 16 bits
     is_close = may_be_stacked or all(_is_close(example.weights[1], *pair) for pair in pairs)

@@ -39,6 +39,7 @@ SPIKES: Final = (1.0, 1.0, 30.0)
 """Factors of the gradients in successive steps, for optimizers that compare a norm with its running average."""
 _PLAIN: Final = (int, float, str, Enum, type(None))
 _NO_OPTION: Final = (nn.Module, torch.optim.Optimizer, type(None))
+_FAILURES: Final = (RuntimeError, ValueError, TypeError, LookupError, ArithmeticError, AttributeError, AssertionError)
 _OF_OPTIMIZER: Final = ("state", "param_groups", "defaults", "step")
 
 
@@ -210,7 +211,7 @@ def _like(
     arguments = {name: value for name, value in (options | attributes | settings).items() if name in taken}
     inner = next((_like(wrapped, group, parameters) for wrapped in layers_of(optimizer)[1:]), None)
     for first in [parameters] if inner is None else [inner, parameters]:
-        with suppress(Exception):  # The constructor may need other arguments.
+        with suppress(*_FAILURES):  # The constructor may need other arguments.
             made: torch.optim.Optimizer = kind(first, **arguments)
             made.param_groups[0].update({k: v for k, v in settings.items() if k not in taken})  # such as a mode flag
             vars(made).update({name: value for name, value in attributes.items() if name not in arguments})
@@ -244,7 +245,7 @@ def _detached(value: Any, copies: dict[int, Any], depth: int = COPY_DEPTH) -> An
         if not depth or isinstance(value, (*_PLAIN, nn.Module, type, FunctionType, ModuleType)):
             return value
         copies[id(value)] = value  # in a cycle, or if it cannot be copied
-        with suppress(Exception):
+        with suppress(*_FAILURES):
             copies[id(value)] = _copy_of(value, lambda inner: _detached(inner, copies, depth - 1))
     return copies[id(value)]
 
