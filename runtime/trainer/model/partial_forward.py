@@ -109,7 +109,7 @@ class Recording(TorchFunctionMode):
         """The tensor that the model's code received for each key."""
         self.rebuilt: set[int] = set()
         self.buffer_names = {id(module._buffers[key]): name for name, (module, key) in parts.buffers.items()}
-        self._held = [module._buffers[key] for module, key in parts.buffers.values()]
+        self._held: list[Any] = [module._buffers[key] for module, key in parts.buffers.values()]
         """Keeps tensors alive while their id is used as a key."""
 
     @property

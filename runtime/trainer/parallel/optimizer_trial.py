@@ -181,7 +181,8 @@ def same(first: Any, other: Any) -> bool:
         return same([*first.items()], [*other.items()])
     if isinstance(first, (list, tuple, deque)):
         return len(first) == len(other) and all(map(same, first, other))
-    if hasattr(first, "__dict__") and type(first).__eq__ is object.__eq__ and not callable(first):
+    equality: object = type(first).__eq__
+    if hasattr(first, "__dict__") and equality is object.__eq__ and not callable(first):
         return first is other or same(vars(first), vars(other))
     return bool(first == other or (first != first and other != other))
 
