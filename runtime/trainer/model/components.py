@@ -10,17 +10,23 @@ microbatch. Another one may leave out any of them, and may call blocks that have
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection, Sequence
+from itertools import takewhile
+from typing import Final
 
 from holdfast.ckpt.universal.model_names import unwrapped
 
-from .traced_layout import ModelParts
+from .traced_layout import ModelParts, Trace
+
+HEADS_ELEMENTS: Final = 1 << 20
+"""The last layer gets a copy of the unused weights if they have at most this many elements, or those of one block."""
 
 
-def component_of(block: str) -> str:
-    """Return the path of the list that contains a block."""
-    return unwrapped(block).rpartition(".")[0]
+def outermost_list(block: str) -> str:
+    """Return the path of a block's component. Its list may hold further lists, or pairs of attention and an MLP."""
+    *parents, _ = unwrapped(block).split(".")
+    return ".".join(takewhile(lambda part: not part.isdigit(), parents))
 
 
 class UnusedTensors:
@@ -31,28 +37,64 @@ class UnusedTensors:
         self._blocks |= _uncalled_siblings([*parts.blocks], calls)
         sizes: Counter[str] = Counter()
         for block in dict.fromkeys(calls):
-            sizes[component_of(block)] += sum(parameter.numel() for parameter in parts.blocks[block].parameters())
-        components = [*map(component_of, calls)]
+            sizes[outermost_list(block)] += sum(parameter.numel() for parameter in parts.blocks[block].parameters())
+        components = [*map(outermost_list, calls)]
         start = components.index(sizes.most_common(1)[0][0])
         ends = {component: layer for layer, component in enumerate(components, 1)}
-        self._gaps = frozenset({0, *(layer for layer in ends.values() if layer <= start)})
+        self.gaps = frozenset({0, *(layer for layer in ends.values() if layer <= start)})
+        """The layers in which a further tower may run: before, between and after the traced ones."""
 
-    def layers_of(self, name: str) -> frozenset[int]:
-        """Return the layer of the block that contains `name`, or else those in which a further tower may run.
+    def layer_of_block(self, name: str) -> int | None:
+        """Return the layer of the block that contains `name`, if that block belongs to a traced component."""
+        return next((layer for block, layer in self._blocks.items() if f"{name}.".startswith(f"{block}.")), None)
 
-        A further tower runs before, between or after the traced ones, so it is tied to each of these places.
-        """
-        inside = (layer for block, layer in self._blocks.items() if f"{name}.".startswith(f"{block}."))
-        return next((frozenset({layer}) for layer in inside), self._gaps)
+
+def users_of(parts: ModelParts, traces: Sequence[Trace]) -> dict[str, frozenset[int]]:
+    """Map each tensor to the layers that have it. The first of the `traces` defines the layers.
+
+    A weight that no trace uses is tied to every layer in which a further tower may run. If such weights are few, they
+    are also tied to the last layer, in which an optional head runs.
+    """
+    calls = traces[0].calls
+    unused = UnusedTensors(parts, calls)
+    users: defaultdict[str, set[int]] = defaultdict(set)
+    for trace in (trace for trace in traces if trace.calls == calls):
+        for name, layers in trace.users.items():
+            users[name] |= layers
+    latest = {name: max(layers) for name, layers in users.items()}
+    names = [*parts.parameters, *parts.buffers]
+    for name in (name for name in names if name not in latest):
+        if (layer := unused.layer_of_block(name)) is not None:
+            users[name].add(layer)
+            latest[name] = len(calls) + 1
+    for trace in (trace for trace in traces if trace.calls != calls):
+        places = _places_of(trace.calls, calls)
+        for name, layers in trace.users.items():  # A forward can skip to a later layer's weight, but not go back.
+            needed = {places[layer] for layer in layers if places[layer] > latest.get(name, -1)}
+            users[name] |= unused.gaps if needed and name not in latest and needed <= unused.gaps else needed
+    never = {name: parameter.numel() for name, parameter in parts.parameters.items() if not users[name]}
+    heads = never.keys() if sum(never.values()) <= max(HEADS_ELEMENTS, *traces[0].costs[1:-1]) else ()
+    return {
+        name: frozenset(users[name] or unused.gaps | ({len(calls) + 1} if name in heads else set())) for name in names
+    }
+
+
+def _places_of(other: Sequence[str], calls: Sequence[str]) -> list[int]:
+    """For each layer of a forward that calls the blocks `other`, return the layer of `calls` in which it runs."""
+    places = [0]
+    for block in other:
+        position = position_of_call(calls, places[-1], block)
+        places.append(position or places[-1] + (places[-1] == len(calls)))
+    return [*places, len(calls) + 1]
 
 
 def _uncalled_siblings(blocks: Sequence[str], calls: Sequence[str]) -> dict[str, int]:
     """Map each block that was left out of a called component to the layer in which its turn comes."""
-    current = {component_of(block): layer - 1 for layer, block in reversed([*enumerate(calls, 1)])}
+    current = {outermost_list(block): layer - 1 for layer, block in reversed([*enumerate(calls, 1)])}
     after = {block: layer + (layer == len(calls)) for layer, block in enumerate(calls, 1)}
     found = {}
     for block in blocks:
-        component = component_of(block)
+        component = outermost_list(block)
         if block in after:
             current[component] = after[block]
         elif component in current:
@@ -73,5 +115,5 @@ def position_of_weight(calls: Sequence[str], position: int, owners: Collection[i
     later = min((owner for owner in owners if owner > position), default=None)
     if later is None or min(owners) > position:
         return later
-    begun = {*map(component_of, calls[:position])}
-    return later if begun.issuperset(map(component_of, calls[position:later])) else None
+    begun = {*map(outermost_list, calls[:position])}
+    return later if begun.issuperset(map(outermost_list, calls[position:later])) else None

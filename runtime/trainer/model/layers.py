@@ -8,7 +8,7 @@ parameter that several layers use appears in each under its first name, which ma
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any
 
 from torch import nn
@@ -41,17 +41,8 @@ class _ExtraState(ModelLayer):
         load_extra_state(self._real[0], state)
 
 
-def users_of(parts: ModelParts, traces: Sequence[Trace]) -> dict[str, frozenset[int]]:
-    """Map each tensor to the layers that have it. `traces` are the traces for training and for evaluation."""
-    unused = UnusedTensors(parts, traces[0].calls)
-    return {
-        name: frozenset(layer for trace in traces for layer in trace.users.get(name, ())) or unused.layers_of(name)
-        for name in (*parts.parameters, *parts.buffers)
-    }
-
-
 def make_layers(parts: ModelParts, trace: Trace) -> list[ModelLayer]:
-    """Return one module per layer. The `users` of `trace` are those of users_of()."""
+    """Return one module per layer. The `users` of `trace` are those of components.users_of()."""
     users = trace.users
     unused = UnusedTensors(parts, trace.calls)
     own: dict[str, set[int]] = {}  # module path -> layers that use its own tensors
@@ -61,7 +52,7 @@ def make_layers(parts: ModelParts, trace: Trace) -> list[ModelLayer]:
         names += [join(path, key) for key in module._buffers if join(path, key) in parts.buffers]
         own[path] = {layer for name in names for layer in users[name]}
         if has_extra_state(module) and not own[path]:
-            own[path] = {min(unused.layers_of(path))}
+            own[path] = {unused.layer_of_block(path) or 0}
         aliased = any(
             p is not None and parts.parameter_names[id(p)] != join(path, key) for key, p in module._parameters.items()
         )

@@ -23,7 +23,8 @@ from ..layers.state import ModelState, is_out_of_memory, one_line
 from ..parallel.tensor_group import TensorGroup
 from ..parameters.registered import missing_from, tensors_of
 from .blocks import SplitAt, find_blocks
-from .layers import make_layers, users_of
+from .components import users_of
+from .layers import make_layers
 from .loss import Objective, Scored, form_of
 from .loss_terms import StepTargets, as_sum, is_only_term
 from .partial_model_guard import install_guard, remove_hooks, take_over
@@ -110,19 +111,12 @@ class SplitModel:
         self._owned: dict[int, dict[int, nn.Parameter]] = {}
         self.sliced = SlicedModel(self.parts, config.tensor_plan, group, device) if group and group.slices > 1 else None
         self._resident = config.zero != 3
-        sample, trace = self._widest_trace(config, samples)
-        self._traces = {True: trace}
-        if config.validation is not None:
-            self._traces[False] = self._trace(config, sample, train=False)
+        self._traces = self._trace_modes(config, samples)
+        self.trace = trace = self._traces[True]
         self.set_mode(train=True)
-        if any(other.calls != trace.calls for other in self._traces.values()):
-            raise ConfigError(f"cannot split {type(model).__name__}: it calls different blocks in evaluation mode")
         if self.sliced is not None:
             self.sliced.decide(config.autocast)
         self.weights.divide(self.sliced.slicings if self.sliced is not None else {}, on_demand=config.zero == 3)
-        users = users_of(self.parts, [*self._traces.values()])
-        self._traces = {train: replace(found, users=users) for train, found in self._traces.items()}
-        self.trace = self._traces[True]
         self.layers = make_layers(self.parts, self.trace)
         for name in missing_from([*self.layers], model):
             raise ConfigError(f"cannot initialise, snapshot or save {name}: none of the model's layers has it")
@@ -133,15 +127,31 @@ class SplitModel:
         """Metadata that lets a checkpoint be exported under the model's own tensor names."""
         self.guard = install_guard(self.parts, self.layers)
 
-    def _widest_trace(self, config: ModelOptions, samples: Iterable[Batch]) -> tuple[Batch, Trace]:
-        """Find the microbatch that uses the most weights. Each form is traced once, until one uses all of them."""
-        traced: dict[Hashable, tuple[Batch, Trace]] = {}
+    def _trace_modes(self, config: ModelOptions, samples: Iterable[Batch]) -> dict[bool, Trace]:
+        """Return the trace to follow in training, and in evaluation. The microbatch with the most weights defines it.
+
+        Each form of microbatch is traced once, until all weights have been used.
+        """
+        found: dict[Hashable, tuple[Batch, Trace]] = {}
+        unused = {*self.parts.parameters}
         for sample in islice(samples, _SAMPLES_MAX):
-            if (form := form_of(sample)) not in traced:
-                traced[form] = sample, self._trace(config, sample, train=True)
-                if self.parts.parameters.keys() <= traced[form][1].users.keys():
-                    break
-        return max(traced.values(), key=lambda pair: len(pair[1].users))
+            if (form := form_of(sample)) not in found:
+                found[form] = sample, self._trace(config, sample, train=True)
+                unused -= found[form][1].users.keys()
+            if not unused:
+                break
+        sample, widest = max(found.values(), key=lambda pair: len(pair[1].users))
+        training = [trace for _, trace in found.values()]
+        evaluation = [self._trace(config, sample, train=False)] if config.validation is not None else []
+        users = users_of(self.parts, [widest, *training, *evaluation])
+        ignore_indices = frozenset(index for trace in training for index in trace.ignore_indices)
+        one_term = all(trace.one_term for trace in training)
+        traces = {True: replace(widest, users=users, ignore_indices=ignore_indices, one_term=one_term)}
+        for trace in evaluation:  # With other blocks, as without LayerDrop, it leaves the training trace at once.
+            traces[False] = (
+                replace(trace, users=users) if trace.calls == widest.calls else replace(traces[True], form=None)
+            )
+        return traces
 
     def _trace(self, config: ModelOptions, sample: Batch, *, train: bool) -> Trace:
         self.set_mode(train=train)

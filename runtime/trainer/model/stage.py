@@ -36,6 +36,7 @@ from .side_effects import Effects, noting_attributes
 from .traced_layout import Key, ModelParts, Trace, operation_of
 
 _ADVICE: Final = "pass a split_at= that names only blocks which every microbatch calls once"
+_WEIGHT_ADVICE: Final = f"start the data with such a microbatch, train in one stage without ZeRO-3, or {_ADVICE}"
 _BEFORE_BLOCK, _AFTER_BLOCK = 2, 1
 """Further integers for the seeds within a layer."""
 Prepare = Callable[[], Callable[[], Any]]
@@ -101,6 +102,7 @@ class StageForward(Recording):
         self._views = SeparatedViews(Handover([]), {})
         self._earlier_nodes = range(clock := autograd_clock(), clock)
         self._untraced_calls = 0
+        self._skipped_for = ""  # the weight that has last caused a skip to its layer
         self._replayed: list[tuple[dict[str, Any], str, dict[str, Any]]] = []
         self._buffers = [(buffer, version(buffer)) for buffer in self._held]
         self._forwards = {path: _forward_of(block) for path, block in parts.blocks.items()}
@@ -302,6 +304,7 @@ class StageForward(Recording):
         owners = [position for position, layer in enumerate(self.span.order) if layer in users]
         position = position_of_weight(self.trace.calls, self.layer, owners)
         if position is not None and not in_autograd_function():
+            self._skipped_for = name
             self._skip_to(position)
 
     # ---- operations ---------------------------------------------------------------------------------
@@ -379,9 +382,10 @@ class StageForward(Recording):
             if (found := self._weights.by_layer[self.span.order[position]].get(known)) is not None:
                 return found
         name = self.parts.parameter_names[known]
+        after = f" after {self._skipped_for}" if self._skipped_for else ""
         self.refuse(
-            f"layer {self.layer} uses {name}, unlike for the traced microbatch, and only layer "
-            f"{min(self.trace.users[name])} has it; {_ADVICE}"
+            f"layer {self.layer} uses {name}{after}, unlike for the traced microbatch, and only layer "
+            f"{min(self.trace.users[name])} has it; {_WEIGHT_ADVICE}"
         )
 
     def _check_untracked(self, tensor: torch.Tensor) -> None:

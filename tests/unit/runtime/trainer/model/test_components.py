@@ -164,11 +164,64 @@ def test_a_tower_that_runs_twice_needs_all_its_weights_at_once_and_the_error_giv
     job = job_of(1, batches)
     job.train(2)
     assert_equals_a_plain_loop(job, batches)
-    with pytest.raises(ConfigError, match=r"layer 2 uses image.entry.weight, .* only layer 0 has it; pass a split_at="):
+    with pytest.raises(
+        ConfigError, match=r"layer 2 uses image.entry.weight, .* only layer 0 has it; start .* split_at="
+    ):
         job_of(2, batches, zero=3).train(2)
     sharded = job_of(2, batches, zero=3, split_at=["blocks"])
     sharded.train(2)
     assert sharded.losses == pytest.approx(job.losses, rel=1e-6)
+    staged_job = job_of(3, batches[2:] + batches[:2])
+    staged_job.train(2)
+    assert_equals_a_plain_loop(staged_job, batches[2:] + batches[:2])
+
+
+class Tasks(nn.Module):
+    """A head for each task, and cross-attention in a list of its own. In training, it drops blocks."""
+
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.blocks = nn.ModuleList(Block(8) for _ in range(4))
+        self.cross = nn.ModuleDict({name: nn.ModuleList(Block(8) for _ in range(2)) for name in ("image", "audio")})
+        self.heads = nn.ModuleDict({name: nn.Linear(WIDTH, 1) for name in "ab"})
+
+    def forward(self, x, task, **media):
+        for index, block in enumerate(self.blocks):
+            x = x if self.training and index == 1 else block(x)
+            for name in media if index % 2 else ():
+                x = self.cross[name][index // 2](x)
+        return self.heads[task](x).square().mean()
+
+
+@pytest.mark.parametrize("layout", [{"stages": 3}, {"zero": 3}], ids=str)
+def test_heads_cross_attention_and_blocks_that_only_evaluation_calls_find_their_layers(layout):
+    kinds = [("a", "image"), ("a", "audio"), ("a", "other"), ("b", "other"), ("b", "audio"), ("a", "image")]
+    batches = [
+        {"x": PLAIN["x"] + index, "task": task} | ({} if name == "other" else {name: torch.ones(1)})
+        for index, (task, name) in enumerate(kinds)
+    ]
+    data = DataLoader(batches, collate_fn=lambda samples: samples[0])
+    arguments = {"optimizer": make_optimizer, "microbatch_size": 1, "microbatches": 3, "validate_every": 2}
+    job = ThreadedJob(
+        3, "exact", model=Tasks(), data=data, validation=data, validation_microbatches="all", **arguments | layout
+    )
+    job.train(2)
+    model = Tasks()
+    optimizer = make_optimizer(model.parameters())
+    for step in (1, 2):
+        loss = sum(model(**batch) for batch in batches[3 * step - 3 : 3 * step]) / 3
+        loss.backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        assert job.losses[step] == pytest.approx(loss.item(), rel=1e-5)
+    validated = sum(model.eval()(**batch).item() for batch in batches) / 6
+    assert validation_loss(job) == pytest.approx(validated, rel=1e-5)
+
+
+def validation_loss(job):
+    job._together(lambda rank: job.engines[rank].validation.run(job.groups[rank], 2))
+    return job.engines[0].validation.newest[1]
 
 
 def test_a_stage_sends_only_what_the_models_code_still_refers_to():
@@ -286,7 +339,7 @@ FLAGGED = PLAIN | {"flag": torch.ones(1)}
         (written_view, "modified in place before layer 2 uses an earlier layer's view"),
         (lambda model, x: Kernel.apply(x) + model.blocks[1](x), "layer 2 uses a result of KernelBackward"),
         (counting, "changes the buffer seen, which another layer has"),
-        (lambda model, x: model.extra[0](x), "layer 1 uses extra.0.up.weight"),
+        (lambda model, x: model.extra[0](x), "uses blocks.2.up.weight after extra.0.up.weight"),
     ],
     ids=["view", "function", "buffer", "weight"],
 )
@@ -299,4 +352,21 @@ def test_an_untraced_path_that_stages_would_get_wrong_is_refused(path, words):
 def test_an_untraced_path_may_write_to_views_within_a_layer(cuts):
     model = Optional(written_view_of_the_same_memory)
     total, _, gradients = staged(copy.deepcopy(model), PLAIN, FLAGGED, cuts)
+    torch.testing.assert_close((total, gradients), unsplit(model, FLAGGED))
+
+
+class Pairs(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.pairs = nn.ModuleList(nn.ModuleList([Block(8), Block(16)]) for _ in range(3))
+
+    def forward(self, x, flag=None):
+        for first, second in self.pairs if flag is not None else self.pairs[::2]:
+            x = second(first(x))
+        return x.square().mean()
+
+
+def test_untraced_blocks_of_a_nested_list_run_in_the_layer_before_them():
+    model = Pairs()
+    total, _, gradients = staged(model, PLAIN, FLAGGED)
     torch.testing.assert_close((total, gradients), unsplit(model, FLAGGED))

@@ -16,6 +16,7 @@ from torch.utils.data import default_collate
 
 from holdfast.proto.errors import ConfigError
 from holdfast.runtime.trainer.model.blocks import find_blocks
+from holdfast.runtime.trainer.model.components import HEADS_ELEMENTS
 from holdfast.runtime.trainer.parameters.placeholders import is_absent
 
 from support import zoo
@@ -349,8 +350,10 @@ def test_a_microbatch_may_run_other_operations_than_the_traced_one(body, cuts):
     assert_same_as_plain(net, SAMPLE, BATCH, cuts)
 
 
-def test_a_weight_that_the_trace_has_not_used_serves_later_layers_of_its_stage_only():
+def test_untraced_weights_serve_the_last_layer_of_another_stage_only_if_they_are_few():
     net = Net(lambda net, x: chain(net, x) * (net.scale if len(x) == 3 else 1))
+    assert_same_as_plain(net, SAMPLE, BATCH)
+    net.unused = nn.Parameter(torch.zeros(HEADS_ELEMENTS))
     assert_same_as_plain(net, SAMPLE, BATCH, [0])
     with pytest.raises(ConfigError, match=r"cannot split Net: layer 4 uses scale, unlike"):
         staged(net, SAMPLE, BATCH)
