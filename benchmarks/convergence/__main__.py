@@ -21,7 +21,7 @@ from pathlib import Path
 import torch
 
 from holdfast.benchmarks.convergence import campaign, real, report
-from holdfast.benchmarks.convergence.settings import FINE_TUNING, Settings
+from holdfast.benchmarks.convergence.settings import FINE_TUNING, TO_TARGET, Settings
 from holdfast.proto.errors import ConfigError
 
 
@@ -40,6 +40,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--pretrained", default="", metavar="NAME", help="fine-tune this language model of six blocks (transformers)"
     )
+    parser.add_argument("--to-target", metavar="TEXT", help="measure the time to a target loss on this text file")
     parser.add_argument("--real", action="store_true", help="run only the multi-process jobs")
     parser.add_argument(
         "--case",
@@ -56,6 +57,8 @@ def main(argv: list[str] | None = None) -> int:
     parser = _parser()
     arguments = parser.parse_args(argv)
     settings = replace(FINE_TUNING, pretrained=arguments.pretrained) if arguments.pretrained else Settings()
+    if arguments.to_target:
+        settings = replace(TO_TARGET, text=arguments.to_target)
     if arguments.iterations is not None:
         settings = replace(settings, iterations=arguments.iterations)
     if arguments.real and arguments.pretrained:

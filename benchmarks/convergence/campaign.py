@@ -19,6 +19,7 @@ from typing import Any, Final
 
 import torch
 
+from holdfast.benchmarks.convergence.measure import target_of
 from holdfast.benchmarks.convergence.methods import ABLATIONS, METHODS, Method
 from holdfast.benchmarks.convergence.settings import STAGES, Settings, corpus_digest
 from holdfast.benchmarks.convergence.simulator import LANDING, STEADY_WINDOWS, Checkpoint, Curve, Run, Simulator
@@ -33,6 +34,9 @@ LOSSY: Final = ("stale-50", "checkfree", "checkfree+", "best", "random", "copy",
 EXECUTED: Final = ("rollback-100", "rollback-50", "rollback-10")
 FINE_TUNED: Final = ("checkfree", "best", "stale-50")
 """The methods that run with a pretrained model. Its rollbacks are derived from the uninterrupted run."""
+MODES: Final = (("all", "stale-50"), ("interior", "best"), ("all", "best+"), ("all", "best-100"))
+"""The suite and method of each inexact `--recovery` mode. Without checkpoints, `neighbours` needs the paper's
+assumption that the first and last stage never fail."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,18 +75,29 @@ def fine_tuning_jobs(seeds: Sequence[int]) -> list[Job]:
     return [Job("all", label, method, seed) for seed in seeds for label, method in (("0", "none"), *failing)]
 
 
+def target_jobs(seeds: Sequence[int]) -> list[Job]:
+    """Return the jobs for the time to a target loss, seed by seed. The exact methods follow from the unbroken run."""
+    each: list[Job] = []
+    for seed in seeds:
+        each += [Job("all", "0", "none", seed), Job("all", "0", "swap-only", seed)]
+        each += [Job(suite, label, method, seed) for suite, method in MODES for label in RATES]
+    return each
+
+
 def trace_of(job: Job, settings: Settings) -> Trace:
     """Return the failures of a job."""
     if job.label not in RATES:
         return ()
-    return draw(job.seed, RATES[job.label], STAGES, settings.iterations, interior=job.suite == "interior")
+    iterations = settings.limit or settings.iterations
+    return draw(job.seed, RATES[job.label], STAGES, iterations, interior=job.suite == "interior")
 
 
 @cache
 def fingerprint(settings: Settings) -> str:
     """Hash the settings and the corpus, to identify the lines that belong to one campaign."""
-    sizes = {name: value for name, value in asdict(settings).items() if name != "final_windows" and value != ""}
-    text = json.dumps([sizes, corpus_digest()], sort_keys=True)
+    given = {name: value for name, value in asdict(settings).items() if value not in ("", None)}
+    sizes = {name: value for name, value in given.items() if name not in ("final_windows", "text")}
+    text = json.dumps([sizes, corpus_digest(settings)], sort_keys=True)
     return hashlib.sha256(text.encode()).hexdigest()[:12]
 
 
@@ -124,8 +139,12 @@ class Campaign:
             curve, trace = self.unbroken(job.seed, method)[0], ()
         else:
             start, prefix = self._start(job.seed, method, trace)
-            curve = Run(self.settings, job.seed, method, trace, start=start, prefix=prefix).all()
+            run = Run(self.settings, job.seed, method, trace, start=start, prefix=prefix)
+            curve = run.all(target=self._target(job.seed))
         return {"kind": "run", **asdict(curve), "failures": [[f.iteration, f.stage] for f in trace]}
+
+    def _target(self, seed: int) -> float | None:
+        return target_of(self.unbroken(seed, METHODS["none"])[0].validation) if self.settings.limit else None
 
     def unbroken(self, seed: int, method: Method) -> tuple[Curve, dict[int, Checkpoint]]:
         """Return the uninterrupted run for this stage order, and its saved states. Both are cached in memory and on
@@ -141,7 +160,7 @@ class Campaign:
                     if iteration % KEEP_EVERY == 0:
                         states[iteration] = simulator.capture()
 
-                curve = Run(self.settings, seed, plain, ()).all(keep)
+                curve = Run(self.settings, seed, plain, ()).all(keep, self._target(seed) if plain.swapped else None)
                 torch.save([asdict(curve), {step: asdict(state) for step, state in states.items()}], aside)
             values, kept = torch.load(aside, weights_only=True)
             self._unbroken[key] = Curve(**values), {step: Checkpoint(**state) for step, state in kept.items()}
@@ -192,5 +211,10 @@ class Campaign:
 
 def main(path: Path, settings: Settings, seeds: Sequence[int]) -> None:
     """Run the remaining jobs of the campaign."""
-    print(f"corpus {corpus_digest()}, campaign fingerprint {fingerprint(settings)}", file=sys.stderr, flush=True)
-    Campaign(path, settings).run((fine_tuning_jobs if settings.pretrained else jobs)(seeds))
+    print(
+        f"corpus {corpus_digest(settings)}, campaign fingerprint {fingerprint(settings)}", file=sys.stderr, flush=True
+    )
+    if settings.limit:
+        Campaign(path, settings).run(target_jobs(seeds))
+    else:
+        Campaign(path, settings).run((fine_tuning_jobs if settings.pretrained else jobs)(seeds))

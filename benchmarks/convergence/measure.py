@@ -17,6 +17,11 @@ def first_at(curve: Sequence[Sequence[float]], target: float) -> int | None:
     return next((int(iteration) for iteration, loss in curve if loss <= target), None)
 
 
+def target_of(unbroken: Sequence[Sequence[float]]) -> float:
+    """Return the loss that all runs of a seed must reach: the mean of the uninterrupted curve's last three points."""
+    return statistics.fmean(loss for _, loss in unbroken[-3:])
+
+
 def tail(curve: Sequence[Sequence[float]]) -> float:
     """Mean of the curve's last points."""
     return statistics.fmean(loss for _, loss in curve[-TAIL:])

@@ -9,7 +9,8 @@
     rollback   its own weights and optimizer state at the last multiple of `every` steps    roll back too
 
 With average, copy and random, the embedding and the head survive: the paper replicates them or puts them in a stage
-that never fails. With stale and rollback they are restored with the rest of their rank's state, except that
+that never fails. An average with `every` has checkpoints instead, as `--recovery neighbours --checkpoint-dir` does:
+all stages roll back if the first or last is lost, and the checkpoint supplies the older weights of the others. With stale and rollback they are restored with the rest of their rank's state, except that
 a stale stage takes a tied weight from its live copy.
 """
 
@@ -73,6 +74,10 @@ _ABLATIONS: Final = (
     Method(name="stale-50-catch-up", title="stale k=50, decayed catch-up", kind="stale", every=50, catch_up=0.5),
     Method(name="stale-100", title="stale stage k=100", kind="stale", every=100),
 )
-METHODS: Final[Mapping[str, Method]] = {method.name: method for method in (*_ALL, *_ABLATIONS)}
+_MODES: Final = (
+    _reinit("best+", "best candidate, swapped", "average", swapped=True, rebuild="best"),
+    _reinit("best-100", "best candidate, checkpoints K=100", "average", rebuild="best", every=100),
+)
+METHODS: Final[Mapping[str, Method]] = {method.name: method for method in (*_ALL, *_ABLATIONS, *_MODES)}
 MAIN: Final = tuple(method.name for method in _ALL)
 ABLATIONS: Final = tuple(method.name for method in _ABLATIONS)

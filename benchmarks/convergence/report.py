@@ -68,7 +68,7 @@ def _missing(results: Results) -> Iterator[str]:
 def _what(results: Results) -> Iterator[str]:
     settings = {k: v for k, v in asdict(results.settings).items() if v not in (None, "")}
     yield "Sizes: " + ", ".join(f"{name} {value}" for name, value in settings.items()) + "."
-    yield f"Text: SHA-256 `{corpus_digest()}`."
+    yield f"Text: SHA-256 `{corpus_digest(results.settings)}`."
     for label in RATES:
         counts = []
         for seed in results.seeds:

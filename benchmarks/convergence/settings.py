@@ -4,8 +4,8 @@
     layers  [E, B1]  [B2]   [B3]   [B4]   [B5]  [B6, H]
 
 Each stage is one rank. CheckFree rebuilds a stage's *block*, but not the embedding or the head.
-The corpus is the top-level *.py files of the standard library, clamped to bytes 0..127, with the last 200 kB
-held out. It depends on the Python version, so its SHA-256 is recorded with every result.
+The corpus is the user's text, or else the top-level *.py files of the standard library, which depend on the Python
+version. It is clamped to bytes 0..127, and the last 200 kB are held out. Its SHA-256 is recorded with every result.
 """
 
 from __future__ import annotations
@@ -46,6 +46,10 @@ class Settings:
     """Validation windows for the final loss, or None for all. This does not affect training."""
     pretrained: str = ""
     """A causal language model with six blocks that is fine-tuned instead, by its name or folder for transformers."""
+    text: str = ""
+    """The file of the corpus, or empty for the standard library."""
+    limit: int | None = None
+    """If set, a run ends when it reaches the uninterrupted run's last loss, or else after this many iterations."""
 
     @property
     def model(self) -> DecoderConfig:
@@ -62,6 +66,8 @@ class Settings:
 
 TINY: Final = Settings(dim=8, heads=2, context=8, ffn_mult=2.0, microbatch_size=2, iterations=40, final_windows=64)
 """For tests."""
+TO_TARGET: Final = Settings(dim=80, lr=1e-3, iterations=500, limit=1500, final_windows=128)
+"""The sizes for the time to a target loss: the largest model whose campaign takes less than an hour on one core."""
 FINE_TUNING: Final = Settings(microbatch_size=1, lr=5e-5, iterations=300, final_windows=64)
 """The sizes for a pretrained model."""
 FINE_TUNING_BYTES: Final = 400_000
@@ -90,39 +96,45 @@ class Windows:
 
 
 @lru_cache(maxsize=1)
-def corpus() -> torch.Tensor:
+def corpus(text: str) -> torch.Tensor:
     """Return the corpus as uint8 values below 128."""
-    return load_tokens(str(Path(sysconfig.get_paths()["stdlib"]) / "*.py")).clamp(max=127)
+    return load_tokens(text or str(Path(sysconfig.get_paths()["stdlib"]) / "*.py")).clamp(max=127)
 
 
-def corpus_digest() -> str:
+def corpus_digest(settings: Settings) -> str:
     """SHA-256 of the clamped text."""
-    return hashlib.sha256(corpus().numpy().tobytes()).hexdigest()
+    return hashlib.sha256(corpus(settings.text).numpy().tobytes()).hexdigest()
 
 
 def training_windows(settings: Settings) -> Windows:
     """All but the last 200 kB."""
     if settings.pretrained:
-        return _tokenized(settings.pretrained, settings.context)[0]
-    return Windows(corpus()[:-VALIDATION_BYTES], settings.context)
+        return _tokenized(settings.pretrained, settings.context, settings.text)[0]
+    return Windows(corpus(settings.text)[:-VALIDATION_BYTES], settings.context)
 
 
 def validation_windows(settings: Settings) -> Windows:
     """The last 200 kB."""
     if settings.pretrained:
-        return _tokenized(settings.pretrained, settings.context)[1]
-    return Windows(corpus()[-VALIDATION_BYTES:], settings.context)
+        return _tokenized(settings.pretrained, settings.context, settings.text)[1]
+    held_out = corpus(settings.text)[-VALIDATION_BYTES:]
+    return _shuffled(held_out, settings.context) if settings.text else Windows(held_out, settings.context)
+
+
+def _shuffled(tokens: torch.Tensor, context: int) -> Windows:
+    """Return the windows in a fixed random order, so that the first ones are typical."""
+    rows = tokens[: len(tokens) // (context + 1) * (context + 1)].view(-1, context + 1)
+    order = torch.randperm(len(rows), generator=torch.Generator().manual_seed(0))
+    return Windows(rows[order].flatten(), context)
 
 
 @lru_cache(maxsize=1)
-def _tokenized(name: str, context: int) -> list[Windows]:
-    """Return a pretrained model's training and validation windows, shuffled so that the first ones are typical."""
+def _tokenized(name: str, context: int, text: str) -> list[Windows]:
+    """Return a pretrained model's training and validation windows."""
     tokenizer, found = import_module("transformers").AutoTokenizer.from_pretrained(name), []
-    for part in (corpus()[:FINE_TUNING_BYTES], corpus()[-VALIDATION_BYTES:]):
+    for part in (corpus(text)[:FINE_TUNING_BYTES], corpus(text)[-VALIDATION_BYTES:]):
         tokens = torch.tensor(tokenizer(part.numpy().tobytes().decode(), verbose=False).input_ids)
-        rows = tokens[: len(tokens) // (context + 1) * (context + 1)].view(-1, context + 1)
-        order = torch.randperm(len(rows), generator=torch.Generator().manual_seed(0))
-        found.append(Windows(rows[order].flatten(), context))
+        found.append(_shuffled(tokens, context))
     return found
 
 

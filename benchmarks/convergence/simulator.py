@@ -88,7 +88,7 @@ class Curve:
     final: float = math.nan
     cpu_s: float = 0.0
     older: int = 0
-    """In how many recoveries the initial weights were chosen."""
+    """In how many recoveries the older weights were chosen."""
 
 
 class Simulator(Engine):
@@ -131,10 +131,10 @@ class Simulator(Engine):
 
     # ---- a lost stage -------------------------------------------------------------------------------
 
-    def lose(self, stages: Iterable[int], method: Method, iteration: int) -> bool:
+    def lose(self, stages: Iterable[int], method: Method, iteration: int, saved: Checkpoint | None = None) -> bool:
         """Rebuild the stages' blocks, reset their optimizer state and boost their rate.
 
-        Returns whether their initial weights were chosen.
+        Returns whether their older weights were chosen: those in `saved`, or else the initial ones.
         """
         lost = tuple(stages)
         live = frozenset(range(STAGES)).difference(lost)
@@ -154,13 +154,14 @@ class Simulator(Engine):
             if method.keep_moments and made is not None:
                 self._average_moments(block, [live_block for live_block in _sources(made)])
             self.lossy.boosts.since[block] = self.step
-        return method.rebuild == "best" and self._try_initial(lost)
+        return method.rebuild == "best" and self._try_older(lost, saved)
 
-    def _try_initial(self, stages: Iterable[int]) -> bool:
-        """Switch to the stages' initial weights if the runtime would."""
+    def _try_older(self, stages: Iterable[int], saved: Checkpoint | None) -> bool:
+        """Switch to the stages' older weights if the runtime would."""
         average, average_loss = self._copy_blocks(stages), trial_loss(self, self._lease)
         for key in average:
-            self.state.parameters[key].detach().copy_(self._initial[key])
+            older = saved.tensors[f"{key[0]}.{key[1]}", "weight"] if saved else self._initial[key]
+            self.state.parameters[key].detach().copy_(older)
         if prefers_older(average_loss, trial_loss(self, self._lease)):
             return True
         for key, tensor in average.items():
@@ -272,11 +273,18 @@ class Run:
             self.curve.validation = [point for point in prefix.validation if point[0] <= start.step]
         self._keep()
 
-    def all(self, observe: Callable[[Simulator, int], None] | None = None) -> Curve:
-        """Run to the last iteration, calling `observe(simulator, iteration)` after each."""
+    def all(self, observe: Callable[[Simulator, int], None] | None = None, target: float | None = None) -> Curve:
+        """Run to the last iteration, calling `observe(simulator, iteration)` after each.
+
+        With `target`, run until the validation loss is that low, but no further than the settings' limit.
+        """
         simulator, curve = self.simulator, self.curve
         started = time.process_time()
-        for iteration in range(self._begin, simulator.settings.iterations + 1):
+        last = simulator.settings.iterations if target is None else simulator.settings.limit
+        assert last is not None
+        for iteration in range(self._begin, last + 1):
+            if target is not None and any(loss <= target for _, loss in curve.validation):
+                break
             self.fail(iteration)
             simulator.train_step()
             assert simulator.report is not None
@@ -305,8 +313,11 @@ class Run:
                         self.simulator.lossy.boosts.since |= dict.fromkeys(layers_of(stage), self.simulator.step)
             case "rollback":
                 self.simulator.become(self.newest(self.simulator.step))
+            case _ if self.method.every and not {0, STAGES - 1}.isdisjoint(lost):
+                self.simulator.become(self.newest(self.simulator.step))
             case _:
-                self.curve.older += self.simulator.lose(lost, self.method, iteration)
+                saved = self.newest(self.simulator.step) if self.method.every else None
+                self.curve.older += self.simulator.lose(lost, self.method, iteration, saved)
 
     def newest(self, step: int) -> Checkpoint:
         """Return the newest retained state at or before `step`, or the oldest one if there is none."""
