@@ -76,12 +76,13 @@ def fine_tuning_jobs(seeds: Sequence[int]) -> list[Job]:
 
 
 def target_jobs(seeds: Sequence[int]) -> list[Job]:
-    """Return the jobs for the time to a target loss, seed by seed. The exact methods follow from the unbroken run."""
+    """Return the jobs for the time to a target loss, the paper's comparison first. Exact methods need no runs."""
     each: list[Job] = []
     for seed in seeds:
         each += [Job("all", "0", "none", seed), Job("all", "0", "swap-only", seed)]
-        each += [Job(suite, label, method, seed) for suite, method in MODES for label in RATES]
-    return each
+        each += [Job(suite, label, method, seed) for suite, method in MODES[:-1] for label in RATES]
+    suite, method = MODES[-1]
+    return each + [Job(suite, label, method, seed) for seed in seeds for label in RATES]
 
 
 def trace_of(job: Job, settings: Settings) -> Trace:

@@ -10,8 +10,9 @@
 
 With average, copy and random, the embedding and the head survive: the paper replicates them or puts them in a stage
 that never fails. An average with `every` has checkpoints instead, as `--recovery neighbours --checkpoint-dir` does:
-all stages roll back if the first or last is lost, and the checkpoint supplies the older weights of the others. With stale and rollback they are restored with the rest of their rank's state, except that
-a stale stage takes a tied weight from its live copy.
+all stages roll back if the first or last is lost, and the checkpoint supplies the older weights of the others.
+With stale and rollback, the embedding and the head are restored with the rest of their rank's state, except that a
+stale stage takes a tied weight from its live copy.
 """
 
 from __future__ import annotations

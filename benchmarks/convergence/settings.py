@@ -66,7 +66,7 @@ class Settings:
 
 TINY: Final = Settings(dim=8, heads=2, context=8, ffn_mult=2.0, microbatch_size=2, iterations=40, final_windows=64)
 """For tests."""
-TO_TARGET: Final = Settings(dim=80, lr=1e-3, iterations=500, limit=1500, final_windows=128)
+TO_TARGET: Final = Settings(dim=64, lr=1e-3, iterations=500, limit=1500, final_windows=128)
 """The sizes for the time to a target loss: the largest model whose campaign takes less than an hour on one core."""
 FINE_TUNING: Final = Settings(microbatch_size=1, lr=5e-5, iterations=300, final_windows=64)
 """The sizes for a pretrained model."""
