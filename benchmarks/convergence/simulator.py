@@ -180,7 +180,8 @@ class Simulator(Engine):
         if method.kind == "copy":
             source = stage - 1 if stage else 1
             return Copy(block, block_of(source), source, exact=False)
-        rebuild = plan_rebuild(LAYOUT, stage, live, self.lossy.norms, self.config.neighbours, swapped=self.layout.swap)
+        options = self.config.neighbours
+        rebuild = plan_rebuild(LAYOUT, stage, live, self.lossy.norms, options, swapped=self.layout.blocks)
         return next(made for made in rebuild.recipes if made.layer == block)
 
     def _average_moments(self, block: int, sources: list[int]) -> None:

@@ -109,7 +109,7 @@ class TrainerJoin:
     reported_step: int = NO_STEP
     """The step whose barrier result it has and can pass on to other ranks."""
     layers: Mapping[int, str] = field(default_factory=dict)
-    """Hosted layer -> its kind (plan.py). Empty in jobs that allow only exact recovery."""
+    """Hosted layer -> its kind (recovery/kinds.py). Empty in jobs that allow only exact recovery."""
     all_layers: Mapping[int, str] = field(default_factory=dict)
     """The kind of every layer, if this rank has trained and may have to rebuild the layers of others."""
     recovery: str = "exact"

@@ -198,10 +198,10 @@ def stages_of(plan: Plan) -> tuple[Stage, ...]:
 
 
 def longest_run(kinds: Sequence[str]) -> tuple[int, ...]:
-    """The *blocks* of a model: the first longest run of layers of one kind. Empty if no two adjacent layers match.
+    """The blocks of swapped stages: the first longest run of layers of one kind. Empty if no adjacent layers match.
 
-    A kind identifies the names, shapes and dtypes of a layer's tensors. Blocks are interchangeable: they can be
-    reordered, averaged or copied. The layers before and after them, the *edges*, are not.
+    A kind identifies the names, shapes and dtypes of a layer's tensors. Such blocks can run in each other's
+    place. The layers before and after them, the *edges*, are not.
     """
     listed = [layer for layer, kind in enumerate(kinds) if kind != NO_STATE]
     runs = [tuple(run) for _, run in groupby(listed, key=lambda layer: kinds[layer])]

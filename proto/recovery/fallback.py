@@ -32,7 +32,8 @@ from typing import Final, Literal
 from ..ids import NO_STEP
 from ..messages.rank import Join, Source
 from .choice import RebuildChoice
-from .neighbours import FROZEN, LayerLayout, plan_rebuild
+from .kinds import FROZEN
+from .neighbours import LayerLayout, named_layers, plan_rebuild
 from .resume_step import (
     Impossible,
     Reachable,
@@ -208,12 +209,12 @@ def _with_fallbacks(
         if mode == "stale":
             failed[rank] = "no older snapshot of it is left"
         elif missing and not (initial and live and report.of_trainer.has_initial):
-            failed[rank] = f"no live rank has {_layers(missing)}, nor a layer of the same kind"
+            failed[rank] = f"no live rank has {named_layers(missing)}, nor a layer of the same kind"
             if (tried := report.of_trainer.rejected) is not None and tried.losses:
                 failed[rank] += f", and the loss is too high with {tried.older}{tried.measured}"
         elif frozen and report.of_trainer.all_layers and not report.of_trainer.has_initial and not report.disk:
             # A survivor takes them over.
-            failed[rank] = f"neither a live rank nor a checkpoint has the frozen weights of {_layers(frozen)}"
+            failed[rank] = f"neither a live rank nor a checkpoint has the frozen weights of {named_layers(frozen)}"
         else:
             sources[rank] = Source("neighbours")
     if not failed:
@@ -231,7 +232,3 @@ def _older(report: Join, step: int, held: Mapping[int, frozenset[int]]) -> int:
     """The newest step before `step` for which every shard of this rank's state is snapshotted somewhere."""
     common = frozenset.intersection(*(held.get(peer, frozenset()) for peer in report.peers))
     return max((older for older in common if older < step), default=NO_STEP)
-
-
-def _layers(layers: Sequence[int]) -> str:
-    return f"layer{'s' if len(layers) > 1 else ''} {', '.join(map(str, layers))}"

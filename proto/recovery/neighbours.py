@@ -1,12 +1,14 @@
 """Plans how to rebuild a lost stage from its neighbours (CheckFree): the source of each layer. No I/O.
 
-    layers   0 | 1 2 | 3 4 | 5 6 | 7        edges: 0 and 7;  blocks: 1..6, the longest run of layers of one kind
+    layers   0 | 1 2 | 3 4 | 5 6 | 7        edges: 0 and 7;  blocks: 1..6, one family (kinds.py)
     stages        S1    S2    S3            S2 lost, even:   3 = (w1*1 + w3*5)/(w1+w3),  4 = (w1*2 + w3*6)/(w1+w3)
                                             S1 lost:         1 = copy of 3,  2 = copy of 4
                                             uneven, or a neighbour is lost too: by depth, between nearest live layers
     swapped stages (CheckFree+)             S1 and S2, and the last two, are copied from each other (pipeline/swap.py)
 
     plan_rebuild(layout, rank, live, norms) ──▶ Copy | Average per layer, carried out by the runtime
+
+Each family of a hybrid model is rebuilt as if it were the only one. Blocks with the lost one's role are preferred.
 
 The method is from "All is Not Lost: LLM Recovery without Checkpoints" (Blagoev et al., 2025). The weight w is the norm
 of a stage's last gradient, so the less converged neighbour contributes more. A layer that any live
@@ -26,15 +28,13 @@ from itertools import groupby
 from typing import Final, Literal
 
 from ..errors import ConfigError
-from ..planning.plan import NO_STATE, longest_run
+from ..planning.plan import NO_STATE
+from .kinds import SLICED, Kind, families_of
 
 FLOOR: Final = 1e-4
 """Added to every weight, so that a stage whose gradient is 0 still contributes a little."""
 STAGES_MIN: Final = 4
 """The fewest stages that can be swapped. With fewer, one stage would be in both pairs."""
-SLICED: Final = "+sliced"
-FROZEN: Final = "+frozen"
-"""Marks in the kind of a layer that has such weights."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -120,7 +120,7 @@ Recipe = Copy | Average
 
 @dataclass(frozen=True, slots=True)
 class RebuildPlan:
-    """The recipes for a rank's layers. The layers in `missing` have no source among the live ranks."""
+    """The recipes for a rank's layers. The layers in `missing` have a tensor without a source on the live ranks."""
 
     recipes: tuple[Recipe, ...]
     missing: tuple[int, ...]
@@ -128,7 +128,7 @@ class RebuildPlan:
 
 @dataclass(frozen=True, slots=True)
 class LayerLayout:
-    """The kind and the hosting ranks of each layer. Layers of one kind have tensors of the same names and shapes."""
+    """The kind and the hosting ranks of each layer."""
 
     kinds: tuple[str, ...]
     holders: tuple[tuple[int, ...], ...]
@@ -154,15 +154,9 @@ class LayerLayout:
         )
         return LayerLayout(self.kinds, tuple(holders)) if degree > 1 else self
 
-    @property
-    def blocks(self) -> tuple[int, ...]:
-        """The longest run of layers of one kind."""
-        return longest_run(self.kinds)
-
-    @property
-    def segments(self) -> tuple[tuple[int, ...], ...]:
-        """The blocks, grouped by the ranks that host them: one segment per stage, or per chunk with interleaving."""
-        return tuple(tuple(run) for _, run in groupby(self.blocks, key=lambda layer: self.holders[layer]))
+    def segments(self, blocks: Sequence[int]) -> list[tuple[int, ...]]:
+        """Group blocks by the ranks that host them: one segment per stage, or per chunk with interleaving."""
+        return [tuple(run) for _, run in groupby(blocks, key=lambda layer: self.holders[layer])]
 
     def hosted(self, rank: int) -> tuple[int, ...]:
         """The layers with state that `rank` hosts."""
@@ -176,19 +170,40 @@ def plan_rebuild(
     norms: Mapping[int, float],
     options: NeighbourOptions | None = None,
     *,
-    swapped: bool = False,
+    swapped: Sequence[int] = (),
     layers: Collection[int] | None = None,
 ) -> RebuildPlan:
     """Plan how the lost `rank` gets its layers from the `live` ranks.
 
     `norms` maps each layer to the norm of its last gradient. A stage without one counts as the average of the others.
-    If `layers` names those that the rank is to host, it may itself be live, with other layers.
+    `swapped` lists the blocks of a plan with swapped stages. If `layers` names those that the rank is to host, it may
+    itself be live, with other layers.
     """
     if layers is None:
         layers = layout.hosted(rank)
         live = {*live} - {rank}
     planner = _Planner(layout, frozenset(live), norms, options or NeighbourOptions(), swapped)
     return planner.plan(rank, [layer for layer in sorted(layers) if layout.kinds[layer] != NO_STATE])
+
+
+def start_warning(mode: str, layout: LayerLayout, stages: Mapping[int, int]) -> str:
+    """Name the stages that could not be rebuilt if only their ranks were lost. `stages` maps ranks to their numbers."""
+    found = []
+    for stage, rank in sorted({stage: rank for rank, stage in stages.items()}.items()):
+        live = [other for other in stages if stages[other] != stage]
+        if missing := plan_rebuild(layout, rank, live, {}).missing:
+            found.append(f"stage {stage} ({named_layers(missing)})")
+    if not found:
+        return ""
+    return (
+        f"--recovery {mode} could not rebuild {', '.join(found)} from neighbours: no other stage has such layers. If "
+        f"no copy of such a stage is left, all ranks return to a checkpoint; without --checkpoint-dir, the job may end"
+    )
+
+
+def named_layers(layers: Sequence[int]) -> str:
+    """List layers for the operator."""
+    return f"layer{'s' if len(layers) > 1 else ''} {', '.join(map(str, layers))}"
 
 
 @dataclass(eq=False)
@@ -199,24 +214,28 @@ class _Planner:
     live: frozenset[int]
     norms: Mapping[int, float]
     options: NeighbourOptions
-    swapped: bool
+    swapped: Sequence[int]
 
     def __post_init__(self) -> None:
-        self._segments = self.layout.segments
-        self._depth = {layer: depth for depth, layer in enumerate(self.layout.blocks)}
-        self._there = [self._holder(segment[0]) is not None for segment in self._segments]
+        self._kinds = [Kind.parse(kind) for kind in self.layout.kinds]
+        self._families = families_of(self.layout.kinds)
 
     def plan(self, rank: int, layers: Sequence[int]) -> RebuildPlan:
-        recipes: dict[int, Recipe] = {}
+        recipes: list[Recipe] = []
+        missing: list[int] = []
         for layer in layers:
             holder = rank if rank in self.live and rank in self.layout.holders[layer] else self._holder(layer)
-            if holder is not None:
-                recipes[layer] = Copy(layer, layer, holder, exact=True)
-        for index, segment in enumerate(self._segments):
-            if not self._there[index] and not {*segment}.isdisjoint(layers):
-                recipes |= {recipe.layer: recipe for recipe in self._segment(index) if recipe.layer in layers}
-        missing = tuple(layer for layer in layers if layer not in recipes)
-        return RebuildPlan(tuple(recipes[layer] for layer in sorted(recipes)), missing)
+            recipe = self._estimate(layer) if holder is None else Copy(layer, layer, holder, exact=True)
+            if recipe is not None:
+                recipes.append(recipe)
+            if recipe is None or not self._has_extras(recipe):
+                missing.append(layer)
+        return RebuildPlan(tuple(recipes), tuple(missing))
+
+    def _has_extras(self, recipe: Recipe) -> bool:
+        """Whether a source also uses the tensors that the layer has outside its block, if there are any."""
+        sources = [recipe.from_layer] if isinstance(recipe, Copy) else [term.layer for term in recipe.terms]
+        return self._kinds[recipe.layer].extras in ("", *(self._kinds[source].extras for source in sources))
 
     def _holder(self, layer: int) -> int | None:
         return min((rank for rank in self.layout.holders[layer] if rank in self.live), default=None)
@@ -226,53 +245,65 @@ class _Planner:
         assert holder is not None
         return holder
 
-    def _segment(self, index: int) -> list[Recipe]:
-        """Rebuild a stage that no live rank hosts from the nearest live stages on either side."""
-        mine = self._segments[index]
-        other = partner(index, len(self._segments)) if self.swapped and self.options.partners == "copy" else None
-        if other is not None and self._there[other]:
-            return self._copies(mine, self._segments[other])
-        left = max((i for i in range(index) if self._there[i]), default=None)
-        right = min((i for i in range(index + 1, len(self._segments)) if self._there[i]), default=None)
-        if left is None and right is None:
-            return []
-        if left is None or right is None:
-            return self._copies(mine, self._segments[left if right is None else right])  # type: ignore[index]
-        weights = self._weights(left, right)
-        before, after = self._segments[left], self._segments[right]
+    def _relatives(self, layer: int) -> Sequence[int]:
+        """The blocks of a layer's family and role, or the entire family if no live rank has a block of that role."""
+        family = self._families[layer]
+        same_role = [other for other in family if self._kinds[other].role == self._kinds[layer].role]
+        return same_role if any(self._holder(other) is not None for other in same_role) else family
+
+    def _estimate(self, layer: int) -> Recipe | None:
+        """Rebuild a block that no live rank hosts from the nearest live stages on either side that have relatives."""
+        blocks = self._relatives(layer)
+        segments = self.layout.segments(blocks)
+        index, mine = next((index, segment) for index, segment in enumerate(segments) if layer in segment)
+        if theirs := [other for other in self._partners(layer) if other in blocks]:
+            return self._copy(layer, mine, theirs)
+        there = [i for i, segment in enumerate(segments) if self._holder(segment[0]) is not None]
+        if not there:
+            return None
+        if index < there[0]:
+            return self._copy(layer, mine, segments[there[0]][: len(mine)])
+        if index > there[-1]:
+            return self._copy(layer, mine, segments[there[-1]][-len(mine) :])
+        left = max(i for i in there if i < index)
+        right = min(i for i in there if i > index)
+        before, after = segments[left], segments[right]
+        weights = self._weights(before, after)
         beside = (left, right) == (index - 1, index + 1)
         if beside and len(before) == len(mine) == len(after):
-            pairs = zip(mine, before, after, strict=True)
-            return [self._average(layer, ((a, weights[0]), (b, weights[1]))) for layer, a, b in pairs]
-        return self._interpolated(mine, before[-1], after[0], weights)
+            j = mine.index(layer)
+            return self._average(layer, ((before[j], weights[0]), (after[j], weights[1])))
+        # The nearer block counts more. With one block per stage, this is the average.
+        start, end = blocks.index(before[-1]), blocks.index(after[0])
+        share = (blocks.index(layer) - start) / (end - start)
+        return self._average(layer, ((before[-1], weights[0] * (1 - share)), (after[0], weights[1] * share)))
 
-    def _copies(self, mine: Sequence[int], theirs: Sequence[int]) -> list[Recipe]:
-        """Copy layer j from layer j, or from the layer at the same relative depth if the stages differ in length."""
-        pairs = [(layer, theirs[j * len(theirs) // len(mine)]) for j, layer in enumerate(mine)]
-        return [Copy(layer, other, self._source(other), exact=False) for layer, other in pairs]
+    def _partners(self, layer: int) -> Sequence[int]:
+        """The live blocks of the stage that swaps with the layer's, if the layer is to be copied from them."""
+        stages = self.layout.segments(self.swapped) if self.options.partners == "copy" else []
+        for stage, blocks in enumerate(stages):
+            if layer in blocks and (other := partner(stage, len(stages))) is not None:
+                return [block for block in stages[other] if self._holder(block) is not None]
+        return ()
 
-    def _interpolated(self, mine: Sequence[int], below: int, above: int, weights: tuple[float, float]) -> list[Recipe]:
-        """Interpolate by depth, so that the nearer layer counts more. With one layer per stage, this is the average."""
-        start, end = self._depth[below], self._depth[above]
-        recipes: list[Recipe] = []
-        for layer in mine:
-            share = (self._depth[layer] - start) / (end - start)
-            recipes.append(self._average(layer, ((below, weights[0] * (1 - share)), (above, weights[1] * share))))
-        return recipes
+    def _copy(self, layer: int, mine: Sequence[int], theirs: Sequence[int]) -> Copy:
+        """Copy block j from block j, or from the block at the same relative depth if the stages differ in length."""
+        other = theirs[mine.index(layer) * len(theirs) // len(mine)]
+        return Copy(layer, other, self._source(other), exact=False)
 
     def _average(self, layer: int, terms: Sequence[tuple[int, float]]) -> Average:
         return Average(layer, tuple(Addend(other, self._source(other), weight) for other, weight in terms))
 
-    def _weights(self, left: int, right: int) -> tuple[float, float]:
-        found = [self._norm(index) for index in (left, right)]
+    def _weights(self, before: Sequence[int], after: Sequence[int]) -> tuple[float, float]:
+        found = [self._norm(before), self._norm(after)]
         known = [norm for norm in found if norm is not None]
         default = sum(known) / len(known) if known else 1.0
         first, second = (self.options.weight(default if norm is None else norm) for norm in found)
         return first, second
 
-    def _norm(self, index: int) -> float | None:
+    def _norm(self, blocks: Sequence[int]) -> float | None:
         """The gradient norm of a stage's blocks, or None if it is unknown."""
-        norms = [self.norms.get(layer) for layer in self._segments[index]]
+        norms = [self.norms.get(layer) for layer in blocks]
         if any(norm is None for norm in norms):
             return None
         return float(sum(norm**2 for norm in norms if norm is not None) ** 0.5)

@@ -10,6 +10,7 @@ other than numbers and strings are not compared, because a function has a differ
 from __future__ import annotations
 
 import json
+import logging
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
@@ -18,6 +19,8 @@ import torch
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.lease import Phase
 from holdfast.proto.recovery.durability import Holdings
+from holdfast.proto.recovery.fallback import stage_numbers
+from holdfast.proto.recovery.neighbours import LayerLayout, start_warning
 
 from ..base.device.determinism import NOT_REPEATABLE, is_repeatable
 from ..base.rank.heartbeat import Lease
@@ -25,6 +28,8 @@ from .comm.group import allgather_json
 from .engine import Engine
 from .layers.tied_weights import Tie, agree
 from .lr_overrides import GroupSettings
+
+log = logging.getLogger(__name__)
 
 
 def agree_on_start(
@@ -44,7 +49,7 @@ def agree_on_start(
     layers: dict[str, Any] = {"names": names, "position": position}
     layers |= {"outside": engine.outside.names, "by_hand": engine.adjustments.report(engine.step)}
     layers |= {"ties": [tie.names for tie in engine.ties], "groups": settings(engine.state.groups())}
-    layers["kinds"] = [*engine.kinds().items()] if engine.lossy.allowed and engine.may_move else []
+    layers["kinds"] = [*engine.kinds().items()] if engine.lossy.allowed else []
     lease.renew(Phase.WAITING)
     rows = group.allgather_bytes(json.dumps(layers).encode())
     own = allgather_json(group, [data, holdings, engine.identity.host, engine.unrepeatable])
@@ -53,7 +58,10 @@ def agree_on_start(
     first = {row: rank for rank, row in reversed(rows.items())}  # the replicas of a stage send identical rows
     reports = {rank: json.loads(rows[rank]) for rank in sorted(first.values())}
     stages = list(reports.values())
+    is_first = not (engine.all_kinds or engine.identity.incarnation or engine.rank)
     engine.all_kinds = {layer: kind for row in stages for layer, kind in row["kinds"]}
+    if is_first:
+        _warn_of_edges(engine, {rank: [layer for layer, _ in row["kinds"]] for rank, row in reports.items()})
     ties = agree([row["ties"] for row in stages], [row["names"] for row in stages])
     tied = {name for tie in ties for name in tie.names}
     engine.lossy.boosts.exempt(p for (layer, name), p in engine.state.trained.items() if f"{layer}.{name}" in tied)
@@ -74,6 +82,14 @@ def agree_on_start(
     if other := "; ".join(filter(None, notes)):
         engine.lossy.began(engine.step + 1)
     return ties, other, [Holdings(*held) for _, held, *_ in own.values()]
+
+
+def _warn_of_edges(engine: Engine, hosted: Mapping[int, Sequence[int]]) -> None:
+    """Log which stages have no neighbours to be rebuilt from. `hosted` has the layers of at least one rank of each."""
+    mode, stages = engine.lossy.mode, stage_numbers(hosted)
+    rebuilds = mode in ("neighbours", "neighbours+") or (mode == "auto" and any(stages.values()))
+    if rebuilds and (warning := start_warning(mode, LayerLayout.of(engine.all_kinds, {}, hosted), stages)):
+        log.warning("%s", warning)
 
 
 def settings(groups: Iterable[Mapping[str, Any]]) -> list[GroupSettings]:

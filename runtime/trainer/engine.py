@@ -42,7 +42,8 @@ from .pipeline.executor import LOSS, Executor, Numerics
 from .pipeline.schedule import make_schedule
 from .pipeline.shadow_layers import Shadows
 from .prefetch import Prefetcher
-from .recovery.inexact import Lossy, marked_kind
+from .recovery.inexact import Lossy
+from .recovery.kinds import marked_kind
 from .recovery.roll_forward import RollForward
 from .validation import Validation
 
@@ -113,7 +114,7 @@ class Engine:
         self.hosts: dict[int, int] = {}
         """The host of each rank in the current generation."""
         self.all_kinds: dict[int, str] = {}
-        """See TrainerJoin.all_layers."""
+        """The kind of every layer, once a generation has formed. Empty if only exact recovery is allowed."""
         self._group: Group | None = None
         # An error in a replacement is not a setup error, because its predecessor ran the same layers.
         self._proven = {LOSS, *self.plan.hosted(self.rank)} if identity.incarnation else set()
@@ -282,8 +283,8 @@ class Engine:
         return self._group
 
     def kinds(self) -> dict[int, str]:
-        """Map each hosted layer to its kind. Layers of one kind have the same tensor names, shapes and dtypes."""
-        return {layer: marked_kind(module) for layer, module in self.state.modules.items()}
+        """Map each hosted layer to its kind. Layers of one kind may be rebuilt from each other."""
+        return {layer: marked_kind(module, self.config.model) for layer, module in self.state.modules.items()}
 
     def forget(self) -> None:
         """Mark the state as invalid for training, because it mixes two steps or is about to."""

@@ -34,9 +34,10 @@ from holdfast.proto.planning.plan import (
 )
 from holdfast.proto.planning.planner import choose_grid, grid_plan, share
 from holdfast.proto.recovery.fallback import Mode
+from holdfast.proto.recovery.kinds import component_of
 
 from .config import TrainerConfig
-from .layers.state import LayerSpec, build_layer, kind_of
+from .layers.state import LayerSpec, block_path, build_layer, kind_of
 from .parallel.tensor_group import TensorGroup
 from .pipeline.swapped_plan import alone, swap_costs, swap_split, swapped_plan
 
@@ -188,7 +189,7 @@ def _given(blocks: tuple[int, int], layers: int) -> tuple[int, ...]:
 
 
 def kinds_of(layers: Sequence[LayerSpec]) -> list[str]:
-    """Return kind_of() for every layer, hosted or not. A function that is listed several times is called once."""
+    """Return the kind and component of every layer, hosted or not. A function that is listed again is called once."""
     known: dict[int, str] = {}
     for index, layer in enumerate(layers):
         if id(layer) not in known:
@@ -198,5 +199,6 @@ def kinds_of(layers: Sequence[LayerSpec]) -> list[str]:
                 if isinstance(layer, nn.Module)
                 else build_layer(layer, index, 0, torch.device("cpu"), filled=False)
             )
-            known[id(layer)] = kind_of(made)
+            kind = kind_of(made)
+            known[id(layer)] = kind and kind + component_of(block_path(made))
     return [known[id(layer)] for layer in layers]

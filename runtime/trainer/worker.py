@@ -332,7 +332,7 @@ class Worker:
                 recovery=lossy.mode,
                 stages=engine.stages() if engine.rank == 0 else (),
                 costs=self.runner.costs() if engine.may_move else {},
-                all_layers=engine.all_kinds,
+                all_layers=engine.all_kinds if engine.may_move else {},
                 sharded=engine.state.shards is not None,
                 replicates=engine.replicates(),
                 by_hand=engine.adjustments.parting(),

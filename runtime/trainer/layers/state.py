@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from copy import deepcopy
 from dataclasses import replace
-from typing import Any
+from typing import Any, Final
 
 import torch
 from torch import nn
@@ -50,6 +50,8 @@ from .optimizers import MakeOptimizer, Names, make_optimizer, make_scheduler, me
 LayerSpec = nn.Module | Callable[[], nn.Module]
 Key = tuple[int, str]
 """Identifies a parameter by its layer and its path in that layer's module."""
+OUTSIDE: Final = "/"
+"""See name_in_block()."""
 
 
 def build_layer(layer: LayerSpec, index: int, seed: int, device: torch.device, *, filled: bool = True) -> nn.Module:
@@ -623,8 +625,17 @@ def kind_of(module: nn.Module) -> str:
 
 
 def name_in_block(layer: LayerSpec, name: str) -> str:
-    """Return a tensor's name without the prefix that distinguishes one block from another (model/layers.py)."""
-    return unwrapped(name.removeprefix(getattr(layer, "block_prefix", "")))
+    """Return a tensor's name without the prefix that distinguishes one block from another (model/layers.py).
+
+    The name of a tensor that belongs to the code between two blocks begins with OUTSIDE.
+    """
+    prefix = getattr(layer, "block_prefix", "")
+    return unwrapped(name.removeprefix(prefix) if name.startswith(prefix) else OUTSIDE + name)
+
+
+def block_path(layer: LayerSpec) -> str:
+    """Return the path of a layer's block in the script's model; empty if there is none."""
+    return str(getattr(layer, "block_prefix", "")).removesuffix(".")
 
 
 def one_line(error: BaseException) -> str:

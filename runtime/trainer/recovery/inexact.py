@@ -17,7 +17,7 @@ from __future__ import annotations
 import copy
 import math
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 
 import torch
@@ -25,11 +25,11 @@ from torch import nn
 
 from holdfast.proto.recovery.choice import RECENT_STEPS
 from holdfast.proto.recovery.fallback import Mode
-from holdfast.proto.recovery.neighbours import FROZEN, SLICED, NeighbourOptions
+from holdfast.proto.recovery.neighbours import NeighbourOptions
 
 from ...base.state.optimizer_wrappers import layers_of
 from ..layers.optimizers import members_of
-from ..layers.state import Key, ModelState, kind_of
+from ..layers.state import OUTSIDE, Key, ModelState, name_in_block
 from ..parameters.slicing import slicing_of
 from .progress import initial_settings
 
@@ -107,13 +107,6 @@ def _copied(group: Mapping[str, Any]) -> dict[str, Any]:
     return {k: copy.deepcopy(v) if isinstance(v, (torch.Tensor, list, dict)) else v for k, v in settings.items()}
 
 
-def marked_kind(module: nn.Module) -> str:
-    """Return a layer's kind, with the marks that the planning of a rebuild needs."""
-    is_sliced = any(map(slicing_of, module.parameters()))
-    has_frozen = not all(parameter.requires_grad for parameter in module.parameters())
-    return kind_of(module) + SLICED * is_sliced + FROZEN * has_frozen
-
-
 def parts_of(state: ModelState, key: Key) -> int:
     """Return over how many ranks a parameter's final gradient is divided."""
     slicing = slicing_of(state.parameters[key])
@@ -126,17 +119,18 @@ def parts_of(state: ModelState, key: Key) -> int:
 class Lossy:
     """Records when a run became inexact, and the gradient norms needed to rebuild other ranks. Main thread only."""
 
-    def __init__(self, mode: Mode, boosts: Boosts, *, clipped: bool) -> None:
-        """`clipped` selects the norms after gradient clipping."""
+    def __init__(self, mode: Mode, boosts: Boosts, *, clipped: bool, extras: Collection[Key] = ()) -> None:
+        """`clipped` selects the norms after gradient clipping. They omit `extras`, which are not in a layer's block."""
         self.mode: Mode = mode
         self.boosts = boosts
         self.norms: dict[int, float] = {}
-        """Norm of each hosted layer's latest gradient."""
+        """Norm of each hosted layer's latest gradient. A layer that a step skips keeps its norm."""
         self.recent: deque[float] = deque(maxlen=RECENT_STEPS)
         """The finite losses of the latest steps."""
         self.since = 0
         """First step that was not exact, or 0 if all steps were exact."""
         self._clipped = clipped
+        self._extras = extras
         self._raw: dict[int, float] = {}
         self.initial: dict[str, Any] = {}
         """The groups and the scheduler as the script has created them."""
@@ -145,7 +139,9 @@ class Lossy:
     def of(state: ModelState, mode: Mode, options: NeighbourOptions, committed: Callable[[], int]) -> Lossy:
         """Start the record of a state that has just been built. For `committed`, see Boosts."""
         trained = {layer: [state.trained[key] for key in state.keys([layer])] for layer in state.modules}
-        lossy = Lossy(mode, Boosts(state.optimizer, trained, options, committed), clipped=options.clip == "after")
+        boosts = Boosts(state.optimizer, trained, options, committed)
+        extras = {key for key in state.parameters if name_in_block(state.modules[key[0]], key[1]).startswith(OUTSIDE)}
+        lossy = Lossy(mode, boosts, clipped=options.clip == "after", extras=extras)
         if lossy.allowed:
             lossy.initial = initial_settings(state.groups(), state.scheduler)
             state.note_created_state()
@@ -163,8 +159,9 @@ class Lossy:
     def measured(self, norms: Mapping[tuple[int, str], float]) -> None:
         """Record the unscaled norms of this rank's final gradients, which are passed per parameter."""
         squares: dict[int, list[float]] = {}
-        for (layer, _), norm in norms.items():
-            squares.setdefault(layer, []).append(norm**2)
+        for key, norm in norms.items():
+            if key not in self._extras:
+                squares.setdefault(key[0], []).append(norm**2)
         self._raw = {layer: math.sqrt(math.fsum(listed)) for layer, listed in squares.items()}
 
     def applied(self, mean: float, final: float, loss: float = math.nan) -> None:
@@ -173,7 +170,7 @@ class Lossy:
             self.recent.append(loss)
         scale = final if self._clipped else mean
         if all(map(math.isfinite, self._raw.values())):
-            self.norms = {layer: norm * scale for layer, norm in self._raw.items()}
+            self.norms |= {layer: norm * scale for layer, norm in self._raw.items()}
 
     def metadata(self) -> dict[str, Any]:
         """Return the snapshot metadata, which is empty while the run is exact."""

@@ -192,7 +192,8 @@ def _made(engine: Engine, received: Sequence[_Received], survey: Survey) -> Tens
         paths = {name_in_block(module, path): path for path, _ in (*module.named_parameters(), *module.named_buffers())}
         for name, tensor in made.items():
             path, _, state = name.rpartition("@")
-            tensors[f"{recipe.layer}.{paths[path]}", state] = tensor
+            if path in paths:  # A source may use tensors outside its block that this layer does not.
+                tensors[f"{recipe.layer}.{paths[path]}", state] = tensor
     return tensors
 
 
@@ -209,7 +210,9 @@ def combine(recipe: Recipe, fetch: Callable[[int, int], Mapping[str, Any]]) -> d
         return dict(fetch(recipe.from_layer, recipe.from_rank))
     fetched = [fetch(term.layer, term.rank) for term in recipe.terms]
     weights = [term.weight for term in recipe.terms]
-    return {name: blend([tensors[name] for tensors in fetched], weights) for name in fetched[0]}
+    made = {name: tensor for tensors in fetched for name, tensor in tensors.items()}
+    common = [name for name in made if all(name in tensors for tensors in fetched)]
+    return made | {name: blend([tensors[name] for tensors in fetched], weights) for name in common}
 
 
 def blend(tensors: Sequence[Any], weights: Sequence[float]) -> Any:

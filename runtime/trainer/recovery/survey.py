@@ -96,7 +96,7 @@ class Survey:
                 self._live,
                 norms,
                 engine.config.neighbours,
-                swapped=engine.layout.swap,
+                swapped=engine.layout.blocks,
                 layers=self._hosted[rank],
             )
             self.recipes[rank] = plan.recipes

@@ -8,6 +8,7 @@ import pytest
 import torch
 
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.recovery.kinds import families_of
 from holdfast.proto.recovery.neighbours import (
     Addend,
     Average,
@@ -155,11 +156,11 @@ def test_uneven_stages_are_interpolated_by_depth_between_the_layers_beside_them(
         assert [(t.layer, t.weight) for t in recipe.terms] == [(2, left * (1 - share)), (6, right * share)]
 
 
-def test_the_copy_of_an_uneven_end_pairs_layers_of_equal_depth() -> None:
+def test_the_copy_of_an_uneven_end_stretches_a_shorter_stage_and_takes_the_nearest_layers_of_a_longer_one() -> None:
     recipes = plan_rebuild(pipeline([4, 2], edges=False), 0, {1}, {}).recipes
     assert [(r.layer, r.from_layer) for r in recipes if isinstance(r, Copy)] == [(0, 4), (1, 4), (2, 5), (3, 5)]
     recipes = plan_rebuild(pipeline([4, 2], edges=False), 1, {0}, {}).recipes
-    assert [(r.layer, r.from_layer) for r in recipes if isinstance(r, Copy)] == [(4, 0), (5, 2)]
+    assert [(r.layer, r.from_layer) for r in recipes if isinstance(r, Copy)] == [(4, 2), (5, 3)]
 
 
 def test_with_one_layer_a_stage_interpolation_is_the_average() -> None:
@@ -189,7 +190,7 @@ def test_chunks_of_an_interleaved_pipeline_are_stages_of_their_own() -> None:
 def test_layers_without_state_are_no_edge_and_need_no_source() -> None:
     kinds = ("embed", "b", "", "b", "", "b", "head")
     layout = LayerLayout(kinds, ((0,), (0,), (0,), (1,), (1,), (2,), (2,)))
-    assert layout.blocks == (1, 3, 5)
+    assert families_of(kinds)[3] == (1, 3, 5)
     plan = plan_rebuild(layout, 1, {0, 2}, {})
     assert [recipe.layer for recipe in plan.recipes] == [3]
     assert plan.missing == ()

@@ -42,7 +42,8 @@ def rebuild(
     kinds = tuple(f"edge {layer}" if layer in edges else "block" for layer in range(plan.layers))
     layout = LayerLayout(kinds, tuple(plan.holders(layer) for layer in range(plan.layers)))
     live = set(range(plan.world_size)) - {rank, *lost}
-    return plan_rebuild(layout, rank, live, {}, options, swapped=swapped)
+    blocks = [layer for layer, kind in enumerate(kinds) if kind == "block"]
+    return plan_rebuild(layout, rank, live, {}, options, swapped=blocks if swapped else ())
 
 
 def expected(stage: int, stages: int, averaged: bool) -> list[tuple[int, ...]]:

@@ -103,6 +103,14 @@ def test_a_step_whose_gradients_are_not_finite_leaves_the_norms_of_the_one_befor
     assert kept.norms == {0: 3.0}
 
 
+def test_a_layer_that_a_step_skips_keeps_its_norm() -> None:
+    kept = lossy()
+    for norms in ({(0, "a"): 3.0, (1, "a"): 2.0}, {(1, "a"): 5.0}):
+        kept.measured(norms)
+        kept.applied(1.0, 1.0)
+    assert kept.norms == {0: 3.0, 1: 5.0}
+
+
 def test_only_an_inexact_run_adds_metadata_and_loading_restores_it() -> None:
     kept, other = lossy(), lossy()
     assert kept.metadata() == {}
