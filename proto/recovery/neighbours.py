@@ -22,6 +22,7 @@ Invariants:
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import groupby
@@ -246,10 +247,16 @@ class _Planner:
         return holder
 
     def _relatives(self, layer: int) -> Sequence[int]:
-        """The blocks of a layer's family and role, or the entire family if no live rank has a block of that role."""
-        family = self._families[layer]
-        same_role = [other for other in family if self._kinds[other].role == self._kinds[layer].role]
-        return same_role if any(self._holder(other) is not None for other in same_role) else family
+        """The blocks of a layer's family and role, or the entire family if no live rank has a block of that role.
+
+        Settings that only one block has, such as a flag on the last one, are no role: that block fits every role.
+        """
+        family, own = self._families[layer], self._kinds[layer].role
+        roles = {other: self._kinds[other].role for other in family}
+        if not any(role == own and self._holder(other) is not None for other, role in roles.items()):
+            return family
+        counts = Counter(roles.values())
+        return [other for other, role in roles.items() if role == own or counts[role] == 1]
 
     def _estimate(self, layer: int) -> Recipe | None:
         """Rebuild a block that no live rank hosts from the nearest live stages on either side that have relatives."""

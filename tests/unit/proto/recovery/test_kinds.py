@@ -87,6 +87,10 @@ def test_blocks_of_the_same_role_are_preferred_and_others_serve_only_if_none_is_
     assert sources("B:a:slide | B:a:full | B:a:slide", 1) == ({1: (0, 2)}, ())
 
 
+def test_a_flag_that_only_one_block_has_is_no_role() -> None:
+    assert sources("B:a:x B:a:x | B:a:x B:a:x | B:a:x B:a:last", 1) == ({2: (0, 4), 3: (1, 5)}, ())
+
+
 def test_a_block_is_averaged_although_its_layer_has_other_tensors_which_only_their_users_supply() -> None:
     assert sources("B:a::projector | B:a | B:a", 1) == ({1: (0, 2)}, ())
     assert sources("B:a | B:a::projector | B:a", 1) == ({1: (0, 2)}, (1,))
