@@ -5,7 +5,8 @@
     holdfast bench all --list                  only prints the commands
 
 A command that fails does not stop the others, and makes the exit code 1. `convergence` writes to holdfast-runs/, and
-the others to benchmarks/results/. The figures on the page itself are then updated from those files.
+the others to benchmarks/results/. The figures on the page itself are then updated from those files. `convergence` needs
+the text that benchmarks/README.md names, as input.txt in the checkout.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ COMMANDS = (
     "per_rank",
     "stop",
     "compression --rounds 2",
-    "convergence --out DIR",
+    "convergence --out DIR --to-target input.txt",
     "convergence --out DIR --pretrained EleutherAI/pythia-14m --seeds 1",
 )
 """The arguments of `holdfast bench` in the last column of the page."""

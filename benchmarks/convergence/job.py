@@ -1,8 +1,9 @@
 """The training script of the real six-rank job that the simulator is compared with.
 
-    holdfast run --nproc-per-node 6 job.py --settings JSON --seed N --losses FILE [--rebuild best]
+    holdfast run --nproc-per-node 6 job.py --settings JSON --seed N --losses FILE [--rebuild best] [--turns]
 
-Rank 0 appends one JSON line per step. A redone step appears again, and its last line is the valid one.
+Rank 0 appends one JSON line per step. A redone step appears again, and its last line is the valid one. With
+--turns, a benchmark releases the steps (harness/lockstep.py).
 """
 
 from __future__ import annotations
@@ -15,24 +16,31 @@ from pathlib import Path
 import torch
 
 from holdfast.benchmarks.convergence.settings import SPLIT, STAGES, Settings, trainer_arguments
+from holdfast.benchmarks.harness.lockstep import Gate
 from holdfast.runtime import NeighbourOptions, Trainer
 
 
 def main() -> None:
     """Train to the last iteration."""
-    parser = argparse.ArgumentParser(description="Train six stages on the source of Python's standard library.")
+    parser = argparse.ArgumentParser(description="Train the six stages of the convergence benchmark.")
     parser.add_argument("--settings", type=json.loads, default={})
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--losses", type=Path, required=True)
+    parser.add_argument("--losses", type=Path)
+    parser.add_argument("--turns", action="store_true")
     parser.add_argument("--rebuild", choices=("best", "average"), default="average")
     arguments = parser.parse_args()
     torch.set_num_threads(1)
     settings = Settings(**arguments.settings)
     options = NeighbourOptions(rebuild=arguments.rebuild)
     trainer = Trainer(**trainer_arguments(settings, arguments.seed), stages=STAGES, split=SPLIT, neighbours=options)
+    gate = None
     for step in trainer.steps(until=settings.iterations):
+        if arguments.turns:
+            gate = gate or Gate(trainer.rank)  # A standby has its rank only now.
+            if not gate.wait(step.number - 1, None):
+                break
         result = step.run()
-        if trainer.rank == 0:
+        if trainer.rank == 0 and arguments.losses:
             line = {"step": result.step, "loss": result.loss, "s": result.seconds, "ns": time.monotonic_ns()}
             with arguments.losses.open("a") as log:
                 log.write(json.dumps(line) + "\n")

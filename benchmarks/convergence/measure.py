@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
+import math
 import statistics
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import pairwise
 from typing import Any, Final
 
-TARGETS: Final = (2.0, 1.9, 1.8)
 TAIL: Final = 5
 """Number of final curve points to average. Their mean is less noisy than the last point."""
 Line = Mapping[str, Any]
 
 
-def first_at(curve: Sequence[Sequence[float]], target: float) -> int | None:
-    """The first iteration whose validation loss is at or below `target`; None if there is none."""
-    return next((int(iteration) for iteration, loss in curve if loss <= target), None)
+def crossing(curve: Sequence[Sequence[float]], target: float) -> float:
+    """Return the iteration at which the interpolated curve first falls to `target`; infinite if it never does."""
+    if curve[0][1] <= target:
+        return curve[0][0]
+    for (begin, above), (end, loss) in pairwise(curve):
+        if loss <= target:
+            return begin + (end - begin) * (above - target) / (above - loss)
+    return math.inf
 
 
 def target_of(unbroken: Sequence[Sequence[float]]) -> float:
@@ -25,11 +31,6 @@ def target_of(unbroken: Sequence[Sequence[float]]) -> float:
 def tail(curve: Sequence[Sequence[float]]) -> float:
     """Mean of the curve's last points."""
     return statistics.fmean(loss for _, loss in curve[-TAIL:])
-
-
-def failures_until(failures: Sequence[Sequence[int]], iteration: int) -> int:
-    """Count the stages lost up to and including an iteration."""
-    return sum(at <= iteration for at, _ in failures)
 
 
 def rolled_back(failures: Iterable[int], every: int, iterations: int) -> list[int]:
@@ -69,11 +70,6 @@ def replayed(unbroken: Line, failures: Sequence[Sequence[int]], every: int, iter
         "failures": list(failures),
         "replayed": True,
     }
-
-
-def smoothed(losses: Sequence[float], width: int) -> list[float]:
-    """Mean over the last `width` values, fewer at the start."""
-    return [statistics.fmean(losses[max(0, end - width) : end]) for end in range(1, len(losses) + 1)]
 
 
 def cell(values: Sequence[float | int | None], digits: int = 3) -> str:

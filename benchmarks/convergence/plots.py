@@ -1,4 +1,4 @@
-"""PNG plots of a campaign: loss over iterations and over time, final losses, and impulse responses.
+"""PNG plots of a campaign: the time to a target loss, or else curves, final losses and impulse responses.
 
 The plots are skipped if matplotlib is missing. They use Okabe and Ito's colour-blind-safe palette, and dash patterns so
 that colour is never the only distinction.
@@ -6,12 +6,14 @@ that colour is never the only distinction.
 
 from __future__ import annotations
 
+import math
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from statistics import fmean
 from typing import Any, Final
 
-from holdfast.benchmarks.convergence import measure, timing
+from holdfast.benchmarks.convergence import to_target
 from holdfast.benchmarks.convergence.campaign import HIGHEST, IMPULSE_AFTER, IMPULSE_AT
 from holdfast.benchmarks.convergence.methods import MAIN, METHODS
 from holdfast.benchmarks.convergence.results import Results
@@ -35,6 +37,9 @@ STYLE: Final[Mapping[str, tuple[str, Any, float]]] = {
 }
 CURVES: Final = ("none", "stale-50", "checkfree", "checkfree+", "random", "rollback-100", "rollback-10")
 MARKERS: Final = ("o", "s", "D", "^", "v")
+RATE_COLORS: Final = ("#56B4E9", "#E69F00", "#D55E00")
+RATIO_TICKS: Final = (1, 1.25, 1.5, 2, 3, 4, 6, 10)
+RATIO_FLOOR: Final = 0.9
 
 
 def draw(results: Results, folder: Path) -> list[str]:
@@ -61,7 +66,8 @@ def draw(results: Results, folder: Path) -> list[str]:
         }
     )
     made = []
-    for name, make in (("curves", curves), ("time", over_time), ("final", finals), ("impulse", impulses)):
+    wanted = {"curves": curves, "final": finals, "impulse": impulses}
+    for name, make in ({"time": time_to_target} if results.settings.limit else wanted).items():
         figure = make(pyplot, results)
         if figure is not None:
             figure.savefig(folder / f"{name}.png")
@@ -96,71 +102,43 @@ def curves(pyplot: Any, results: Results) -> Any:
     return figure
 
 
-def over_time(pyplot: Any, results: Results) -> Any:
-    """Plot one seed's curves over modelled hours, and the real jobs' losses over measured seconds."""
+def time_to_target(pyplot: Any, results: Results) -> Any:
+    """Plot the time to the target loss by each clock, with a bar for the mean and a dot for each seed."""
     if not results.seeds:
         return None
-    seed = max(results.seeds, key=lambda one: len(results.failures(one)))
-    figure, axes = pyplot.subplots(
-        1, 2 if results.real else 1, figsize=(11.5 if results.real else 6.5, 4.6), squeeze=False
+    figure, axes = pyplot.subplots(1, len(to_target.CLOCKS), figsize=(12.5, 5.2), sharey=True)
+    for axis, clock in zip(axes, to_target.CLOCKS, strict=True):
+        for row, contender in enumerate(to_target.CONTENDERS):
+            for offset, label, color in zip((-0.27, 0.0, 0.27), RATES, RATE_COLORS, strict=True):
+                _bar(axis, row + offset, to_target.ratios(results, contender, label, clock), color)
+        axis.axvline(1.0, color="black", linewidth=1)
+        axis.set_xscale("log")
+        axis.set_xticks(RATIO_TICKS, [f"{tick:g}" for tick in RATIO_TICKS])
+        axis.set_xlim(RATIO_FLOOR, 1.1 * axis.dataLim.xmax)
+        axis.minorticks_off()
+        axis.grid(visible=False, axis="y")
+        axis.set_title(clock, loc="left")
+    titles = [one.title + " *" * bool(one.local_overhead) for one in to_target.CONTENDERS]
+    axes[0].set_yticks(range(len(titles)), titles)
+    axes[0].invert_yaxis()
+    handles = [pyplot.Rectangle((0, 0), 1, 1, color=color) for color in RATE_COLORS]
+    figure.legend(handles, [f"failure rate {label}" for label in RATES], loc="outside upper right", ncols=len(RATES))
+    figure.supxlabel(
+        "To the target loss, relative to a run without failures or protection; shorter is better. Bars are means, and "
+        "dots are seeds.\n* Not implemented: its costs are modelled in both of the panels that show time.",
+        fontsize=9,
     )
-    left = axes[0][0]
-    for name in CURVES:
-        method = METHODS[name]
-        line = results.line("all", HIGHEST, method, seed)
-        if line is not None:
-            share = timing.overhead(method.kind, method.every)
-            _line(left, name, *_modelled(line, share))
-            _strike(left, name, line, share)
-    none = {**results.unbroken(seed), "failures": results.failures(seed)}
-    for share, dash in ((timing.REDUNDANT_PAPER, (0, (6, 2))), (timing.REDUNDANT_COMPUTE, (0, (2, 2)))):
-        hours, losses = _modelled(none, share)
-        left.plot(hours, losses, color="#009E73", dashes=dash[1], linewidth=1.4, label=f"redundant, o = {share}")
-    _scale(left, results)
-    left.set_xlabel("modelled hours (91.3 s an iteration, 30 s a recovery; paper's constants)")
-    left.set_ylabel("validation loss (nats per byte)")
-    left.set_title(f"modelled: seed {seed}, {HIGHEST}; | = a stage lost", loc="left")
-    left.legend(fontsize=8)
-    if results.real:
-        _measured(axes[0][1], results)
     return figure
 
 
-def _modelled(line: Mapping[str, Any], share: float) -> tuple[list[float], list[float]]:
-    points = line["validation"]
-    lost = [measure.failures_until(line["failures"], at) for at, _ in points]
-    hours = [timing.modelled_h(at, count, share) for (at, _), count in zip(points, lost, strict=True)]
-    return hours, [loss for _, loss in points]
-
-
-def _strike(axis: Any, name: str, line: Mapping[str, Any], share: float) -> None:
-    """A tick on the curve at each failure."""
-    at = [iteration for iteration, _ in line["failures"]]
-    hours = [timing.modelled_h(i, measure.failures_until(line["failures"], i), share) for i in at]
-    losses = [measure.at_step(line["validation"], i) for i in at]
-    axis.plot(hours, losses, "|", color=STYLE[name][0], markersize=7, markeredgewidth=1.0)
-
-
-def _measured(axis: Any, results: Results) -> None:
-    """Plot the real jobs' training loss, averaged over ten steps, with a mark at each kill."""
-    names = {
-        "no failure": "none",
-        "exact": "rollback-10",
-        "stale k=11": "stale-10",
-        "CheckFree": "checkfree",
-        "CheckFree+": "checkfree+",
-    }
-    for line in results.real:
-        color, dash, width = STYLE[names[line["case"]]]
-        losses = measure.smoothed(line["losses"], 10)
-        axis.plot(line["at_s"], losses, color=color, linestyle=dash, linewidth=width, label=line["case"])
-        at = sorted({iteration for iteration, _ in line["killed"]})
-        times, values = [line["at_s"][i - 1] for i in at], [losses[i - 1] for i in at]
-        axis.plot(times, values, "x", color=color, markersize=6, markeredgewidth=1.6)
-    axis.set_xlabel("measured seconds (six processes on this machine)")
-    axis.set_ylabel("training loss, mean of ten steps")
-    axis.set_title("measured: real processes, x = SIGKILL", loc="left")
-    axis.legend(fontsize=8)
+def _bar(axis: Any, height: float, values: Sequence[float], color: str) -> None:
+    finite = [value for value in values if math.isfinite(value)]
+    axis.plot(finite, [height] * len(finite), "k.", markersize=4)
+    if values and finite == values:
+        axis.barh(height, fmean(values) - RATIO_FLOOR, 0.25, left=RATIO_FLOOR, color=color)
+    else:
+        note = "a seed did not reach the target" if values else "not measured"
+        axis.text(1.02, height, note, color="#666666", fontsize=7, va="center")
 
 
 def finals(pyplot: Any, results: Results) -> Any:

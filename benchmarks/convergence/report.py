@@ -2,21 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
-from holdfast.benchmarks.convergence import measure, plots, timing
+from holdfast.benchmarks.convergence import measure, plots, to_target
 from holdfast.benchmarks.convergence.campaign import FINE_TUNED, HIGHEST, IMPULSE_AFTER, IMPULSE_AT, Job, jobs, trace_of
-from holdfast.benchmarks.convergence.methods import ABLATIONS, MAIN, METHODS, Method
+from holdfast.benchmarks.convergence.methods import ABLATIONS, MAIN, METHODS
 from holdfast.benchmarks.convergence.results import Results
 from holdfast.benchmarks.convergence.settings import STAGES, Settings, corpus_digest
 from holdfast.benchmarks.convergence.trace import RATES
-
-TIME_TARGET: Final = measure.TARGETS[1]
-CASE_OF: Final = {"none": "no failure", "stale": "stale k=11", "average": "CheckFree", "rollback": "exact"}
-"""The real case whose timings are used for each kind of method."""
 
 
 def write(folder: Path, settings: Settings) -> dict[str, Any]:
@@ -32,14 +28,16 @@ def report(results: Results) -> Iterator[str]:
     yield from _what(results)
     if not results.seeds:
         return
+    if results.settings.limit:
+        yield from to_target.tables(results)
+        return
+    yield from _failures(results)
     if results.settings.pretrained:
         for label, rate in reversed(RATES.items()):
             methods = ("none", *FINE_TUNED, "rollback-50", "rollback-100")
             yield from _losses(results, "all", label, methods, f"All stages may fail, {label} (p = {rate})")
         return
     yield from _losses(results, "all", HIGHEST, MAIN, f"All stages may fail, {HIGHEST} (p = {RATES[HIGHEST]})")
-    yield from _targets(results)
-    yield from _times(results)
     for label in ("10 %", "5 %"):
         names = ("none", "stale-50", "checkfree", "checkfree+", "best", "rollback-100", "rollback-50", "rollback-10")
         yield from _losses(results, "all", label, names, f"All stages may fail, {label} (p = {RATES[label]})")
@@ -69,6 +67,9 @@ def _what(results: Results) -> Iterator[str]:
     settings = {k: v for k, v in asdict(results.settings).items() if v not in (None, "")}
     yield "Sizes: " + ", ".join(f"{name} {value}" for name, value in settings.items()) + "."
     yield f"Text: SHA-256 `{corpus_digest(results.settings)}`."
+
+
+def _failures(results: Results) -> Iterator[str]:
     for label in RATES:
         counts = []
         for seed in results.seeds:
@@ -107,66 +108,6 @@ def _losses(results: Results, suite: str, label: str, names: Sequence[str], titl
 
 def _signed(values: Sequence[float | None]) -> str:
     return " / ".join("-" if value is None else f"{value:+.3f}" for value in values)
-
-
-def _targets(results: Results) -> Iterator[str]:
-    yield f"\n### Iterations to a validation loss, all stages, {HIGHEST}\n"
-    yield "| method | " + " | ".join(f"{target}, seeds" for target in measure.TARGETS) + " |"
-    yield "|---" * (1 + len(measure.TARGETS)) + "|"
-    for name in MAIN:
-        lines = results.lines("all", HIGHEST, METHODS[name])
-        if any(lines):
-            cells = [_reached(lines, target) for target in measure.TARGETS]
-            yield f"| {METHODS[name].title} | " + " | ".join(measure.cell(cell, 0) for cell in cells) + " |"
-
-
-def _reached(lines: Sequence[Mapping[str, Any] | None], target: float) -> list[int | None]:
-    return [measure.first_at(line["validation"], target) if line else None for line in lines]
-
-
-def _times(results: Results) -> Iterator[str]:
-    """Tabulate the iterations to the target loss, and the time with the paper's constants and with measured ones."""
-    real = {line["case"]: line for line in results.real}
-    yield f"\n### Time to a validation loss of {TIME_TARGET}, {HIGHEST}, mean over seeds\n"
-    yield "| method | iterations | failures | modelled h (paper's constants) | measured s (this machine) |"
-    yield "|---|---|---|---|---|"
-    rows: list[tuple[str, Method, float | None]] = [(METHODS[n].title, METHODS[n], None) for n in MAIN]
-    rows[1:1] = [
-        ("redundant computation, o = 0.654", METHODS["none"], timing.REDUNDANT_PAPER),
-        ("redundant computation, o = 0.33", METHODS["none"], timing.REDUNDANT_COMPUTE),
-    ]
-    for title, method, redundant in rows:
-        lines = results.lines("all", HIGHEST, method)
-        reached = _reached(lines, TIME_TARGET)
-        iterations = measure.mean(reached)
-        if iterations is None:
-            if any(lines):
-                yield f"| {title} | {measure.cell(reached, 0)} | - | - | - |"
-            continue
-        failing = [results.failures(seed) for seed in results.seeds] if redundant is not None else None
-        failures = measure.mean(
-            [
-                float(measure.failures_until(failing[i] if failing else line["failures"], at))  # type: ignore[index,arg-type]
-                for i, (line, at) in enumerate(zip(lines, reached, strict=True))
-            ]
-        )
-        assert failures is not None
-        share = redundant if redundant is not None else timing.overhead(method.kind, method.every)
-        hours = timing.modelled_h(round(iterations), round(failures), share)
-        measured = None if redundant is not None else _measured(method, real, iterations, failures)
-        seconds = "-" if measured is None else f"{measured:.1f}"
-        yield f"| {title} | {iterations:.0f} | {failures:.1f} | {hours:.1f} | {seconds} |"
-
-
-def _measured(
-    method: Method, real: Mapping[str, Mapping[str, Any]], iterations: float, failures: float
-) -> float | None:
-    case = real.get("CheckFree+" if method.swapped else CASE_OF.get(method.kind, "CheckFree"))
-    if case is None:
-        return None
-    recovery = case["recovery_ms"]
-    each = sum(recovery) / len(recovery) / 1e3 if recovery else 0.0
-    return timing.measured_s(round(iterations), round(failures), case["step_s"], each)
 
 
 def _impulses(results: Results) -> Iterator[str]:

@@ -21,6 +21,8 @@ class Results:
     runs: Mapping[Job, Mapping[str, Any]]
     impulses: Sequence[Mapping[str, Any]]
     real: Sequence[Mapping[str, Any]]
+    costs: Mapping[str, Mapping[str, Any]]
+    """The lines of costs.py, by side."""
 
     @staticmethod
     def of(folder: Path, settings: Settings) -> Results:
@@ -33,7 +35,8 @@ class Results:
         }
         impulses = [line for line in lines if line["kind"] == "impulse"]
         real = {line["case"]: line for line in read(folder / "real.jsonl")}
-        return Results(settings, runs, impulses, list(real.values()))
+        costs = {line["side"]: line for line in read(folder / "costs.jsonl", settings)}
+        return Results(settings, runs, impulses, list(real.values()), costs)
 
     @property
     def seeds(self) -> list[int]:

@@ -43,6 +43,7 @@ from holdfast.runtime.trainer.recovery.rebuild import combine
 from holdfast.runtime.trainer.recovery.trial import trial_loss
 from holdfast.runtime.trainer.step import StepRunner
 
+VALIDATE_EVERY = 25
 QUICK_WINDOWS = 128
 """Validation windows for the curve. All methods use the same ones, which removes sampling noise from comparisons."""
 STEADY_WINDOWS = 384
@@ -259,7 +260,7 @@ class Run:
         *,
         start: Checkpoint | None = None,
         prefix: Curve | None = None,
-        validate_every: int = 25,
+        validate_every: int = VALIDATE_EVERY,
     ) -> None:
         self.method, self.validate_every = method, validate_every
         self.simulator = Simulator(settings, seed, swapped=method.swapped, options=options_of(method))

@@ -69,18 +69,23 @@ class Shape:
 PAPER: Final = Shape()
 
 
-def overhead(kind: str, every: int) -> float:
-    """Return a method's overhead without failures, as a fraction of an iteration."""
-    if kind in ("stale", "rollback"):
-        return PAPER.stage_state_bytes / every / TRAFFIC_BYTES
-    return 0.0
+@dataclass(frozen=True, slots=True)
+class Costs:
+    """The time of an iteration and of a recovery, in iterations of a job without protection."""
+
+    iteration: float
+    recovery: float
+
+    def total(self, iterations: float, recoveries: int) -> float:
+        """Return the time of a run, in the same unit."""
+        return iterations * self.iteration + recoveries * self.recovery
 
 
-def modelled_h(iterations: int, failures: int, overhead: float) -> float:
-    """Return the modelled training time in hours."""
-    return (iterations * ITERATION_S * (1.0 + overhead) + failures * RECOVERY_S) / 3600.0
+def copy_overhead(every: int) -> float:
+    """Return the overhead of sending each stage's state to another host at this interval, without any overlap."""
+    return PAPER.stage_state_bytes / every / TRAFFIC_BYTES
 
 
-def measured_s(iterations: int, failures: int, step_s: float, recovery_s: float) -> float:
-    """Return the training time in seconds, from a measured step time and recovery time."""
-    return iterations * step_s + failures * recovery_s
+def on_paper(overhead: float) -> Costs:
+    """Return the costs on the paper's cluster of a method with this overhead per iteration."""
+    return Costs(1.0 + overhead, RECOVERY_S / ITERATION_S)

@@ -10,10 +10,11 @@ from pathlib import Path
 import pytest
 import torch
 
-from holdfast.benchmarks.convergence import measure, report, timing
+from holdfast.benchmarks.convergence import measure, report, timing, to_target
 from holdfast.benchmarks.convergence.campaign import Campaign, Job, fine_tuning_jobs, fingerprint, jobs, read
 from holdfast.benchmarks.convergence.methods import METHODS, Method
-from holdfast.benchmarks.convergence.settings import SPLIT, STAGES, TINY, trainer_arguments
+from holdfast.benchmarks.convergence.results import Results
+from holdfast.benchmarks.convergence.settings import SPLIT, STAGES, TINY, TO_TARGET, trainer_arguments
 from holdfast.benchmarks.convergence.simulator import Checkpoint, Run, Simulator, block_of, layers_of, options_of
 from holdfast.benchmarks.convergence.trace import RATES, Failure, Trace, draw, scripted_faults
 from holdfast.proto.faults import parse_faults
@@ -70,24 +71,24 @@ def test_scripted_faults_are_the_trace_up_to_an_iteration() -> None:
 
 
 def test_the_time_model_is_the_papers_formula() -> None:
-    assert timing.modelled_h(10_000, 0, 0.0) == pytest.approx(253.6, abs=0.1)
-    assert timing.modelled_h(10_000, 0, timing.REDUNDANT_PAPER) == pytest.approx(419.5, abs=0.1)
-    assert timing.modelled_h(0, 120, 0.5) == 1.0
-    assert timing.measured_s(100, 3, 0.05, 0.2) == pytest.approx(5.6)
+    def hours(overhead: float, iterations: int, recoveries: int) -> float:
+        return timing.on_paper(overhead).total(iterations, recoveries) * timing.ITERATION_S / 3600
+
+    assert hours(0.0, 10_000, 0) == pytest.approx(253.6, abs=0.1)
+    assert hours(timing.REDUNDANT_PAPER, 10_000, 0) == pytest.approx(419.5, abs=0.1)
+    assert hours(0.5, 0, 120) == pytest.approx(1.0)
 
 
 def test_replicas_of_the_papers_stage_cost_what_the_reference_computed() -> None:
-    assert timing.overhead("stale", 50) == pytest.approx(0.017, abs=0.0005)
-    assert timing.overhead("stale", 10) == pytest.approx(0.086, abs=0.0005)
-    assert timing.overhead("average", 0) == 0.0
+    assert timing.copy_overhead(50) == pytest.approx(0.017, abs=0.0005)
+    assert timing.copy_overhead(10) == pytest.approx(0.086, abs=0.0005)
     assert timing.PAPER.stage_state_bytes == 805_306_368
     assert timing.PAPER.stale_share(50) < 0.02
 
 
-def test_targets_are_reached_at_the_first_point_at_or_below() -> None:
+def test_a_target_is_reached_where_the_curve_first_falls_to_it() -> None:
     curve = [[25, 2.0], [50, 1.9], [75, 1.95], [100, 1.7]]
-    assert [measure.first_at(curve, target) for target in (1.9, 1.8, 1.6)] == [50, 100, None]
-    assert measure.failures_until([[60, 1], [75, 2], [90, 0]], 75) == 2
+    assert [measure.crossing(curve, target) for target in (2.5, 1.9, 1.8, 1.6)] == pytest.approx([25, 50, 90, math.inf])
     assert measure.cell([1.23456, None, 2], 2) == "1.23 / - / 2.00"
     assert measure.mean([1.0, 3.0]) == 2.0
     assert measure.mean([1.0, None]) is None
@@ -101,7 +102,25 @@ def test_plotted_values_lie_on_the_curve() -> None:
     curve = [[25, 2.0], [50, 1.0]]
     assert [measure.at_step(curve, step) for step in (10, 25, 30, 50, 60)] == [2.0, 2.0, 1.8, 1.0, 1.0]
     assert measure.tail([[1, 9.0], [2, 5.0], [3, 1.0], [4, 2.0], [5, 3.0], [6, 4.0]]) == 3.0
-    assert measure.smoothed([1.0, 2.0, 3.0, 4.0], 2) == [1.0, 1.5, 2.5, 3.5]
+
+
+def test_the_time_to_a_target_counts_repeated_steps_recoveries_and_overhead() -> None:
+    failing = sorted({failure.iteration for failure in draw(0, RATES["16 %"], STAGES, 5000)})
+    runs = {
+        Job("all", "0", "none", 0): {"validation": [[100, 3.0], [200, 2.0], [300, 1.0]]},
+        Job("all", "16 %", "stale-50", 0): {"validation": [[200, 2.5], [400, 1.5]], "failures": [[60, 1], [350, 2]]},
+        Job("all", "16 %", "best+", 0): {"validation": [[200, 2.5]], "failures": []},
+    }
+    costs = {"stale": {"step_ratio": 1.1, "recovery_steps": {"median": 10}}}
+    results = Results(TO_TARGET, runs, [], [], costs)
+    exact, stale, inner, _, swapped, checkpoints, *_ = to_target.CONTENDERS
+    assert to_target.reached(results, exact, "16 %", 0) == (200, sum(at <= 200 for at in failing))
+    repeated = measure.rolled_back(failing, 100, 5000).index(200) + 1
+    assert to_target.reached(results, checkpoints, "16 %", 0)[0] == repeated > 200
+    ratios = [to_target.ratios(results, stale, "16 %", clock)[0] for clock in to_target.CLOCKS]
+    assert ratios == pytest.approx([1.5, (330 + 10) / 200, (300 * 1.017 + 30 / 91.3) / 200], abs=1e-3)
+    assert to_target.ratios(results, swapped, "16 %", "iterations") == [math.inf]
+    assert to_target.ratios(results, inner, "16 %", "iterations") == []
 
 
 # ---- the simulator -----------------------------------------------------------------------------------------
@@ -241,6 +260,22 @@ def test_checkfree_averages_by_gradient_norm_and_copies_at_the_ends(stage: int) 
     assert parameter not in simulator.state.optimizer.state
     boosts = simulator.lossy.boosts
     assert [layer for layer in range(STAGES + 2) if boosts.factor(layer) == 1.1] == [block]
+
+
+def test_with_checkpoints_an_end_stage_rolls_all_back_and_an_inner_one_may_take_its_saved_weights() -> None:
+    simulator, _, older = lost("best-100", 5)
+    assert (simulator.step, changed(simulator, older)) == (4, set())
+    simulator.train_step()
+    simulator.lossy.norms[block_of(1)] = math.inf  # the average is then not finite
+    assert simulator.lose([2], METHODS["best-100"], 6, older)
+    assert torch.equal(simulator.state.parameters[3, "attn.wq.weight"], older.tensors["3.attn.wq.weight", "weight"])
+
+
+def test_a_run_ends_at_its_target_or_else_at_the_limit() -> None:
+    settings = replace(TINY, iterations=2, limit=6)
+    unreached = Run(settings, 0, METHODS["none"], (), validate_every=2).all(target=0.0)
+    stopped = Run(settings, 0, METHODS["none"], (), validate_every=2).all(target=unreached.validation[1][1])
+    assert (len(unreached.losses), stopped.losses) == (6, unreached.losses[:4])
 
 
 def test_random_weights_differ_between_failures() -> None:
