@@ -11,7 +11,15 @@ import pytest
 import torch
 
 from holdfast.benchmarks.convergence import measure, report, timing, to_target
-from holdfast.benchmarks.convergence.campaign import Campaign, Job, fine_tuning_jobs, fingerprint, jobs, read
+from holdfast.benchmarks.convergence.campaign import (
+    Campaign,
+    Job,
+    fine_tuning_jobs,
+    fingerprint,
+    jobs,
+    read,
+    target_jobs,
+)
 from holdfast.benchmarks.convergence.methods import METHODS, Method
 from holdfast.benchmarks.convergence.results import Results
 from holdfast.benchmarks.convergence.settings import SPLIT, STAGES, TINY, TO_TARGET, trainer_arguments
@@ -207,7 +215,7 @@ def test_six_ranks_that_lose_stages_are_the_simulator_bit_for_bit(method: str, m
 
 def lost(method: str, stage: int, *, every: int = 4, steps: int = 6) -> tuple[Simulator, Checkpoint, Checkpoint]:
     """Return a simulator right after it lost a stage, its state just before that, and its state at step 4."""
-    run = Run(TINY, 3, replace(METHODS[method], every=every), (Failure(steps + 1, stage),))
+    run = Run(TINY, 3, replace(METHODS[method], every=METHODS[method].every and every), (Failure(steps + 1, stage),))
     states: dict[int, Checkpoint] = {}
     for iteration in range(1, steps + 1):
         run.fail(iteration)
@@ -323,9 +331,10 @@ def test_stored_runs_are_skipped_and_a_truncated_line_is_ignored(tmp_path: Path)
     assert fingerprint(settings) != fingerprint(replace(settings, dim=16))
 
 
-def test_the_campaign_has_every_method_at_the_highest_rate_with_every_seed() -> None:
-    wanted = jobs([0, 1, 2])
-    assert len(set(wanted)) == len(wanted)
+def test_the_campaigns_have_every_method_at_the_highest_rate_with_every_seed() -> None:
+    campaigns = jobs([0, 1, 2]), target_jobs([0, 1, 2])
+    assert [len(set(campaign)) for campaign in campaigns] == [len(campaign) for campaign in campaigns]
+    wanted = {job for campaign in campaigns for job in campaign}
     for name, method in METHODS.items():
         label = "0" if method.kind == "none" else "16 %"
         assert {job.seed for job in wanted if (job.suite, job.label, job.method) == ("all", label, name)} == {0, 1, 2}
