@@ -125,7 +125,7 @@ def time_to_target(pyplot: Any, results: Results) -> Any:
     figure.legend(handles, [f"failure rate {label}" for label in RATES], loc="outside upper right", ncols=len(RATES))
     figure.supxlabel(
         "To the target loss, relative to a run without failures or protection; shorter is better. Bars are means, and "
-        "dots are seeds.\n* Not implemented: its costs are modelled in both of the panels that show time.",
+        "dots are seeds.\n* Not implemented in Holdfast, so its extra computation is modelled on this machine too.",
         fontsize=9,
     )
     return figure
@@ -135,7 +135,7 @@ def _bar(axis: Any, height: float, values: Sequence[float], color: str) -> None:
     finite = [value for value in values if math.isfinite(value)]
     axis.plot(finite, [height] * len(finite), "k.", markersize=4)
     if values and finite == values:
-        axis.barh(height, fmean(values) - RATIO_FLOOR, 0.25, left=RATIO_FLOOR, color=color)
+        axis.barh(height, fmean(values) - 1.0, 0.25, left=1.0, color=color, zorder=1.8)
     else:
         note = "a seed did not reach the target" if values else "not measured"
         axis.text(1.02, height, note, color="#666666", fontsize=7, va="center")

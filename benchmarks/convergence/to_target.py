@@ -72,8 +72,8 @@ def _local_costs(results: Results, contender: Contender) -> Costs | None:
 
 CLOCKS: Final[Mapping[str, Callable[[Results, Contender], Costs | None]]] = {
     "iterations": lambda results, contender: Costs(1.0, 0.0),
-    "time with this machine's measured costs": _local_costs,
-    "time with modelled costs of the paper's cluster": lambda _, contender: timing.on_paper(contender.paper_overhead),
+    "time on this machine (measured costs)": _local_costs,
+    "time on the paper's cluster (modelled)": lambda _, contender: timing.on_paper(contender.paper_overhead),
 }
 
 
