@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from functools import partial
 from typing import Any, Final
 
 import torch
@@ -18,8 +19,11 @@ from .config import TrainerConfig
 from .layers.optimizers import classes_of
 from .layers.state import LayerSpec, ModelState, build_layer, make_layer, name_for_script, resting
 from .layers.tied_weights import Tie, equalise, find_ties, reject_hidden_ties, reunite, separate
+from .model.layers import has_extra_state
 from .model.split import SplitModel
 from .parameters.placeholders import is_absent
+from .parameters.registered import tensors_of
+from .stage_check import StageCheck
 
 _OPTIONS: Final = ("clip_norm", "autocast", "loss_scale", "skip_nonfinite", "spike_factor", "on_spike", "zero")
 """The settings that a resume compares, besides those that are keys of the origin."""
@@ -38,12 +42,17 @@ class LayerBuilder:
         self.resting: list[nn.Module] = []
         """Modules that stay in evaluation mode."""
 
-    def build(self, hosted: Sequence[int], *, filled: bool, first: bool) -> ModelState:
+    def build(
+        self, hosted: Sequence[int], *, filled: bool, first: bool, elastic: bool = False, shadows: bool = False
+    ) -> ModelState:
         """Build the `hosted` layers and return their state. Raises ConfigError.
 
         Args:
             filled: False skips the initialisation of weights, which a restore is about to overwrite.
-            first: This rank has never built layers in any process, so layer functions are checked for hidden ties.
+            first: This rank has never built layers in any process, so layer functions are checked for hidden ties,
+                and the optimizer for coupled parameters.
+            elastic: The layers may later be divided into other stages.
+            shadows: Stages have copies of each other's layers.
         """
         config, layers, device, kept = self._config, self._layers, self._device, self._kept
         if self._model is not None:
@@ -68,7 +77,9 @@ class LayerBuilder:
         same = equalise(self.ties, layers, modules, config.seed, device, one_memory=one_memory, filled=filled)
         if self._model is not None:
             self._model.bind(modules)
-        state = ModelState(
+        other_stages = partial(self._other_parameters, hosted)
+        make_state = partial(
+            ModelState,
             modules,
             config.optimizer,
             config.scheduler,
@@ -77,8 +88,14 @@ class LayerBuilder:
             master_weights=config.master_weights,
             gradient_dtype=config.gradient_dtype,
             model_weights=self._model.parts.parameters.values() if self._model is not None else (),
-            other_stages=lambda: self._other_parameters(hosted),
+            other_stages=other_stages,
         )
+        state = make_state()
+        if first and (elastic or len(hosted) < len(layers) or shadows):
+            check = StageCheck(config, state, self.ties, other_stages, elastic=elastic, shadows=shadows)
+            check.run()
+            if check.has_called_script:  # The script may keep the last optimizer that its function has returned.
+                state = make_state()
         if self._model is not None and config.master_weights:
             self._model.mastered = state
         return state
@@ -117,7 +134,22 @@ def setup_of(state: ModelState, model: SplitModel | None) -> ScriptSetup:
         complete = None if model is None else model.weights.initial(entry.name.partition(".")[2])
         return None if complete is None else view_of(complete, entry.region)
 
-    return ScriptSetup(state.initial, state.user, initial_weight, modules={MODEL: model.parts.model} if model else {})
+    if model is None:
+        return ScriptSetup(state.initial, state.user, initial_weight)
+    layers = [*enumerate(model.layers)]
+    return ScriptSetup(
+        state.initial,
+        state.user,
+        initial_weight,
+        modules={MODEL: model.parts.model},
+        split_tensors=[f"{index}.{name}" for index, layer in layers for name in tensors_of(layer)],
+        split_modules=[
+            f"{index}.{path}"
+            for index, layer in layers
+            for path, part in layer.named_modules()
+            if has_extra_state(part)
+        ],
+    )
 
 
 def _shown(option: Any) -> Any:

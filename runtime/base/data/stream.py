@@ -8,19 +8,22 @@ Each step is read with generators seeded from the job's seed and the step number
 seeded from the epoch number, whatever the script has seeded. A surviving rank recomputes a step from the items that it
 retained. A restarted rank resumes from the snapshotted position, and uses the digests to check that it reads the same
 items, because a stream's state may be incomplete (a shuffle buffer, a generator in a worker process). trainer/engine.py
-handles a mismatch.
+handles a mismatch. So that memory does not depend on the interval between snapshots, the retained steps have a bounded
+size, and a rank that returns further resumes from the position too.
 """
 
 from __future__ import annotations
 
 import copy
+import sys
 import time
-from collections import deque
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
+from collections import UserDict, deque
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field, is_dataclass
 from itertools import islice, takewhile
 from typing import Any, Final, Protocol
 
+import numpy as np
 import torch
 
 from holdfast.proto.errors import ConfigError
@@ -28,15 +31,20 @@ from holdfast.proto.inputs.limits import NESTING
 
 from ..device import rng
 from ..state.digest import digest
-from ..state.inspection import all_items, instances_in
+from ..state.inspection import all_items, attributes_of
 from .anchors.trainer_stream import AnchoredStream, is_anchored
 from .hugging_face import forget_loaded_state
 from .loaders import END as END
 from .rereading import RereadCost, why_state_rereads
 
 CPU: Final = torch.device("cpu")
-KEPT_BYTES_MAX: Final = 1 << 28
-"""Items of older steps are dropped beyond this size. Rolling back to those steps rewinds the stream itself."""
+KEPT_BYTES_MAX: Final = 256 << 20
+"""Older steps are dropped beyond this size. Rolling back to those steps rewinds the stream itself."""
+STATE_BYTES_MAX: Final = 16 << 20
+"""The limit for their positions and effects alone, which are copies of state that each snapshot has too."""
+RECENT_STEPS: Final = 8
+"""The last few steps, to which a job returns if its parity lags, are exempt from that second limit."""
+_TENSOR_BYTES: Final = 512
 _EPOCH, _STEP = 0xE90C, 0x57E9
 
 
@@ -75,6 +83,25 @@ class _Read:
     items: list[Any]
     digests: list[int] = field(default_factory=list)
     size_bytes: int = 0
+    state_bytes: int = 0
+    """The part of `size_bytes` that is not the items'."""
+    effects: Mapping[str, Any] | None = None
+    """See Steps.effects()."""
+
+
+def _size_of(value: Any, depth: int = NESTING) -> int:
+    """Estimate the bytes that a batch or a position occupies."""
+    if isinstance(value, (torch.Tensor, np.ndarray)):
+        is_dense = isinstance(value, np.ndarray) or value.layout is torch.strided
+        return _TENSOR_BYTES + (value.nbytes if is_dense else 0)
+    size = sys.getsizeof(value)
+    if not depth:
+        return size
+    if isinstance(value, (list, tuple)) and value and {type(value[0]), type(value[-1])} <= {int, float}:
+        return size + len(value) * sys.getsizeof(value[0])
+    is_record = isinstance(value, UserDict) or is_dataclass(type(value))
+    parts = attributes_of(value).items() if is_record else all_items(value)
+    return size + sum(_size_of(part, depth - 1) for _, part in parts)
 
 
 class Steps:
@@ -99,6 +126,7 @@ class Steps:
         self._given: Any = None
         self._read: dict[int, _Read] = {}
         self._kept_bytes = 0
+        self._state_bytes = 0
         self._expected: list[int] = []
         self._lost = False
         self._resuming = False  # Whether a position was loaded, and nothing was read since.
@@ -158,13 +186,41 @@ class Steps:
         return item
 
     def _retain(self, step: int, read: _Read) -> None:
-        """Add or replace the newest step, and drop the oldest ones that no longer fit."""
-        tensors = instances_in(enumerate(read.items), torch.Tensor, NESTING, all_items)
-        read.size_bytes = sum(tensor.nbytes for tensor in tensors)
-        self._kept_bytes += read.size_bytes - (self._read[step].size_bytes if step in self._read else 0)
+        """Add or replace the newest step."""
+        replaced = self._read.get(step)
+        read.effects = replaced.effects if replaced is not None else None
+        read.state_bytes = _size_of((read.before, read.effects))
+        read.size_bytes = _size_of(read.items) + read.state_bytes
+        if replaced is not None:
+            self._account(replaced, -1)
+        self._account(read, 1)
         self._read[step] = read
-        while self._kept_bytes > KEPT_BYTES_MAX and (oldest := next(iter(self._read))) < self._newest - 1:
-            self.forget(oldest)
+
+    def _account(self, read: _Read, sign: int) -> None:
+        self._kept_bytes += sign * read.size_bytes
+        self._state_bytes += sign * read.state_bytes
+
+    def trim(self, step: int) -> None:
+        """Drop the oldest steps that no longer fit. `step` is the one that is computed next."""
+        while (old := next(iter(self._read))) < step - 1:
+            state_fits = self._state_bytes <= STATE_BYTES_MAX or old > step - RECENT_STEPS
+            if state_fits and self._kept_bytes <= KEPT_BYTES_MAX:
+                return
+            self.forget(old)
+
+    def effects(self, step: int) -> Mapping[str, Any] | None:
+        """What reading `step` has changed outside the stream. None if that has not been noted since it was read."""
+        return self._read[step].effects
+
+    def note_effects(self, step: int, effects: Mapping[str, Any]) -> None:
+        """Retain the effects of reading `step` for as long as its items, because a repeated step is not read again."""
+        read = self._read[step]
+        self._account(read, -1)
+        read.effects = effects
+        size_bytes = _size_of(effects)
+        read.size_bytes += size_bytes
+        read.state_bytes += size_bytes
+        self._account(read, 1)
 
     # ---- position -------------------------------------------------------------------------------------
 
@@ -210,6 +266,7 @@ class Steps:
         self._iterator, self._epoch, self._newest, self._begun = None, state["epoch"], step, True
         self._read, self._expected, self._lost = {}, state["next"], False
         self._kept_bytes = 0
+        self._state_bytes = 0
 
     def catch_up(self) -> bool:
         """After a position was loaded, repeat the reads that lead to it. Returns whether the stream needs any."""
@@ -220,7 +277,7 @@ class Steps:
     def forget(self, step: int) -> None:
         """See Position."""
         for old in list(takewhile(lambda old: old <= step, self._read)):
-            self._kept_bytes -= self._read.pop(old).size_bytes
+            self._account(self._read.pop(old), -1)
 
     @property
     def unsure(self) -> bool:
