@@ -197,7 +197,7 @@ def start_warning(mode: str, layout: LayerLayout, stages: Mapping[int, int]) -> 
     if not found:
         return ""
     return (
-        f"--recovery {mode} could not rebuild {', '.join(found)} from neighbours: no other stage has such layers. If "
+        f"--recovery {mode} cannot rebuild {', '.join(found)} from neighbours: no other stage has such layers. If "
         f"no copy of such a stage is left, all ranks return to a checkpoint; without --checkpoint-dir, the job may end"
     )
 

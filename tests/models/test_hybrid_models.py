@@ -23,5 +23,5 @@ def test_each_middle_stage_of_a_hybrid_model_is_averaged(tmp_path, kind):
         assert facts["chosen"] == "average"
         assert "averaged from" in facts["how"]
         assert "copied" not in facts["how"]
-    (warning,) = (line for line in ended.err.splitlines() if "could not rebuild" in line)
+    (warning,) = (line for line in ended.err.splitlines() if "cannot rebuild" in line)
     assert "stage 0 (layer 0), stage 3 (layer " in warning

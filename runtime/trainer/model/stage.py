@@ -195,7 +195,7 @@ class StageForward(Recording):
 
     def _check_buffers(self) -> None:
         for (name, (module, key)), (buffer, old) in zip(self.parts.buffers.items(), self._buffers, strict=True):
-            if module._buffers.get(key) is not buffer or version(buffer) != old:
+            if version(buffer) != old or module._buffers.get(key) is not buffer:
                 users = self.trace.users[name]
                 if len(users) > 1 or users.isdisjoint(self.span.order[self.first : self.span.last + 1]):
                     self.refuse(f"a microbatch changes the buffer {name}, which another layer has; {_ADVICE}")

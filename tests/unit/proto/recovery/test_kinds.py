@@ -107,7 +107,7 @@ def test_a_swapped_stage_copies_the_kinds_that_its_partner_has_and_averages_the_
 def test_the_warning_at_the_start_names_each_stage_that_has_a_layer_without_a_source() -> None:
     stages = {0: 0, 1: 1, 2: 2, 3: 3}
     warning = start_warning("neighbours", pipeline("e M:a | M:a | A:a M:a | M:a n h"), stages)
-    assert "could not rebuild stage 0 (layer 0), stage 2 (layer 3), stage 3 (layers 6, 7) from" in warning
+    assert "cannot rebuild stage 0 (layer 0), stage 2 (layer 3), stage 3 (layers 6, 7) from" in warning
     assert start_warning("neighbours", pipeline("L F | L F | L F | L F"), stages) == ""
     replicated = LayerLayout(("e", "B", "B"), ((0, 2), (0, 2), (1, 3)))
     assert "rebuild stage 0 (layer 0) from" in start_warning("auto", replicated, {0: 0, 1: 1, 2: 0, 3: 1})

@@ -137,7 +137,7 @@ def test_alternating_layers_are_averaged_and_a_head_is_no_copy_of_an_input_layer
     with caplog.at_level(logging.WARNING):
         job = job_of([3, 2, 3], layers=[nn.Linear(WIDTH, WIDTH), *halves, nn.Linear(WIDTH, WIDTH)])
         assert_rebuilt(job, {3: (1, 5), 4: (2, 6)})
-    (warning,) = (message for message in caplog.messages if "could not rebuild" in message)
+    (warning,) = (message for message in caplog.messages if "cannot rebuild" in message)
     assert "stage 0 (layer 0), stage 2 (layer 7) from neighbours" in warning
     job.dead = {2}
     assert isinstance(job.recover(), Impossible)
@@ -154,7 +154,7 @@ def test_two_towers_of_equal_blocks_are_neither_averaged_nor_swapped_with_each_o
 def test_a_tensor_between_two_blocks_is_no_part_of_their_kind_and_is_never_estimated(caplog):
     with caplog.at_level(logging.WARNING):
         job = job_of([2, 1, 2, 3], model=Towers(between=True))
-    assert "could not rebuild stage 2 (layer 3) from" in caplog.text
+    assert "cannot rebuild stage 2 (layer 3) from" in caplog.text
     assert_rebuilt(job, {2: (1, 3)})
     job.dead = {2}
     assert isinstance(job.recover(), Impossible)
@@ -171,5 +171,5 @@ def test_a_tensor_between_two_blocks_is_no_part_of_their_kind_and_is_never_estim
 def test_a_swapped_stage_of_a_hybrid_model_is_a_copy_of_its_partner_kind_by_kind(caplog):
     with caplog.at_level(logging.WARNING):
         job = job_of([4, 3, 3, 4], "neighbours+", model=hybrid(4), blocks=(1, 12))
-    assert "could not rebuild" not in caplog.text
+    assert "cannot rebuild" not in caplog.text
     assert_rebuilt(job, {1: (4,), 2: (5,), 3: (6,)})
