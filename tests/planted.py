@@ -207,7 +207,7 @@ blind, checkpoint saver: --resume from an older checkpoint is accepted for a fol
     launcher/agent/services/checkpoint_options.py ─▶ unit/launcher/agent/services/test_checkpoint_options.py
     if newest > max(start, 0) or (there and not asked): ─▶ if there and not asked:
 blind, ZeRO-1: the optimizer is probed at the warm-up rate of 0, so one that is not elementwise is accepted
-    runtime/trainer/parallel/zero1_check.py ─▶ unit/runtime/trainer/parallel/test_zero1.py
+    runtime/trainer/parallel/optimizer_trial.py ─▶ unit/runtime/trainer/parallel/test_zero1.py
     settings["lr"] = settings["initial_lr"] ─▶ settings.setdefault("lr", settings["initial_lr"])
 blind, DeepSpeed reader: partitions without usable mappings are aligned to dp instead of 2 x dp
     ckpt/formats/deepspeed/zero.py ─▶ unit/ckpt/formats/test_deepspeed_partitions.py
