@@ -23,7 +23,7 @@ def test_a_kill_repeats_compared_steps_and_a_stop_between_two_commits_saves_the_
     assert recovery["outcome"] == "verified", ended.err
     assert "replicas no longer save the last step" in ended.err
     ((step, path),) = committed_steps(tmp_path / "run").items()
-    assert step == 302, ended.err
+    assert step == 622, ended.err
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
     assert jobs.execute(tmp_path, [*torchrun, str(script), "plain"]).code == 0
     assert load(path)["weight"].equal(torch.load(tmp_path / "weight.pt"))

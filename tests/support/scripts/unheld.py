@@ -1,4 +1,8 @@
-"""A DDP loop that is stopped when rank 1 has committed step 301 and rank 0 has not. `plain` ends after step 302."""
+"""A DDP loop that is stopped when rank 1 has committed step 621 and rank 0 has not. `plain` ends after step 622.
+
+The replacement of a killed rank announces its protection at least 64 steps after it has measured a snapshot. That
+snapshot may be as late as step 256, so the stop comes well after it.
+"""
 
 import os
 import signal
@@ -31,13 +35,13 @@ if sys.argv[1] != "plain":
     import holdfast
 
     run = holdfast.protect(model, optimizer)
-for step in run.steps(1000) if run else range(302):
-    if (step, rank) == (301, 1):
+for step in run.steps(1000) if run else range(622):
+    if (step, rank) == (621, 1):
         Path("committed").touch()
     model(torch.randn(4, 8)).square().mean().backward()
     optimizer.step()
     optimizer.zero_grad()
-    if run and (step, rank) == (300, 0):
+    if run and (step, rank) == (620, 0):
         stop_job(run)
 if not rank:
     torch.save(model.module.weight.detach(), "weight.pt")
