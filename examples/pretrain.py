@@ -24,6 +24,7 @@ from pathlib import Path
 
 import torch
 from safetensors.torch import save_file
+from torch.utils.data import Subset
 
 from holdfast.examples.model import PRESETS, DecoderConfig, build_layers, count_parameters, loss
 from holdfast.examples.text import TextDataset, load_tokens
@@ -50,6 +51,7 @@ def parse_arguments(argv: list[str] | None = None) -> argparse.Namespace:
     add("--bf16", action="store_true", help="autocast to bfloat16")
     add("--checkpoint-activations", action="store_true", help="recompute each layer's activations in the backward pass")
     add("--validate-every", type=int, default=0, help="steps between validations; 0 disables them (default: 0)")
+    add("--validation-samples", type=_positive, default=32, help="held-out sequences to score (default: 32)")
     add("--data", metavar="FILE_OR_GLOB", help="training text (default: the source of Python's standard library)")
     add("--out", type=Path, metavar="DIR", help="folder for the final state, one safetensors file per rank")
     add("--step-log", type=Path, metavar="FILE", help="file to which rank 0 appends one JSON line per step")
@@ -90,7 +92,9 @@ def make_trainer(arguments: argparse.Namespace, cfg: DecoderConfig, tokens: torc
     """Create the trainer that the arguments describe. Raises ConfigError for an impossible layout."""
     validation = None
     if arguments.validate_every:
-        validation = TextDataset(tokens, cfg.context, "validation", arguments.seed)
+        held_out = TextDataset(tokens, cfg.context, "validation", arguments.seed)
+        stride = max(1, len(held_out) // arguments.validation_samples)
+        validation = Subset(held_out, range(0, len(held_out), stride)[: arguments.validation_samples])
     return Trainer(
         layers=build_layers(cfg),
         loss=loss,

@@ -87,7 +87,8 @@ def agree_on_start(
 
 def _warn_of_edges(engine: Engine, hosted: Mapping[int, Sequence[int]]) -> None:
     """Log which stages have no neighbours to be rebuilt from. `hosted` has the layers of at least one rank of each."""
-    mode, stages = engine.lossy.mode, stage_numbers(hosted)
+    mode = engine.lossy.mode
+    stages = stage_numbers(hosted)
     rebuilds = mode in ("neighbours", "neighbours+") or (mode == "auto" and any(stages.values()))
     if rebuilds and (warning := start_warning(mode, LayerLayout.of(engine.all_kinds, {}, hosted), stages)):
         log.warning("%s", warning)

@@ -37,7 +37,8 @@ from .traced_layout import Key, ModelParts, Trace, operation_of
 
 _ADVICE: Final = "pass a split_at= that names only blocks which every microbatch calls once"
 _WEIGHT_ADVICE: Final = f"start the data with such a microbatch, train in one stage without ZeRO-3, or {_ADVICE}"
-_BEFORE_BLOCK, _AFTER_BLOCK = 2, 1
+_BEFORE_BLOCK = 2
+_AFTER_BLOCK = 1
 """Further integers for the seeds within a layer."""
 Prepare = Callable[[], Callable[[], Any]]
 """Returns a function that runs the model on a new copy of the microbatch."""

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -345,6 +346,15 @@ def test_plain_python_trains_prints_and_writes_its_state(alone: Path, capsys: py
     assert all(torch.equal(states[0][name], states[1][name]) for name in states[0])
     assert torch.equal(states[0]["0.embedding.weight"], states[0]["7.linear.weight"])
     assert "1.attn.wq.weight@exp_avg" in states[0]
+
+
+@pytest.mark.parametrize(("text_bytes", "expected"), [(8 << 20, 32), (2_000, 5)])
+def test_a_validation_of_a_long_text_scores_a_fixed_number_of_sequences(monkeypatch, text_bytes, expected) -> None:
+    monkeypatch.setattr(pretrain, "Trainer", lambda **arguments: arguments["validation"])
+    arguments = pretrain.parse_arguments(["--validate-every", "4"])
+    cfg = replace(model.PRESETS["nano"], context=16)
+    scored = pretrain.make_trainer(arguments, cfg, torch.zeros(text_bytes, dtype=torch.uint8))
+    assert len(set(scored.indices)) == len(scored) == expected
 
 
 def test_the_rate_warms_up_and_then_falls_to_a_tenth() -> None:
