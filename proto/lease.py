@@ -160,6 +160,8 @@ LET_GO: Final = 2
 """Value of Word.HOLD: the job is being stopped, and this process may proceed to exit."""
 FLUSH_S: Final = 5.0
 """How long a healthy rank may take to flush its trackers before it is replaced."""
+STEADY_COMMITS: Final = 64
+"""A process that has committed this many steps is past its start-up checks."""
 RESCUE_S: Final = 60.0
 """How long a rank may take to snapshot Word.LIVE_STEP after a failure."""
 
@@ -189,8 +191,14 @@ class LeasePage:
 
     @property
     def pause_s(self) -> float:
-        """The interval of the heartbeats and of the page's readers: half a step, between 0.1 and 0.5 s."""
-        return min(0.5, max(0.1, self.step_ns / 2e9))
+        """The interval of the heartbeats and of the page's readers: half a step, between 0.1 and 0.5 s.
+
+        It is the longest once a process trains steadily, because each wake-up takes time from a short step.
+        """
+        step_ns = self.step_ns
+        if step_ns and self.get(Word.COMMITS) >= STEADY_COMMITS:
+            return 0.5
+        return min(0.5, max(0.1, step_ns / 2e9))
 
     @property
     def usual_silence_ns(self) -> int:

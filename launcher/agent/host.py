@@ -350,6 +350,7 @@ class HostServices:
                 on_ready=self._parts.daemons.manager.rank_started,
                 on_change=supervisor.on_pool_change,
                 early=self.run.fork_server,
+                on_start_over=supervisor.spawner.stop_waiting,
             )
             supervisor.spawner.pool.start()
             if options.warm_standbys:

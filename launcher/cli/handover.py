@@ -39,6 +39,7 @@ from .inner_command import UserCommand, unwrap
 MODULE: Final = "holdfast.launcher.cli.handover"
 RUN: Final = ("-P", "-m", "holdfast.launcher.cli", "run")
 POLL_S: Final = 0.1
+IDLE_S: Final = 10.0
 REQUEST_S: Final = 30.0
 STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1)
 SECOND_JOB: Final = (
@@ -94,9 +95,16 @@ def _listen() -> tuple[socket.socket, str]:
     return listener, name
 
 
-def _next_request(listener: socket.socket) -> LaunchRequest | None:
-    """Wait briefly for a request from a process of this user."""
-    if not readable(listener, POLL_S):
+def _wake(listener: socket.socket) -> None:
+    """End another thread's wait in _next_request(), by a connection without a request."""
+    with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX) as caller:
+        caller.setblocking(False)
+        caller.connect(listener.getsockname())
+
+
+def _next_request(listener: socket.socket, timeout_s: float) -> LaunchRequest | None:
+    """Wait for a request from a process of this user."""
+    if not readable(listener, timeout_s):
         return None
     request = LaunchRequest(listener.accept()[0], [], {})
     with contextlib.suppress(OSError, ValueError):  # the process has died
@@ -136,6 +144,7 @@ class Handover:
             yield
         finally:
             ended.set()
+            _wake(listener)
             thread.join()
             listener.close()
         if self._request is not None and run.default_folder and run.folder is not None:
@@ -143,7 +152,7 @@ class Handover:
 
     def _await(self, listener: socket.socket, run: LocalRun, ended: threading.Event) -> None:
         while self._request is None and not ended.is_set():
-            if (request := _next_request(listener)) is None:
+            if (request := _next_request(listener, IDLE_S)) is None:
                 continue
             if run.host is None or run.host.protects:
                 request.close(DECLINED)
@@ -233,7 +242,7 @@ def supervise(program: Sequence[str], options: Sequence[str], has_checkpoints: b
     parent = _start(program, env={**os.environ, **watching(os.environ), env.HANDOVER: expecting(name, expected)})
     codes: list[int] = []
     while parent.poll() is None and not signals:
-        if (request := _next_request(listener)) is None:
+        if (request := _next_request(listener, POLL_S)) is None:
             continue
         if request.is_from_trainer:
             request.close(AGAIN if request.fields["pid"] != parent.pid and request.can_run_as(1) else DECLINED)

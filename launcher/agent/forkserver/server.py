@@ -42,6 +42,8 @@ from .run_script import HEADER, Assignment, become, run_to_exit, show, show_assi
 
 FORK: Final = b"fork"
 LEARN: Final = b"learn"
+STARTS_OVER: Final = b"starts over"
+"""The only message to the agent: the server is about to repeat all its imports."""
 PRELOADED: Final = (
     "torch",
     "torch.distributed",
@@ -278,6 +280,8 @@ def main() -> NoReturn:
 
     def restart_without(names: Collection[str], *options: str) -> NoReturn:
         # Each restart excludes more modules, so this terminates.
+        with contextlib.suppress(OSError):  # Without an agent, serve() exits.
+            control.send(STARTS_OVER)
         os.set_inheritable(arguments.fd, True)
         more = [word for name in sorted(names) for word in ("--without", name)]
         os.execve(sys.executable, [*sys.orig_argv, *more, *options], began)

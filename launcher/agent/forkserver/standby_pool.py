@@ -36,7 +36,7 @@ from .fresh import with_hash_seed
 from .import_env import Settings
 from .recorded_imports import Imported
 from .run_script import Assignment
-from .server import FORK, LEARN
+from .server import FORK, LEARN, STARTS_OVER
 
 FORK_SERVER_STARTS: Final = 3  # this many consecutive starts without a standby are logged
 FORK_SERVER_RETRY_MAX_S: Final = 60.0
@@ -239,6 +239,7 @@ class StandbyPool:
         settings: The script's changes to its environment.
         argv: The script's name and arguments.
         early: A fork server that is already running. It is used if it matches the other arguments.
+        on_start_over: Called when the fork server begins its imports again, without a package that forks cannot share.
     """
 
     loop: Loop
@@ -250,6 +251,7 @@ class StandbyPool:
     settings: Settings = field(default_factory=dict)
     argv: Sequence[str] = ()
     early: ForkServer | None = None
+    on_start_over: Callable[[], None] = lambda: None
 
     def __post_init__(self) -> None:
         if self.early is not None and (self.settings or not self.early.fits(self.environment, self.preload)):
@@ -317,7 +319,7 @@ class StandbyPool:
         self.early = None
         self._starts += 1
         self._control = self._fork_server.control
-        self.loop.watch(self._control.fileno(), self._fork_server_ended)
+        self.loop.watch(self._control.fileno(), self._on_fork_server)
         self.loop.later(STOPPED_S, partial(self._kill_stopped, self._control, set()))
         self.refill(at_least=len(self._ready) + 1)  # even if the pool is full: only a fork shows that it is warm
 
@@ -429,8 +431,18 @@ class StandbyPool:
                 os.kill(pid, signal.SIGKILL)
         self.loop.later(STOPPED_S, partial(self._kill_stopped, control, stopped))
 
+    def _on_fork_server(self) -> None:
+        assert self._control is not None
+        message = b""
+        with contextlib.suppress(OSError):
+            message = self._control.recv(len(STARTS_OVER))
+        if not message:
+            self._fork_server_ended()
+            return
+        self.on_start_over()
+        self.on_change()
+
     def _fork_server_ended(self) -> None:
-        # The server never sends anything, so a readable socket means that it has exited.
         assert self._control is not None
         assert self._fork_server is not None
         self.loop.unwatch(self._control.fileno())

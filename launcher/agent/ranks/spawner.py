@@ -247,6 +247,10 @@ class Spawner:
         now = time.monotonic()
         return now < self._asked.setdefault(local_rank, now + patience_s)
 
+    def stop_waiting(self) -> None:
+        """End the ranks' waits for the fork server, which has lost its lead over a fresh process."""
+        self._asked = dict.fromkeys(self._asked, 0.0)
+
     def forget(self) -> None:
         """Drop all references to slots, which have been closed."""
         self._asked.clear()

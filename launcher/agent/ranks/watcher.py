@@ -7,7 +7,7 @@ A slot is a rank's place on this host, and successive processes occupy it. Each 
 killed process that runs for another instant writes to a page that is no longer read. Ages are measured on the watcher's
 own clock, which does not advance while the watcher is not running.
 
-While every rank trains normally, samples are up to half a step apart, and a rank that begins to exit wakes the agent
+While every rank trains normally, samples are up to half a second apart, and a rank that begins to exit wakes the agent
 (proto/exit_lock.py). At any other time, the agent checks the ranks every TICK_S.
 """
 

@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Final
 
 from holdfast.proto import env
-from holdfast.proto.lease import COMMIT, PAGE_BYTES, VALUES, LeasePage, Word
+from holdfast.proto.lease import COMMIT, PAGE_BYTES, RING, VALUES, LeasePage, Word
 from holdfast.proto.log import job_log
 from holdfast.proto.slow_storage import StorageQueue, paused_s
 
@@ -38,13 +38,23 @@ from ..ranks.watcher import Slot, SlotState
 STEPS_S: Final = 0.1
 """The shortest interval at which the ring is emptied: enough for 2,500 steps a second."""
 STATE_S: Final = 0.5
+FAST_STEPS_S: Final = 1.0
+"""The longest interval for steps that are shorter than this."""
 SLOW_STEPS_S: Final = 3.0
 """The longest interval. In between, the recorder runs once in a step."""
+USUAL_ENTRIES: Final = RING // 8
+"""How far the ring may fill in an interval. The rest is for steps that become faster."""
 STATES_PER_S: Final = 32
 """The limit on state writes of all hosts together, which may share one file server."""
 CLOSE_S: Final = 10.0
 SLOW_S: Final = 5.0
 """A pause of the storage is reported after this long."""
+
+
+def next_pause_s(pause_s: float, *, commits: int, step_s: float) -> float:
+    """Return the interval after one of `pause_s` in which the ring got that many commits. The last took `step_s`."""
+    by_rate = min(FAST_STEPS_S, pause_s * min(2.0, USUAL_ENTRIES / commits)) if commits and step_s else 0.0
+    return min(SLOW_STEPS_S, max(STEPS_S, step_s, by_rate))
 
 
 @dataclass(slots=True)
@@ -101,6 +111,7 @@ class Recorder:
         self._new: deque[_Followed] = deque()
         self._ranks: dict[int, _Followed] = {}
         self._state_due = 0.0
+        self._pause_s = STEPS_S
         self._outcome = ""
         self._stop_time: float | None = None
         self._leads = self._warned = self._wants_stacks = False
@@ -142,8 +153,9 @@ class Recorder:
     def _run(self) -> None:
         closing = False
         while not closing:
-            closing = self._closing.wait(self._pause_s())
+            closing = self._closing.wait(min(STATE_S, self._pause_s) if self._wants_stacks else self._pause_s)
             entries = self._take_entries()
+            self._adapt_pause(entries)
             if closing:
                 self._writes.flush()
             with_state = closing or (time.monotonic() >= self._state_due and not self._writes.is_behind)
@@ -159,9 +171,12 @@ class Recorder:
             except Exception as error:  # a failed report must not change the job's outcome
                 job_log.warning(f"no report: {type(error).__name__}: {error}")
 
-    def _pause_s(self) -> float:
+    def _adapt_pause(self, entries: list[_Entries]) -> None:
         step_s = min((one.page.step_ns for one in self._ranks.values()), default=0) / 1e9
-        return min(STATE_S if self._wants_stacks else SLOW_STEPS_S, max(STEPS_S, step_s))
+        if 0 not in self._ranks:  # This host has no ring to empty.
+            step_s = max(step_s, STATE_S)
+        commits = sum(len(taken.commits) for taken in entries) // COMMIT.size
+        self._pause_s = next_pause_s(self._pause_s, commits=commits, step_s=step_s)
 
     def _warn(self, error: OSError | str) -> None:
         if not self._warned:
@@ -231,7 +246,7 @@ class Recorder:
             return
         self._folder.mkdir(exist_ok=True)
         path = self._folder / f"host-{index}.json"
-        every_s = max(self._every_s, self._pause_s())
+        every_s = max(self._every_s, self._pause_s)
         ranks = tuple(one.state() for one in self._ranks.values())
         state = HostState(self._job, index, self._name, time.time(), every_s, self._outcome, ranks, self._stop_time)
         with replacing(path) as file:

@@ -170,11 +170,15 @@ def test_a_claim_that_waits_too_long_gets_none_and_takes_none_later(
     assert len(pool.claim(2, 10.0)) == 2, "they were ready for the next one"
 
 
-def test_a_restart_waits_for_the_fork_server_that_is_importing_the_ranks_modules(fork_server: FakeForkServer) -> None:
+@pytest.mark.parametrize("starts_over", [False, True])
+def test_a_restart_waits_for_the_fork_server_while_its_imports_are_ahead(
+    fork_server: FakeForkServer, starts_over: bool
+) -> None:
     loop, spawner, changed = Loop(lambda error: None), Spawner(), threading.Semaphore(0)
     spawner.pool = StandbyPool(
         loop, target=1, preload=(), environment={"A": "b"}, on_ready=id, on_change=changed.release, early=fork_server
     )
+    spawner.pool.on_start_over = spawner.stop_waiting
     spawner.programs[0] = Program(
         command=(), environment={}, stdout="", stderr="", error_file="", python=(("x",), False)
     )
@@ -196,10 +200,15 @@ def test_a_restart_waits_for_the_fork_server_that_is_importing_the_ranks_modules
         request, (descriptor,), _, _ = socket.recv_fds(fork_server.theirs, 64, 1)
         assert (request, json.loads(os.pread(descriptor, 999, 0))[0]) == (standby.LEARN, ["transformers"])
         os.close(descriptor)
-        fork_server.fork()
+        if starts_over:
+            fork_server.theirs.send(standby.STARTS_OVER)
+        else:
+            fork_server.fork()
         assert changed.acquire(timeout=60.0)
         assert in_loop(lambda: spawner.launch(slot)).source == "standby"
-        assert [bool(one.recv(1)) for one in fork_server.asked] == [False, True], "the older one was discarded"
+        assigned = [bool(one.recv(1)) for one in fork_server.asked]
+        assert assigned == ([True] if starts_over else [False, True]), "the newest standby is used"
+        assert spawner.pool.warm
     finally:
         loop.stop()
         spawner.close()
@@ -425,6 +434,7 @@ def test_the_fork_server_restarts_once_without_the_packages_that_cannot_be_share
         ours.settimeout(120.0)
         pid = json.loads(ours.recv(4096))["ready"]
         assert len(os.listdir(f"/proc/{pid}/task")) == 1
+        assert fork_server.control.recv(64) == standby.STARTS_OVER
     finally:
         ours.close()
         fork_server.close()

@@ -12,9 +12,9 @@ import pytest
 
 from holdfast.launcher.agent.ranks.spawner import Program
 from holdfast.launcher.agent.ranks.watcher import Slot
-from holdfast.launcher.agent.telemetry.recorder import Recorder
+from holdfast.launcher.agent.telemetry.recorder import Recorder, next_pause_s
 from holdfast.launcher.records.files import open_run
-from holdfast.proto.lease import COMMIT, PAGE_BYTES, RING, LeasePage, StepCommit, Word
+from holdfast.proto.lease import COMMIT, PAGE_BYTES, RING, STEADY_COMMITS, LeasePage, Phase, StepCommit, Word
 from holdfast.runtime.base.rank.heartbeat import Lease
 
 
@@ -38,6 +38,31 @@ def live_and_die(recorder: Recorder, incarnation: int, steps: range) -> None:
     for step in steps:
         lease.committed(step, 1 / step, 0.1, 8)
     slot.page.close()
+
+
+@pytest.mark.parametrize(
+    ("step_s", "expected_s"), [(0.001, 0.1), (0.01, 0.32), (0.1, 1.0), (2.0, 2.0), (60.0, 3.0)], ids=str
+)
+def test_the_recorder_wakes_as_seldom_as_the_ring_allows(step_s: float, expected_s: float) -> None:
+    pause_s = 0.1
+    for _ in range(20):
+        commits = round(pause_s / step_s)
+        assert commits < RING
+        pause_s = next_pause_s(pause_s, commits=commits, step_s=step_s)
+    assert pause_s == pytest.approx(expected_s, rel=0.05)
+    assert next_pause_s(pause_s, commits=1, step_s=0.0) == 0.1, "the steps after a recovery may have any length"
+
+
+def test_the_monitor_thread_wakes_twice_a_second_once_short_steps_are_steady() -> None:
+    lease = Lease(LeasePage(memoryview(bytearray(PAGE_BYTES))))
+    lease.renew(Phase.SCRIPT)
+    pauses = []
+    for step in range(1, STEADY_COMMITS + 1):
+        lease.committed(step, 1.0, 0.01, 8)
+        pauses.append(lease.page.pause_s)
+    assert pauses == [0.1] * (STEADY_COMMITS - 1) + [0.5]
+    lease.renew(Phase.RECOVERING)
+    assert lease.page.pause_s == 0.1
 
 
 def test_a_reader_that_is_late_gets_the_newest_commits_in_order() -> None:
