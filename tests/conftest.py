@@ -133,14 +133,23 @@ def small_heap() -> None:
     gc.freeze()
 
 
-@pytest.fixture(autouse=True)
-def own_environment() -> Iterator[None]:
+def _restored_environment() -> Iterator[None]:
     """Code that runs in the worker, such as the launcher's main(), sets variables that later jobs would inherit."""
     before = dict(os.environ)
     yield
     for name in os.environ.keys() - before.keys():
         del os.environ[name]
     os.environ.update(before.items() - os.environ.items())
+
+
+@pytest.fixture(autouse=True, scope="module")
+def environment_of_file() -> Iterator[None]:
+    yield from _restored_environment()
+
+
+@pytest.fixture(autouse=True)
+def own_environment() -> Iterator[None]:
+    yield from _restored_environment()
 
 
 @pytest.fixture

@@ -3,7 +3,7 @@
     table of a test file: layout ──▶ named faults ──▶ one job, started by its first test ──▶ Record
     a test: episode, ended = scenario(layout, "fault")
 
-A job that fails at one fault hides the later ones. `pytest --fault NAME` leaves out all others, and skips their tests.
+A job that fails at one fault hides the later ones. `pytest FILE --fault NAME` leaves out the others and their tests.
 """
 
 from __future__ import annotations
@@ -66,6 +66,9 @@ class Scenarios:
 
     def __call__(self, layout: Any, fault: str) -> tuple[Episode, Any]:
         """The fault's episode, and the finished job."""
+        names = sorted({name for faults in self._table.values() for name in faults})
+        if self._alone not in (None, *names):
+            pytest.exit(f"--fault {self._alone}: the faults of this table are {', '.join(names)}", returncode=4)
         if self._alone not in (None, fault):
             pytest.skip(f"--fault leaves out {fault!r}")
         if layout not in self._results:

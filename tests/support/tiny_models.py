@@ -22,7 +22,8 @@ CAUSAL = modeling_auto.MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
 IMAGE_TEXT = modeling_auto.MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING_NAMES
 PARAMETERS_MAX = 12_000_000
 IMAGE_TOKEN = zoo.VOCABULARY
-SIDE, PATCH = 16, 4
+SIDE = 16
+PATCH = 4
 _SIZES = {
     32: """out_hidden_size projection_dim projector_hidden_size text_hidden_size output_channels encoder_hidden_size
         image_text_hidden_size decoder_hidden_size output_dim output_proj_dims projection_hidden_size hidden_dim
@@ -118,12 +119,15 @@ def _forms(config, count):
     def values(*shape):
         return torch.randn(*shape, generator=generator)
 
-    vision, side = getattr(config, "vision_config", None), SIDE // PATCH
+    vision = getattr(config, "vision_config", None)
+    side = SIDE // PATCH
     patch, patches = 3 * PATCH * PATCH, side * side
-    grid, sizes = torch.tensor([[1, side, side]] * count), torch.tensor([[SIDE, SIDE]] * count)
+    grid = torch.tensor([[1, side, side]] * count)
+    sizes = torch.tensor([[SIDE, SIDE]] * count)
     positions = torch.cartesian_prod(torch.arange(side), torch.arange(side)).repeat(count, 1, 1)
     frames = getattr(vision, "temporal_patch_size", None) or 1
-    pictures, tiles = values(count, 3, SIDE, SIDE), values(count, 1, 3, SIDE, SIDE)
+    pictures = values(count, 3, SIDE, SIDE)
+    tiles = values(count, 1, 3, SIDE, SIDE)
     return [
         {"pixel_values": values(count * patches, frames * patch), "image_grid_thw": grid},
         {"pixel_values": values(count * patches, 3, PATCH, PATCH), "image_grid_thw": grid},

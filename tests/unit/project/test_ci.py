@@ -20,6 +20,43 @@ def test_expected(): pytest.skip("needs a GPU")
 @pytest.mark.long
 def test_unexpected(): pytest.skip("ip not found")
 """
+LEAKING = """
+import os, pytest
+
+@pytest.fixture(scope="module")
+def shared(): os.environ["LEAKED_BY_FILE"] = "1"
+
+def test_leaks(shared): os.environ["LEAKED_BY_TEST"] = "1"
+
+def test_next(): assert [name for name in os.environ if name.startswith("LEAKED")] == ["LEAKED_BY_FILE"]
+"""
+LATER = """
+import os
+from support.scenarios import Record, Scenarios
+
+def test_next_file(): assert not [name for name in os.environ if name.startswith("LEAKED")]
+
+def test_fault(pytestconfig):
+    Scenarios(pytestconfig, {"ddp": {"kill": None}}, lambda _, faults: Record(None, faults))("ddp", "kill")
+"""
+
+
+def run_pytest(root: Path, files: dict[str, str], *options: str, **variables: str) -> subprocess.CompletedProcess[str]:
+    (folder := root / "tests").mkdir(exist_ok=True)
+    shutil.copy(ROOT / "tests/conftest.py", folder)
+    for name, text in files.items():
+        (folder / name).write_text(text)
+    (root / "pytest.ini").write_text("[pytest]\nmarkers = long\n")
+    environment = {name: value for name, value in os.environ.items() if not name.startswith(("HOLDFAST", "PYTEST"))}
+    variables |= {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTHONPATH": str(ROOT / "tests")}
+    command = [sys.executable, "-m", "pytest", "-q", "tests", *options]
+    return subprocess.run(command, cwd=root, env=environment | variables, capture_output=True, text=True)
+
+
+def test_variables_reach_no_later_test_or_file_and_a_misspelt_fault_is_an_error(tmp_path: Path) -> None:
+    ended = run_pytest(tmp_path, {"test_a.py": LEAKING, "test_b.py": LATER}, "--fault", "kil")
+    assert (ended.returncode, "3 passed" in ended.stdout, "failed" in ended.stdout) == (4, True, False), ended.stdout
+    assert "--fault kil: the faults of this table are kill" in ended.stdout
 
 
 def test_the_workflow_has_the_parts_of_the_script() -> None:
@@ -29,18 +66,8 @@ def test_the_workflow_has_the_parts_of_the_script() -> None:
 
 
 def test_only_an_unexpected_skip_fails_a_strict_run_and_long_tests_need_the_variable(tmp_path: Path) -> None:
-    (folder := tmp_path / "tests").mkdir()
-    shutil.copy(ROOT / "tests/conftest.py", folder)
-    (folder / "test_some.py").write_text(TESTS)
-    (tmp_path / "pytest.ini").write_text("[pytest]\nmarkers = long\n")
-    environment = {name: value for name, value in os.environ.items() if not name.startswith(("HOLDFAST", "PYTEST"))}
-
-    def run(**variables: str) -> subprocess.CompletedProcess[str]:
-        command = [sys.executable, "-m", "pytest", "-q", "tests", "--strict-skips"]
-        variables |= {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTHONPATH": str(ROOT / "tests")}
-        return subprocess.run(command, cwd=tmp_path, env=environment | variables, capture_output=True, text=True)
-
-    short, long = run(), run(HOLDFAST_LONG="1")
+    short = run_pytest(tmp_path, {"test_some.py": TESTS}, "--strict-skips")
+    long = run_pytest(tmp_path, {}, "--strict-skips", HOLDFAST_LONG="1")
     assert (short.returncode, long.returncode) == (0, 1), short.stdout + long.stdout
     assert "1 passed, 1 skipped, 1 deselected" in short.stdout
     assert re.findall(r"^unexpected skip .*::(\w+)", long.stdout, re.MULTILINE) == ["test_unexpected"]
