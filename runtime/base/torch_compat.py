@@ -218,7 +218,7 @@ def _reset_root(module: Any) -> None:
     for group in _parameter_groups(root):
         group._all_gather_result = None  # torch would wait for it, which raises after an abort.
         for parameter in group.fsdp_params:
-            if hasattr(parameter, "unsharded_accumulated_grad"):  # From 2.15 on, the gradient below accumulates.
+            if "unsharded_accumulated_grad" in vars(parameter):  # From 2.15 on, it only shows the gradient below.
                 parameter.unsharded_accumulated_grad = None
             if hasattr(parameter, "_unsharded_param"):  # The first all-gather creates it.
                 parameter._unsharded_param.grad = None

@@ -22,6 +22,8 @@ from holdfast.runtime.base.repeat import setup
 
 from support.repeated_files import Processes, tree
 
+pytestmark = pytest.mark.job
+
 ALONE = {env.SETUP_ALONE: "1"}
 
 

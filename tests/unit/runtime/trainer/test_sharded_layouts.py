@@ -18,6 +18,8 @@ from holdfast.runtime.trainer.parallel.zero1 import Shards
 
 from support.threaded_job import ThreadedJob
 
+pytestmark = pytest.mark.job
+
 WORDS, WIDTH = 1024, 64
 MIXED = {"dtype": torch.bfloat16, "gradient_dtype": torch.float32}
 

@@ -19,6 +19,8 @@ from holdfast.runtime.trainer.model.saving import copied_state
 from support.keeping import save
 from support.threaded_job import ThreadedJob
 
+pytestmark = pytest.mark.job
+
 SLICED = {"tensor_parallel": 2, "tensor_plan": {"*.mlp.0": "colwise", "*.mlp.2": "rowwise"}}
 LAYOUTS = {"stages": {"stages": 2}, "zero3": {"zero": 3}, "sliced": SLICED}
 INPUTS, TARGETS = torch.randn(2, 8, 16, generator=torch.Generator().manual_seed(0))
