@@ -41,7 +41,7 @@ STATE_S: Final = 0.5
 FAST_STEPS_S: Final = 1.0
 """The longest interval for steps that are shorter than this."""
 SLOW_STEPS_S: Final = 3.0
-"""The longest interval. In between, the recorder runs once in a step."""
+"""The longest interval. Steps that are longer than FAST_STEPS_S are recorded one at a time."""
 USUAL_ENTRIES: Final = RING // 8
 """How far the ring may fill in an interval. The rest is for steps that become faster."""
 STATES_PER_S: Final = 32
