@@ -35,8 +35,12 @@ from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_optio
 
 RECOMMENDED = ("--protect", "--drill", "--snapshot-every", "auto", "--checkpoint-dir", "run", "--resume", "latest")
 SIDES = {"holdfast": (*HOLDFAST_RUN, *RECOMMENDED), "torchrun": TORCHRUN, "again": TORCHRUN}
-WORKLOADS = {"short": (72, 2), "emulated": (72, 2), "ddp": (18, 1), "fsdp2": (18, 1)}
-"""The steps that Holdfast's start-up checks take, and the steps of a turn."""
+WORKLOADS = {"short": (136, 5), "emulated": (136, 5), "ddp": (18, 1), "fsdp2": (18, 1)}
+"""The steps that Holdfast's start-up checks take, and the steps of a turn.
+
+A job counts the wait for its turn as part of a step. So most short steps must follow another one directly, or `auto`
+would decide as for long steps.
+"""
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 RANKS = 2
 Round = Mapping[str, float]

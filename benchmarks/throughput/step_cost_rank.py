@@ -47,7 +47,7 @@ def main() -> None:
         model = transformers.AutoModelForCausalLM.from_pretrained(arguments.model, dtype=torch.float32)
     else:
         sizes = {"hidden_size": arguments.width, "intermediate_size": 2 * arguments.width, "num_attention_heads": 2}
-        layers = 30 if arguments.workload == "short" else 4
+        layers = 16 if arguments.workload == "short" else 4
         model = transformers.LlamaForCausalLM(
             transformers.LlamaConfig(vocab_size=1000, num_hidden_layers=layers, **sizes)
         )

@@ -1,7 +1,7 @@
-"""Pauses garbage collection while a checkpoint is opened.
+"""Pauses garbage collection during work that allocates many objects, such as opening a checkpoint.
 
-Opening a checkpoint allocates thousands of objects and frees none. Every few hundred allocations trigger a collection,
-and an occasional full collection also scans all of torch's objects, which was measured at a quarter of a second.
+Every few hundred allocations trigger a collection, and the objects that survive those bring on a full one.
+That also scans all of torch's objects, which was measured at a quarter of a second.
 Pausing blocks nothing else in the process: garbage is only collected a little later.
 """
 

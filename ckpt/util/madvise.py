@@ -5,6 +5,8 @@ still fault.
 
 `enlarge` requests huge pages for fresh memory, so that each fault maps 2 MiB instead of 4 KiB where the system allows
 it. Loading into new memory then takes a third less time (measured with benchmarks/checkpoint).
+
+`allocate` gets all pages of fresh memory in one call, for blocks that are mostly too small for huge pages.
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ from typing import Final
 
 _POPULATE_READ: Final = 22
 """Added in Linux 5.14; Python has no constant for it. For shared memory it also maps pages writable, in batches."""
+_POPULATE_WRITE: Final = 23
 _HUGEPAGE: Final = 14
 _HUGE: Final = 2 << 20
 
@@ -35,6 +38,13 @@ def populate(memory: memoryview, start: int, stop: int) -> None:
     if start < stop:
         held = ctypes.c_char.from_buffer(memory, start)  # prevents unmapping while the GIL is released
         _madvise(ctypes.addressof(held), stop - start, _POPULATE_READ)
+
+
+def allocate(address: int, nbytes: int) -> None:
+    """Allocate the whole pages in a range of private memory, without changing their content."""
+    low, high = -(-address // mmap.PAGESIZE) * mmap.PAGESIZE, (address + nbytes) // mmap.PAGESIZE * mmap.PAGESIZE
+    if low < high:
+        _madvise(low, high - low, _POPULATE_WRITE)
 
 
 def enlarge(memory: memoryview) -> None:

@@ -147,7 +147,7 @@ class Protected(DeprecatedMembers):
             ConfigError: The state contains something that cannot be snapshotted, or a metric is not a single number.
         """
         try:
-            numbers = {str(name): float(value) for name, value in dict(metrics or {}).items()}
+            numbers = {str(name): float(value) for name, value in dict(metrics).items()} if metrics else {}
         except (TypeError, ValueError, RuntimeError) as error:
             raise ConfigError(f"commit(metrics=...) must map each name to a single number: {error}") from None
         self._implementation.commit(loss, numbers)

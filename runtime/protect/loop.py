@@ -147,6 +147,7 @@ class ProtectedLoop:
         state.keep(OWN_NAME, self.progress)
         report_holds = session.send if others is None else others.holds
         self._retention = ScriptRetention(state, session, device, every=every, send=report_holds)
+        self._retention.before_capture = self._search_if_postponed
         self._retention.sudden_ends.leaving = bool(session.identity.checkpoints)
         self._snapshots = self._retention.snapshots
         self._snapshots.arenas.reserve()
@@ -469,6 +470,7 @@ class ProtectedLoop:
     def end(self, *, why: str = "the script has ended its loop") -> None:
         """See Protected.end(). `why` is shown if this launch has trained no step."""
         self._explain_if_idle(why)
+        self._search_if_postponed()
         self._state.outside.close()
         self._rehearsal.ending()
         self._guard.ends()
@@ -522,9 +524,19 @@ class ProtectedLoop:
         if keep:
             state.reshard()
             self._retention.wait_before_update()  # Normally already copied, unless no optimizer has stepped since.
-        if self._guard.committing(loss, updated=keep):
-            advice = NOT_GIVEN if self._given else NOT_FOUND
-            state.outside.report(self._session, state.step + 1, self._protection, advice)
+        if not self._guard.committing(loss, updated=keep):
+            return
+        if self._snapshots.schedule.is_holding:
+            state.outside.report(self._session, state.step + 1, self._protection, self._advice)
+        else:
+            state.outside.postpone()
+
+    @property
+    def _advice(self) -> Advice:
+        return NOT_GIVEN if self._given else NOT_FOUND
+
+    def _search_if_postponed(self) -> None:
+        self._state.outside.catch_up(self._session, self.step, self._protection, self._advice)
 
     def _count_step(self, loss: float, *, keep: bool) -> None:
         """The commit point: the agent and the coordinator learn of the step."""

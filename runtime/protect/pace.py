@@ -22,7 +22,7 @@ from holdfast.proto.messages.rank import Pace
 
 from ..base.rank.layer_timer import Instant, LayerTimer
 from ..base.rank.session import Session
-from ..base.rank.step_timing import SECONDS, STEPS, PaceWindow
+from ..base.rank.step_timing import STEPS, PaceWindow
 from .snapshot.input_hooks import Observer, TrainingHook
 
 SIZE_STEP: Final = 1.1
@@ -61,7 +61,7 @@ def _elements(inputs: Any, depth: int = 4) -> int:
 
 
 class ScriptPace:
-    """Times one call in a few steps of each second. Nothing inside compiled code is timed."""
+    """Times one call in a few steps of each window. Nothing inside compiled code is timed."""
 
     def __init__(self, session: Session, models: Iterable[nn.Module], device: torch.device) -> None:
         self._session = session
@@ -127,4 +127,4 @@ class ScriptPace:
             self._timer = None
             self._calls = 0
             self._elapsed_s = 0.0
-        self._is_due = self._timer is None and self._elapsed_s + step_s >= SECONDS / STEPS
+        self._is_due = self._timer is None and self._elapsed_s + step_s >= self._window.length_s / STEPS

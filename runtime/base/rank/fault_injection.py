@@ -80,6 +80,8 @@ class Injector:
 
     def missed(self, step: int) -> list[ScriptedFault]:
         """This rank's faults for `step` that have not fired."""
+        if not self._faults:
+            return []
         due = [(index, fault) for index, fault in self._faults if fault.step == step >= 0]
         return [fault for index, fault in due if not self._page.get(Word.FIRED_MASK) >> index & 1]
 

@@ -83,7 +83,8 @@ class JustInTime:
             self._held = held
             self._label = label if recorded else None
             self._session.lease.page.set(Word.LIVE_STEP, 0 if self._over else step + 1)
-            self._changed.notify_all()
+            if held is not None:
+                self._changed.notify_all()
 
     def _begin_record(self, held: HeldState, *, recorded: bool) -> Callable[[], Label | None] | None:
         """On the CPU the record is complete on return. On a device it waits for the step, which the loop must not."""

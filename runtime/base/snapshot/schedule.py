@@ -114,6 +114,7 @@ class Schedule:
         self._holds: deque[float] = deque(maxlen=STEP_SAMPLES)  # what each held step has cost
         self._proposal = 0
         self._resumed = 0
+        self._trials = 0  # periods of TRIAL_STEPS since then
         self._commits = (0, 0)  # the two newest steps that could have been snapshotted
         self._committed_s: float | None = None
         self._updating_s: float | None = None
@@ -153,6 +154,7 @@ class Schedule:
     def resumed(self, step: int) -> None:
         """Continue after `step`. The time of the recovery is not measured."""
         self._resumed = step
+        self._trials = 0
         self._decided_at = step
         self._parity = _ParityPace()
         self._commits = (step, step)
@@ -173,6 +175,11 @@ class Schedule:
         overdue = max(durability.sealed, 0) < durability.due <= earlier
         return periodic or overdue or previous < durability.due <= step
 
+    def is_idle_until(self, step: int, durability: Durability) -> bool:
+        """Whether no snapshot is being measured, and none is due up to and including `step`."""
+        is_due = self.is_due(step, durability, has_snapshot=True)
+        return self._window is None and not (is_due or max(durability.sealed, 0) < durability.due <= step)
+
     # ---- measuring ----------------------------------------------------------------------------------
 
     def charge(self, seconds: float) -> None:
@@ -186,6 +193,12 @@ class Schedule:
     def updating(self, now_s: float) -> None:
         """Note that the state starts to change."""
         self._updating_s = self._updating_s or now_s
+
+    def passed(self, step: int, now_s: float) -> None:
+        """Note a commit without measuring it. is_idle_until() must cover the step."""
+        self._commits = (self._commits[1], step)
+        self._committed_s = now_s
+        self._updating_s = None
 
     def committed(
         self, step: int, now_s: float, reached: int, exposure: Callable[[], Exposure], *, snapshot: bool
@@ -209,11 +222,11 @@ class Schedule:
         if snapshot:
             self._window = _Window(step)
             self._charged_s = 0.0
-        self._commits = (self._commits[1], step)
-        self._committed_s = now_s
-        self._updating_s = None
-        if self._costs and not self._forecast and (step - self._resumed) % TRIAL_STEPS < steps:
+        self.passed(step, now_s)
+        trials = (step - self._resumed) // TRIAL_STEPS
+        if self._costs and not self._forecast and trials > self._trials:
             self._choose(exposure())  # The next snapshot may be far away.
+        self._trials = trials
 
     def _measure(self, window: _Window, exposure: Exposure) -> None:
         if not window.steps:

@@ -113,7 +113,9 @@ class Snapshots:
         self._scanned_nan = False
         self._resumed: int | None = None  # The resume step, while copies of other hosts' snapshots may be needed.
         self._competes = _competes(device, identity.local_ranks)
-        self._advises = not (identity.rank or identity.incarnation) and identity.recovery == "exact"
+        self._advises = (
+            not (identity.rank or identity.incarnation or self.schedule.auto) and identity.recovery == "exact"
+        )
         self._forecasts = not identity.rank
         self.just_in_time = JustInTime(session, device, self._submit_once)
         atexit.register(self._at_exit, os.getpid())

@@ -10,7 +10,9 @@ from typing import Any, Final
 
 import torch
 
-from ..device.backend import prefer_huge_pages
+from holdfast.ckpt.util.madvise import allocate
+
+from ..device.backend import host_memory, prefer_huge_pages
 
 HEAP_BYTES: Final = 96 << 20
 BLOCK_BYTES: Final = 64 << 10
@@ -48,4 +50,6 @@ def _key(model: torch.Tensor, dtype: torch.dtype, device: torch.device) -> tuple
 def _allocate(model: torch.Tensor, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
     made = torch.empty_like(model, dtype=dtype, device=device)
     prefer_huge_pages(made)
+    if (span := host_memory(made)) is not None:
+        allocate(*span)
     return made

@@ -27,6 +27,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import dataloader
 
+from holdfast.ckpt.util.gc_pause import uncollected
 from holdfast.proto import env
 from holdfast.proto.lease import Word
 from holdfast.proto.log import terminal
@@ -116,6 +117,7 @@ class UnprotectedState:
         self._is_announced = False
         self._older_variables: set[str] = set()
         self._next_search = 0
+        self._has_waited = False
         self._follows_epoch = False
         self._carried = CarriedTensors()
         self._searches_heap = True  # That is too slow to repeat in every recovery.
@@ -190,8 +192,13 @@ class UnprotectedState:
         self.updates += 1
         self.late_values = []
         step = step or self.updates
-        if self.updates > FIRST_UPDATES and step < self._next_search and not self._follows_epoch:
-            return []
+        return self._look_now(protection, step) if self._is_due(step) else []
+
+    def _is_due(self, step: int) -> bool:
+        return self.updates <= FIRST_UPDATES or step >= self._next_search or self._follows_epoch
+
+    @uncollected()  # Its many objects would survive into the oldest generation, and bring on a full collection.
+    def _look_now(self, protection: Callable[[], Protection], step: int) -> list[str]:
         self._next_search = next_search(step)
         inventory = Inventory(protection(), self._modules)
         places = self._places(inventory)
@@ -205,7 +212,21 @@ class UnprotectedState:
     def report(self, session: Session, step: int, protection: Callable[[], Protection], advice: Advice) -> None:
         """Call look() after the update of `step`, and warn of what it finds."""
         self._searches_heap = not session.identity.incarnation or step <= FIRST_UPDATES
-        if found := self.look(protection, step):
+        self._has_waited = False
+        self._warn(session, step, self.look(protection, step), advice)
+
+    def postpone(self) -> None:
+        """Call instead of report() after an update from which no recovery can resume."""
+        self.updates += 1
+        self._has_waited = True
+
+    def catch_up(self, session: Session, step: int, protection: Callable[[], Protection], advice: Advice) -> None:
+        """Make the search that postpone() has left out, if any, before the state after `step` is captured."""
+        if self._has_waited and self._is_due(step):
+            self._warn(session, step, self._look_now(protection, step), advice)
+
+    def _warn(self, session: Session, step: int, found: list[str], advice: Advice) -> None:
+        if found:
             # State that changes in every step has also changed before a recovery, even if no process had found it.
             has_recovered = session.identity.incarnation and self.updates <= FIRST_UPDATES
             resumed_from = step - self.updates if has_recovered else 0

@@ -98,7 +98,9 @@ class Guard:
         self._redo = _RedoWatch()
         self._updates = 0  # Steps with an update since the last check.
         self._position: tuple[int, int] | None = None  # Epoch and batch, once an optimizer has stepped in this step.
-        self._last = NonFinite(0, 0, "", 0, can_redo=can_redo, may_skip=skip)  # For a report about the last commit.
+        self._template = NonFinite(0, 0, "", 0, can_redo=can_redo, may_skip=skip)
+        self._last_position = self._template.epoch, self._template.batch  # For a report about the last commit.
+        self._was_computed = False
         if self._finite.enabled:
             retention.snapshots.admits = self._admits
         if can_redo:
@@ -151,7 +153,7 @@ class Guard:
         self._corruptions.warn_if_missed()
         step = self._state.step + 1
         stepped = updated and (self._position is not None or not self._state.optimizers)
-        epoch, batch = self._position or _position(self._loop.batches, used=True)
+        position = self._position or _position(self._loop.batches, used=True)
         self._position = None
         overflowed = self._skips.overflowed()
         if overflowed or stepped:
@@ -165,8 +167,8 @@ class Guard:
         computed = loss is not math.nan and not math.isfinite(loss)  # The default stands for an unknown loss.
         computed |= step <= self._redo.until and not self._redo.were_finite()
         self._updates += 1
-        if (self._last.epoch, self._last.batch, self._last.computed) != (epoch, batch, computed):
-            self._last = replace(self._last, epoch=epoch, batch=batch, computed=computed)
+        self._last_position = position
+        self._was_computed = computed
         if step <= self._redo.until:
             self._check(step, self._entries())
             self._halt_if_found()
@@ -217,7 +219,9 @@ class Guard:
 
     def _describe(self, step: int, entry: Entry) -> NonFinite:
         since = step if self._updates <= 1 else self._finite.finite_step + 1
-        report = replace(self._last, generation=self._session.generation, step=step, since=since)
+        epoch, batch = self._last_position
+        report = replace(self._template, generation=self._session.generation, step=step, since=since)
+        report = replace(report, epoch=epoch, batch=batch, computed=self._was_computed)
         return replace(report, tensor=label(entry), sharded=entry.whole is not None)
 
     def _halt_if_found(self) -> None:
@@ -242,7 +246,7 @@ class Guard:
         is_updated = self._state.gradients.has_uncommitted_update
         self._updates += is_updated
         if is_updated and self._position is not None:
-            self._last = replace(self._last, epoch=self._position[0], batch=self._position[1])
+            self._last_position = self._position
         with suppress(RuntimeError):  # The exception may have left tensors without their memory.
             # The step that has raised may have changed the buffers, so they are left to the check of a snapshot.
             self._check(self._state.step + is_updated, self._state.listed, partial=True)

@@ -48,6 +48,8 @@ class SkipCount(Implicit):
 
     def overflowed(self) -> bool:
         """Whether a scaler has skipped an update since the last call."""
+        if not (self._scalers or self._engines):
+            return False
         before, self._engine_skips = self._engine_skips, sum(one.skipped_steps for one in self._engines)
         if (writes := [torch_compat.scale_writes(one) for one in self._scalers]) == self._writes:
             return self._engine_skips > before

@@ -49,7 +49,7 @@ class Skipper:
     def committed(self, *, updated: bool, overflowed: bool = False) -> None:
         """Call at the start and before each commit, to repair the buffers and remember them for a later step."""
         skipped, self._skipped = self._skipped or overflowed, self._skipped and not updated
-        if not updated or not (self._by_gradients or self._state.step < max(self._steps, default=0)):
+        if not updated or not (self._by_gradients or (self._steps and self._state.step < max(self._steps))):
             return
         buffers = [entry for entry in self._state.entries() if entry.state == "buffer" and is_watched(entry)]
         for entry in buffers if skipped or self._state.step + 1 in self._steps else ():

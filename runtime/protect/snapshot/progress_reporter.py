@@ -75,9 +75,14 @@ class Reporter:
         self._fingerprinter.note_parts(lambda: indices | samples())
         self.comparison.note_parts(lambda: indices | samples())
 
+    @property
+    def fingerprints_next(self) -> bool:
+        """Whether the next update is among the first that a recovery from the last snapshot would recompute."""
+        return self._updates < COMPARED_STEPS
+
     def next_step(self, *, may_resume_here: bool) -> None:
         """After updated(): note the next step's data only if a recovery may compare it."""
-        self.comparison.is_wanted = may_resume_here or self._updates < COMPARED_STEPS
+        self.comparison.is_wanted = may_resume_here or self.fingerprints_next
 
     def forget(self) -> None:
         """Discard what was noted in steps that will be computed again."""

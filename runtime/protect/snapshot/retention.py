@@ -37,7 +37,7 @@ from ..state.script_state import ScriptState
 from .holding import ScriptHolder
 from .progress_reporter import Reporter
 from .quiet_steps import QuietSteps
-from .unheld_steps import NEWS_S, SuddenEnds, UnheldSteps
+from .unheld_steps import NEWS_S, Lull, SuddenEnds, UnheldSteps
 
 log = logging.getLogger(__name__)
 FINISH_S: Final = 30.0
@@ -89,6 +89,7 @@ class ScriptRetention:
         self._keep = Keep()
         self._quiet = QuietSteps()
         self._unheld = UnheldSteps()
+        self._lull: Lull | None = None
         identity = session.identity
         self.sudden_ends = SuddenEnds(resize=identity.elastic or identity.max_ranks > identity.world_size)
         self._late = False  # a decision was late, so do not wait again until one arrives
@@ -99,6 +100,8 @@ class ScriptRetention:
         """The step that this generation redoes because its state was not finite; 0 for none."""
         self.interrupted: Callable[[], bool] = lambda: False
         """Whether the generation is over, so that no decision will come. Call wake() when that becomes true."""
+        self.before_capture: Callable[[], None] = lambda: None
+        """Called before a snapshot, and before the first held step that follows unheld ones."""
 
     def begin(self, step: int, *, must: bool = False, steps_left: int | None = None) -> None:
         """Copy the state after `step` once a buffer is free, unless the state changes first. Never blocks.
@@ -109,6 +112,13 @@ class ScriptRetention:
         stride = step - self._updated_at
         precedes_end = steps_left is not None and 0 < steps_left <= stride
         self._updated_at = step
+        lull = self._lull
+        if lull is not None and not must and lull.covers(step, stride, steps_left, self._news()):
+            snapshots.schedule.passed(step, time.monotonic())
+            snapshots.pass_over(step, self._keep)
+            return
+        self._lull = None
+        news = self._news()
         if self._keep.replicas_differ:
             self._state.keep_separately()
         if not snapshots.enabled:
@@ -122,6 +132,7 @@ class ScriptRetention:
         due = snapshots.committed(step, must=must or last_good or beside_end)
         self._propose()
         if due:
+            self.before_capture()
             job = snapshots.describe(self._capture(step))
             self._end_quiet()
             self.reporter.snapshotted(self._holds(step - 1), job.entries)
@@ -142,6 +153,15 @@ class ScriptRetention:
         self._report_update(step, held, precedes_snapshot=precedes_snapshot)
         if held is not None:
             schedule.charge_hold(time.perf_counter() - began_s)
+        elif not schedule.is_holding and self._quiet.is_withholding and not self.reporter.fingerprints_next:
+            end = step - step % LOOK_STEPS + LOOK_STEPS
+            if step >= self.suspect_step and schedule.is_idle_until(end, snapshots.durability):
+                self._lull = Lull(end, news)
+
+    def _news(self) -> tuple[object, ...]:
+        """What other threads and processes may change between two commits."""
+        page = self._session.lease.page
+        return self._keep, self.snapshots.is_ending, page.get(Word.HOLD), page.get(Word.OWN_END)
 
     def _propose(self) -> None:
         schedule = self.snapshots.schedule
@@ -179,6 +199,7 @@ class ScriptRetention:
             snapshots.pass_over(step, self._keep)
             return None
         if not was_holding:
+            self.before_capture()
             self.holder.resumed(step)
         held = self.holder.take(step, step_s=schedule.step_s, complete=due) if due or snapshots.holds_steps else None
         if held is None:
@@ -321,6 +342,8 @@ class ScriptRetention:
         snapshots = self.snapshots
         snapshots.just_in_time.release()
         snapshots.schedule.updating(time.monotonic())
+        if self._lull is not None:  # Nothing is copied or watched.
+            return
         if self._watched is not None or self._superseded or snapshots.submitted == self._updated_at:
             self._await_copy()
         self._find_changes()
@@ -364,6 +387,7 @@ class ScriptRetention:
         self.snapshots.resumed(step)
         self.holder.resumed(step)
         self._unheld = UnheldSteps()
+        self._lull = None
         self._updated_at = step
         arenas = self.snapshots.arenas
         if before != self._state.partition:

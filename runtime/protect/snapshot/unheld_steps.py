@@ -35,6 +35,18 @@ class SuddenEnds:
         return self.resize or self.leaving or self.handler or self.workers
 
 
+@dataclass(frozen=True, slots=True)
+class Lull:
+    """A few unheld steps before `end`, about which there is nothing to decide or report unless the `news` changes."""
+
+    end: int
+    news: object
+
+    def covers(self, step: int, stride: int, steps_left: int | None, news: object) -> bool:
+        """Whether `step` is one of them. It comes `stride` steps after the last update, and its epoch has those left."""
+        return step < self.end and stride == 1 and (steps_left is None or steps_left > 1) and news == self.news
+
+
 class UnheldSteps:
     """One rank's side of the agreement, in one generation."""
 
