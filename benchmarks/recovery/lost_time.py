@@ -47,6 +47,8 @@ from holdfast.proto.recovery.interval import best_interval
 RESTARTS = ("--standalone", "--max-restarts", "100")
 SLOW_STEPS = 2
 """The first steps of a new process are slower, which counts as downtime."""
+CHECKED_STEPS = 4
+"""So do these steps of a protected process, after each of which it searches for unprotected state."""
 REQUESTED_SAVES = 2
 STANDBYS_S = 90.0
 SURVIVED_STEPS = 3
@@ -222,10 +224,11 @@ class Run:
             new = [one for one in job.history[seen:] if one["rank"] == rank and one["pid"] not in old]
             return [one for one in new if one.get("ranks", RANKS) == RANKS]
 
-        while len(replacement()) <= SLOW_STEPS:
+        slow_steps = CHECKED_STEPS if self.system.script == "protect" else SLOW_STEPS
+        while len(replacement()) <= slow_steps:
             job.turn()
         resumed = before if self.system.script == "torchft" else replacement()[0]["step"]
-        last = replacement()[SLOW_STEPS]["step"]
+        last = replacement()[slow_steps]["step"]
         standbys_s = self._await_standbys(1 + number)
         if self.system.script == "protect":
             standbys_s += job.rest() / RANKS
@@ -286,6 +289,8 @@ def measure(system: System, arguments: argparse.Namespace, deadline_s: float, st
         train_for(arguments.kills)
         while job.step < steps and time.monotonic() < deadline_s:
             run.step()
+        while len(run.pairs) < arguments.pairs and not system.returns_to_save and time.monotonic() < deadline_s:
+            run.step()
         periodic = len(run.turns) / max(1, sum(turn.first for turn in run.turns))
         if run.rate and len(run.pairs) < 2 * arguments.kills:  # Its interval is so short that few steps were quiet.
             run.skip_snapshots(2 * arguments.kills - len(run.pairs) + 1)
@@ -324,6 +329,7 @@ def main() -> int:
     parser.add_argument("--only", nargs="*", choices=SYSTEMS, help="run only these systems; none prints the tables")
     parser.add_argument("--mtbf", type=parse_duration, default=300.0, metavar="DURATION", help="default 5m")
     parser.add_argument("--kills", type=int, default=10, help="for each system; default 10")
+    parser.add_argument("--pairs", type=int, default=20, help="least undisturbed steps of a system with replicas (20)")
     parser.add_argument("--full-length", action="store_true", help="run all the time between failures")
     parser.add_argument("--seconds", type=float, default=1800, help="mean time for a system, after which kills stop")
     parser.add_argument("--seed", type=int, default=0)

@@ -43,7 +43,7 @@ class Lull:
     news: object
 
     def covers(self, step: int, stride: int, steps_left: int | None, news: object) -> bool:
-        """Whether `step` is one of them. It comes `stride` steps after the last update, and its epoch has those left."""
+        """Whether `step` is one of them. It is `stride` steps after the last update, with those left in its epoch."""
         return step < self.end and stride == 1 and (steps_left is None or steps_left > 1) and news == self.news
 
 

@@ -5,10 +5,12 @@ from dataclasses import fields
 import pytest
 
 from holdfast.launcher.coordinator.script.retention import Retention
+from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages.rank import Holds
+from holdfast.proto.recovery.durability import Durability
 from holdfast.proto.recovery.interval import records_gain_time
 from holdfast.runtime.base.snapshot.schedule import Exposure, Schedule
-from holdfast.runtime.protect.snapshot.unheld_steps import SuddenEnds, UnheldSteps
+from holdfast.runtime.protect.snapshot.unheld_steps import Lull, SuddenEnds, UnheldSteps
 
 
 @pytest.mark.parametrize(
@@ -53,3 +55,31 @@ def test_the_decision_and_its_forecast_do_not_wait_for_a_distant_snapshot():
         if schedule.is_holding and step > 1:
             schedule.charge_hold(0.004)
     assert "replicas no longer save the last step" in schedule.forecast()
+
+
+@pytest.mark.parametrize(
+    ("change", "covers"),
+    [
+        ({}, True),
+        ({"steps_left": 2}, True),
+        ({"step": 80}, False),
+        ({"stride": 2}, False),
+        ({"steps_left": 1}, False),
+        ({"steps_left": 0}, False),
+        ({"news": "a stop"}, False),
+    ],
+)
+def test_a_lull_ends_with_any_news_and_before_the_end_of_an_epoch(change, covers):
+    assert Lull(80, "none").covers(**{"step": 79, "stride": 1, "steps_left": None, "news": "none"} | change) is covers
+
+
+@pytest.mark.parametrize(
+    ("end", "due", "is_idle"),
+    [(120, NO_STEP, True), (128, NO_STEP, False), (80, 81, True), (80, 80, False), (80, 72, False), (80, 64, True)],
+)
+def test_the_schedule_is_idle_only_until_the_next_snapshot_or_checkpoint(end, due, is_idle):
+    schedule = Schedule("auto")
+    schedule.agree(64)
+    schedule.passed(71, 7.1)
+    schedule.passed(72, 7.2)
+    assert schedule.is_idle_until(end, Durability(sealed=64, due=due)) is is_idle

@@ -77,3 +77,9 @@ def test_a_rank_that_always_contradicts_its_verdict_changes_it_ever_more_rarely(
     stragglers.record(0, Pace(1, {0: 1.0}, 0.9))
     changes = sum(stragglers.record(1, Pace(1, {0: 1.0 if stragglers.slow else 3.0}, 0.9)) for _ in range(reports))
     assert 2 <= changes <= math.log2(reports)
+
+
+def test_a_rank_reports_less_often_later_in_a_generation() -> None:
+    window = PaceWindow()
+    reported = [step for step in range(1, 161) if window.add(Pace(1, {0: 0.25}, 0.9), 0.25)]
+    assert reported == [*range(4, 121, 4), 140, 160]

@@ -1,0 +1,24 @@
+"""A DDP loop of short steps whose variable `late` first changes in step 151. `plain` runs it without Holdfast."""
+
+import sys
+
+import torch
+
+torch.distributed.init_process_group("gloo")
+torch.manual_seed(torch.distributed.get_rank())
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 8))
+optimizer = torch.optim.AdamW(model.parameters())
+steps = range(400)
+if sys.argv[1] != "plain":
+    import holdfast
+
+    steps = holdfast.protect(model, optimizer).steps(400)
+late = 0
+for step in steps:
+    model(torch.randn(4, 8)).square().mean().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+    late += step >= 150
+if not torch.distributed.get_rank():
+    print(model.module.weight.tolist())
+torch.distributed.destroy_process_group()
