@@ -22,8 +22,15 @@ from holdfast.benchmarks.harness.launch import HOLDFAST
 from holdfast.benchmarks.testing.report import find_checkout
 
 COMMANDS = (
-    "lost_time --only holdfast_ddp dcp_ddp torchft",
-    "step_cost --only short --allocator default",
+    "lost_time --only holdfast_ddp --pairs 60",
+    "lost_time --only holdfast_warm --kills 4",
+    "lost_time --only dcp_ddp torchft",
+    "step_cost --only short --allocator default --rounds 50",
+    "step_cost --only emulated --allocator default --rounds 20",
+    "step_cost --only ddp --allocator retained --rounds 20",
+    "step_cost --only ddp --allocator default --launches 2 --rounds 12",
+    "step_cost --only fsdp2 --allocator retained --launches 2 --rounds 15",
+    "commit",
     "overhead --seconds 160",
     "compare --only ddp --rounds 3",
     "startup --only trainer --rounds 3 --sides torchrun warm passive",

@@ -221,8 +221,9 @@ class UnprotectedState:
         self._has_waited = True
 
     def catch_up(self, session: Session, step: int, protection: Callable[[], Protection], advice: Advice) -> None:
-        """Make the search that postpone() has left out, if any, before the state after `step` is captured."""
-        if self._has_waited and self._is_due(step):
+        """Search before the state after `step` is captured, if postpone() has been called since the last search."""
+        if self._has_waited:
+            self._has_waited = False
             self._warn(session, step, self._look_now(protection, step), advice)
 
     def _warn(self, session: Session, step: int, found: list[str], advice: Advice) -> None:
