@@ -2,7 +2,7 @@
 
     short       a deep, narrow Llama whose step of about 0.1 s is bound by the host
     emulated    a step of about 0.1 s that mostly sleeps, as a host does that waits for its GPU
-    ddp, fsdp2  SmolLM2-135M; the three jobs need about 21 GB of memory
+    ddp, fsdp2  SmolLM2-135M; three jobs do not fit in 23 GB, so the two of torchrun get launches of their own
 
 In each launch, Holdfast's job and two of torchrun stay alive together, and take short turns in a shuffled order. The
 second torchrun job shows what the instrument reports when there is no difference. The 95% intervals resample both the
@@ -41,6 +41,7 @@ WORKLOADS = {"short": (136, 5), "emulated": (136, 5), "ddp": (18, 1), "fsdp2": (
 A job counts the wait for its turn as part of a step. So most short steps must follow another one directly, or `auto`
 would decide as for long steps.
 """
+LARGE = ("ddp", "fsdp2")
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 RANKS = 2
 Round = Mapping[str, float]
@@ -74,16 +75,16 @@ def ratio(launches: Sequence[Sequence[Round]], side: str, baselines: Sequence[st
     }
 
 
-def launch(settings: Settings, chance: random.Random) -> tuple[list[Round], Round]:
-    """Start all sides. Returns their rounds, and the page faults of each side's ranks in a step."""
+def launch(settings: Settings, sides: Sequence[str], chance: random.Random) -> tuple[list[Round], Round]:
+    """Start these sides. Returns their rounds, and the page faults of each side's ranks in a step."""
     warm_steps, steps = WORKLOADS[settings.workload]
-    model = model_folder(MODEL) if settings.workload in ("ddp", "fsdp2") else "none"
+    model = model_folder(MODEL) if settings.workload in LARGE else "none"
     script = ["benchmarks.throughput.step_cost_rank", settings.workload, "--model", model, "--width", settings.width]
     with contextlib.ExitStack() as stack:
         jobs = {}
-        for side, launcher in SIDES.items():
+        for side in sides:
             warm = ["--warm-steps", warm_steps if side == "holdfast" else warm_steps // 4]
-            command = job_command(*script, *warm, ranks=RANKS, launcher=(*launcher, "--standalone"))
+            command = job_command(*script, *warm, ranks=RANKS, launcher=(*SIDES[side], "--standalone"))
             jobs[side] = stack.enter_context(
                 contextlib.closing(Job(command, RANKS, env=ALLOCATORS[settings.allocator]))
             )
@@ -108,12 +109,15 @@ def _faults(job: Job) -> int:
 def measure(settings: Settings) -> dict[str, Any]:
     """Run all launches of one workload."""
     chance = random.Random(0)
-    launches, faults = zip(*(launch(settings, chance) for _ in range(settings.launches)), strict=True)
+    groups = [("holdfast", "torchrun"), ("torchrun", "again")] if settings.workload in LARGE else [tuple(SIDES)]
+    results = [launch(settings, sides, chance) for _ in range(settings.launches) for sides in groups]
+    launches = [rounds for rounds, faults in results if "holdfast" in faults]
+    controls = [rounds for rounds, faults in results if "again" in faults]
     return {
         "step_s": round(statistics.fmean(times["torchrun"] for rounds in launches for times in rounds), 3),
-        "ratio": ratio(launches, "holdfast", ["torchrun", "again"]),
-        "torchrun_against_itself": ratio(launches, "again", ["torchrun"]),
-        "page_faults": {side: [round(counts[side]) for counts in faults] for side in SIDES},
+        "ratio": ratio(launches, "holdfast", groups[0][1:]),
+        "torchrun_against_itself": ratio(controls, "again", ["torchrun"]),
+        "page_faults": {side: [round(counts[side]) for _, counts in results if side in counts] for side in SIDES},
     }
 
 

@@ -200,3 +200,16 @@ def test_an_average_that_is_a_plain_copy_during_the_drill_is_named_later(train):
     body = f"search.on_trial = step < 4; {AVERAGES}"
     script = train(AVERAGE, body, updates=8)
     assert (script.found, script.late) == ([], ["ema.shadow"])
+
+
+def test_a_postponed_search_precedes_the_next_snapshot_even_if_none_is_due(train):
+    script = train("scale = 1", "pass")
+    search = script.search
+    session = types.SimpleNamespace(identity=types.SimpleNamespace(own_loop=True, rank=1))
+    advice = unprotected.Advice(unprotected="{}", values="")
+    script.scale = 2
+    search.postpone()
+    assert search.stored() == []
+    search.catch_up(session, 65, script.protection, advice)
+    assert search.late_values == ["scale"]
+    assert search.stored() != []
