@@ -23,13 +23,8 @@ from holdfast.benchmarks.testing.report import find_checkout
 
 COMMANDS = (
     "lost_time --only holdfast_ddp --pairs 60",
-    "lost_time --only holdfast_warm --kills 4",
     "lost_time --only dcp_ddp torchft",
     "step_cost --only short --allocator default --rounds 50",
-    "step_cost --only emulated --allocator default --rounds 20",
-    "step_cost --only ddp --allocator retained --rounds 20",
-    "step_cost --only ddp --allocator default --launches 2 --rounds 12",
-    "step_cost --only fsdp2 --allocator retained --launches 2 --rounds 15",
     "commit",
     "overhead --seconds 160",
     "compare --only ddp --rounds 3",
