@@ -48,6 +48,7 @@ class PlanOrigin(TypedDict):
     """The Trainer's `exact` setting."""
     accumulate: NotRequired[int]
     """The Trainer's `accumulate` setting, if it is above 1."""
+    expert_slices: NotRequired[int]
     tensor_slices: NotRequired[int]
     all_buffers: NotRequired[bool]
     """Without it, a Trainer has omitted the buffers that state_dict() renames or drops."""

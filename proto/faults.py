@@ -13,6 +13,8 @@ Points (`at=`):
     gather                  ZeRO-1: the updated weights of one layer have arrived, but not those of another
     gather:M, scatter:M     ZeRO-3: a layer's weights are on their way; ZeRO-2 and ZeRO-3: its gradients are
     slices-forward:M        tensor parallelism: inside the sum over the slices in that pass; also slices-backward:M
+    dispatch-forward:M      expert slices: rows are on their way to the experts; also dispatch-backward:M
+    combine-forward:M       expert slices: the results are on their way back; also combine-backward:M
     snapshot                the first half of the state has been copied
     user                    between steps
     move                    layers have moved, but their optimizer state has not
@@ -25,6 +27,8 @@ The kinds `nan` and `flip` corrupt a value instead of ending the process, and `l
     forward:M               an element of the layer's output
     backward:M              an element of the gradient of one of the layer's parameters, for that microbatch
     exchange                the same, in the rank's sum over its microbatches
+
+With expert slices, the first two also reach what the rank's experts compute for another rank's microbatch.
 """
 
 from __future__ import annotations
@@ -52,6 +56,10 @@ POINTS: Final = (
     "scatter",
     "slices-forward",
     "slices-backward",
+    "dispatch-forward",
+    "combine-forward",
+    "dispatch-backward",
+    "combine-backward",
 )
 
 

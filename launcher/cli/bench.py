@@ -41,6 +41,7 @@ BENCHMARKS: Final = {
     "erasure": ("throughput.erasure", "erasure coding rates, against memcpy, pyeclib and zfec"),
     "coordinator": ("scale.coordinator", "the coordinator's cost of one failure among thousands of emulated ranks"),
     "planner": ("scale.planner", "run time and plan quality of the elastic planner"),
+    "experts": ("scale.experts", "expert slices against ZeRO-3 and transformers, and a resize against a restart"),
     "shrink": ("scale.shrink", "throughput after a rank is lost permanently, against torchft"),
     "weak_scaling": ("scale.weak_scaling", "step time at 4 to 32 ranks on emulated devices"),
     "survival": ("scale.survival", "the fraction of host and rack failures that each redundancy survives"),

@@ -98,13 +98,15 @@ def _parts(block: Any, prefix: str, plan: dict[str, str], config: Any) -> list[P
         width, activations = 1, 3 * len(weight) // 2 if weight.dim() == 2 else 0
         if hasattr(block.get_submodule(path), "num_experts") and weight.dim() == 3:
             activations = 2 * weight.shape[1] * getattr(config, "num_experts_per_tok", 1)
+        choices = 0
         if style.endswith("_experts"):
+            choices = getattr(config, "num_experts_per_tok", None) or 1
             width = len(weight)
         elif style == "colwise" or (style == "rowwise" and weight.dim() == 2):
             width = weight.shape[style == "rowwise"]
             if "Attention" in type(parent).__name__:
                 width = math.gcd(width, getattr(config, "num_key_value_heads", None) or config.num_attention_heads)
-        parts.append(Part(weight.numel(), activations, width))
+        parts.append(Part(weight.numel(), activations, width, choices))
     return parts
 
 

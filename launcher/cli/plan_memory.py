@@ -84,11 +84,13 @@ def explain(arguments: argparse.Namespace) -> dict[str, Any]:
 
 def describe(found: Mapping[str, Any]) -> list[str]:
     """Format the result of `explain` as lines of text."""
-    names = ("stages", "tensor_parallel", "replicas", "zero")
+    names = ["stages", "tensor_parallel", "replicas", "zero"]
+    if any(row["expert_slices"] for row in found["layouts"]):
+        names.append("expert_slices")
     sizes = ("state", "gradients", "temporary", "device", "snapshots")
     rows = [
         (
-            *map(row.get, names),
+            *("-" if row[name] is None else row[name] for name in names),
             *(human(row["bytes"][size]) for size in sizes),
             "yes" if row["fits"] else "no",
             f"{row['bubble']:.0%}",

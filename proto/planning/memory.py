@@ -6,6 +6,7 @@ Activations depend on the kernels, so they are only a rough figure.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import product
@@ -29,6 +30,13 @@ class Part:
     """The elements that one token leaves for the backward pass."""
     width: int = 1
     """The part is sliced if the degree divides this."""
+    choices: int = 0
+    """If the part is a weight of `width` experts: how many of them a token uses."""
+
+    @property
+    def active(self) -> float:
+        """The parameters that one token uses."""
+        return self.parameters * self.choices / self.width if self.choices else self.parameters
 
     def slices(self, degree: int) -> int:
         """Over how many ranks of a tensor-parallel group the part is divided."""
@@ -67,6 +75,16 @@ class Layout:
     tensor_parallel: int
     replicas: int
     zero: int
+    expert_slices: int | None = None
+
+    def routes(self, part: Part) -> bool:
+        """Whether tokens are sent to the part."""
+        return bool(self.expert_slices and part.choices)
+
+    def share(self, layers: int = 1) -> float:
+        """The fullest rank's fraction of the experts in that many layers."""
+        slices = (self.expert_slices or 1) * max(1, layers)
+        return math.ceil(slices / self.replicas) / slices
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,6 +108,7 @@ def layouts(model: ModelShape, training: Training, ranks: int) -> Iterator[Layou
     """Yield the layouts that Trainer accepts, except ZeRO with a single replica, which shards nothing."""
     divisors = [number for number in range(1, ranks + 1) if not ranks % number]
     widths = {part.width for layer in model.layers for part in layer}
+    experts = math.gcd(*(part.width for layer in model.layers for part in layer if part.choices))
     for degree, stages in product(divisors, divisors):
         replicas, left = divmod(ranks, stages * degree)
         if left or stages > len(model.layers) or all(width % degree for width in widths):
@@ -99,13 +118,19 @@ def layouts(model: ModelShape, training: Training, ranks: int) -> Iterator[Layou
         for zero in range(1 if replicas == 1 else 2 if stages > 1 else 4):
             if not left and replicas <= (microbatches if zero > 1 else groups):
                 yield Layout(stages, degree, replicas, zero)
+                if experts and zero > 1 and degree == 1:  # with the fewest slices that are as even as possible
+                    counts = (count for count in range(1, experts + 1) if not experts % count)
+                    yield min((Layout(1, 1, replicas, zero, count) for count in counts), key=Layout.share)
 
 
 def footprints(model: ModelShape, training: Training, layout: Layout) -> Iterator[Footprint]:
     """Yield the memory of one rank in each stage."""
     degree, replicas, zero, size = layout.tensor_parallel, layout.replicas, layout.zero, training.weight_bytes
     costs = [float(sum(part.parameters for part in layer)) for layer in model.layers]
-    local = [sum(part.parameters // part.slices(degree) for part in layer) for layer in model.layers]
+    dense = [[part for part in layer if not layout.routes(part)] for layer in model.layers]
+    local = [sum(part.parameters // part.slices(degree) for part in layer) for layer in dense]
+    routed = [sum(part.parameters for part in layer if layout.routes(part)) for layer in model.layers]
+    experts = round(sum(routed) * layout.share(sum(map(bool, routed))))
     saved = [sum(part.activations // part.slices(degree) for part in layer) for layer in model.layers]
     update_bytes = _FLOAT32_BYTES if training.master_weights else size
     optimizer_bytes = update_bytes * (3 if training.master_weights else 2)
@@ -126,10 +151,11 @@ def footprints(model: ModelShape, training: Training, layout: Layout) -> Iterato
         # One layer's new gradients. ZeRO-2 adds those that are being sent and received, and ZeRO-3 the weights.
         largest = max(local[begin:end])
         complete = largest * (3 if zero > 1 else 1) + (2 * largest + model.tied if zero == 3 else 0)
-        update = owned * update_bytes * (1 if training.gradient_bytes == update_bytes else 2)
+        complete += max(routed) // (layout.expert_slices or 1)
+        update = (owned + experts) * update_bytes * (1 if training.gradient_bytes == update_bytes else 2)
         yield Footprint(
-            state=(owned if zero == 3 else held) * size + owned * optimizer_bytes,
-            gradients=buffers * training.gradient_bytes * (summed // replicas if zero > 1 else summed),
+            state=((owned if zero == 3 else held) + experts) * size + (owned + experts) * optimizer_bytes,
+            gradients=training.gradient_bytes * (buffers * (summed // replicas if zero > 1 else summed) + experts),
             temporary=max(training.tokens * token_bytes + complete * size, update),
-            snapshots=2 * held * (size + optimizer_bytes) // replicas,
+            snapshots=2 * (held + experts * replicas) * (size + optimizer_bytes) // replicas,
         )

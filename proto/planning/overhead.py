@@ -10,7 +10,7 @@ import math
 from dataclasses import dataclass
 from typing import Final
 
-from .memory import LOOKUP_COST, MICROBATCHES, Layout, ModelShape, Training
+from .memory import LOOKUP_COST, MICROBATCHES, Layout, ModelShape, Part, Training
 from .planner import partition
 
 FLOPS: Final = 400e12
@@ -38,7 +38,7 @@ def overhead(model: ModelShape, training: Training, layout: Layout, host_ranks: 
     microbatches = training.microbatches or MICROBATCHES * layout.replicas
     rounds = math.ceil(microbatches / layout.replicas)
     complete = [float(sum(part.parameters for part in layer)) for layer in model.layers]
-    work = [sum(part.parameters / part.slices(degree) for part in layer) for layer in model.layers]
+    work = [sum(_work(part, layout) for part in layer) for layer in model.layers]
     complete[0] *= LOOKUP_COST
     work[0] *= LOOKUP_COST
     stages = [slice(start, stop) for start, stop in partition(complete, layout.stages)]
@@ -47,9 +47,17 @@ def overhead(model: ModelShape, training: Training, layout: Layout, host_ranks: 
     host_bytes, network_bytes = _traffic(model, training, layout, host_ranks, stage=slowest, rounds=rounds)
     parameter_s = (8 if training.checkpoint_activations else 6) * training.tokens / FLOPS
     step_s = elapsed * parameter_s + host_bytes / LINK_BYTES_PER_S + network_bytes / NETWORK_BYTES_PER_S
-    ideal_s = microbatches * sum(complete) * parameter_s / (layout.stages * degree * layout.replicas)
+    active = complete[0] + sum(part.active for layer in model.layers[1:] for part in layer)
+    ideal_s = microbatches * active * parameter_s / (layout.stages * degree * layout.replicas)
     bubble = max(0.0, 1 - rounds * sum(work) / layout.stages / elapsed)
     return Overhead(bubble, round(host_bytes), round(network_bytes), step_s / ideal_s)
+
+
+def _work(part: Part, layout: Layout) -> float:
+    """The parameters with which the busiest rank multiplies a microbatch in one round, if routers are balanced."""
+    if layout.routes(part):
+        return part.active * layout.share() * layout.replicas
+    return part.active / part.slices(layout.tensor_parallel)
 
 
 def _traffic(
@@ -74,8 +82,13 @@ def _traffic(
     else:
         within += to_stages
 
-    shard = sum(part.parameters / part.slices(degree) for part in parts) / replicas
+    shard = sum(part.parameters / part.slices(degree) for part in parts if not layout.routes(part)) / replicas
     near = min(replicas, max(1, host_ranks // (layout.stages * degree)))  # the replicas on one host
+    choices = sum(max(part.choices * layout.routes(part) for part in layer) for layer in model.layers[stage])
+    to_replica = choices * passes * 2 * activation * training.weight_bytes * layout.share()
+    within += to_replica * (near - 1)
+    between += to_replica * (replicas - near)
+
     summed = near & -near if layout.zero < 2 or not near % training.accumulate else 1
     scattered = shard * training.gradient_bytes * (rounds if layout.zero > 1 else 1)
     gathered = shard * (training.weight_bytes if layout.zero else training.gradient_bytes)

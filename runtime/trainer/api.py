@@ -224,6 +224,9 @@ class Trainer:
             not on `tensor_parallel`.
         tensor_plan: Module paths, with `*` for an index, and how to slice each: "colwise", "rowwise" or "experts".
             Defaults to the `tp_plan` and `ep_plan` of a transformers model.
+        expert_slices: Divide the experts of each block of `model` into this many slices, a divisor of their number.
+            Each slice stays on one replica, and tokens are sent to it. Rounding depends on this number, but not on
+            the number of ranks. It needs `zero=2`, which is then the default, or `zero=3`, and excludes tensor slices.
         snapshot_every: Steps between in-memory snapshots. A recovery repeats the steps since the last snapshot,
             unless a replica has the state. "auto" chooses the interval with the best expected goodput.
             `holdfast run --snapshot-every` overrides it.
@@ -282,6 +285,7 @@ class Trainer:
         tensor_parallel: int = 1,
         tensor_slices: int | None = None,
         tensor_plan: Mapping[str, Any] | None = None,
+        expert_slices: int | None = None,
         snapshot_every: int | Literal["auto"] = 1,
         seed: int = 0,
         shuffle: bool = True,
@@ -467,8 +471,8 @@ class Trainer:
         Returns:
             Tensors by name: "LAYER.NAME" for weights and buffers, and "LAYER.NAME@STATE" for optimizer state, where
             LAYER is the layer's index. With ZeRO-1, "LAYER.NAME@STATE[START:STOP]" contains this rank's elements in
-            row-major order. With ZeRO-3 or tensor parallelism, weights have parts too, a part may have a range for
-            each dim, and the complete shape follows: "LAYER.NAME[0:8,16:32]of[8,32]".
+            row-major order. With ZeRO-3, expert slices or tensor parallelism, weights have parts too, a part may have
+            a range for each dim, and the complete shape follows: "LAYER.NAME[0:8,16:32]of[8,32]".
         """
         worker, step = self._worker, self.step
 
@@ -480,7 +484,7 @@ class Trainer:
             self._session.guarded(lambda: worker.survive(settle))
             self._session.lease.renew(Phase.USER)
         config = worker.engine.config
-        divided = config.zero == 3 or config.tensor_parallel > 1
+        divided = config.shards_weights or config.tensor_parallel > 1
         entries = worker.final_entries or worker.engine.state.entries(gathered=True)
         return {_label(entry, divided=divided): entry.tensor.clone() for entry in entries}
 

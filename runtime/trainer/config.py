@@ -63,6 +63,7 @@ class TrainerConfig:
     tensor_parallel: int = 1
     tensor_slices: int | None = None
     tensor_plan: Mapping[str, Any] | None = None
+    expert_slices: int | None = None
     neighbours: NeighbourOptions = field(default_factory=NeighbourOptions)
 
     def __post_init__(self) -> None:  # noqa: C901
@@ -72,7 +73,7 @@ class TrainerConfig:
             _positive("snapshot_every", self.snapshot_every, ' or "auto"')
         for name in ("microbatch_size", "interleave", "accumulate", "tensor_parallel"):
             _positive(name, getattr(self, name))
-        for name in ("microbatches", "batch_size", "stages", "replicas", "tensor_slices"):
+        for name in ("microbatches", "batch_size", "stages", "replicas", "tensor_slices", "expert_slices"):
             if getattr(self, name) is not None:
                 _positive(name, getattr(self, name))
         if self.validation_microbatches not in (None, "all"):
@@ -119,6 +120,8 @@ class TrainerConfig:
         if self.gradient_dtype not in (None, torch.float32):
             raise ConfigError(f"gradient_dtype must be torch.float32 or None, got {self.gradient_dtype!r}")
         pipelined = (self.stages or 1) > 1 or self.interleave > 1 or self.swap or self.schedule == "gpipe"
+        if self.expert_slices:
+            self._check_experts(pipelined=pipelined)
         if self.in_rounds and pipelined:
             raise ConfigError(
                 f"ZeRO-{self.zero} needs a single stage: remove stages, interleave, swap and schedule, or use ZeRO-1"
@@ -133,6 +136,21 @@ class TrainerConfig:
             raise ConfigError(
                 'tensor_plan must be a dict such as {"blocks.*.up": "colwise", "blocks.*.down": "rowwise"}'
             )
+
+    def _check_experts(self, *, pipelined: bool) -> None:
+        if self.model is None:
+            raise ConfigError("expert_slices needs model=, not layers=")
+        if pipelined:
+            raise ConfigError("expert_slices needs a single stage: remove stages, interleave, swap and schedule")
+        if self.zero in (0, 1):
+            raise ConfigError(f"expert_slices needs zero=2 or zero=3, got {self.zero}")
+        if self.slices > 1:
+            raise ConfigError("expert_slices cannot be combined with tensor_parallel or tensor_slices: use one of them")
+
+    @property
+    def shards_weights(self) -> bool:
+        """Whether no replica has all weights."""
+        return self.zero == 3 or bool(self.expert_slices)
 
     @property
     def slices(self) -> int:
@@ -188,7 +206,10 @@ class TrainerConfig:
             raise ConfigError(f"--zero must be 0, 1, 2 or 3, got {option!r}")
         if option and self.zero not in (None, int(option)):
             raise ConfigError(f"zero={self.zero} in the script conflicts with --zero {option}: remove one of them")
-        zero = int(option) if option else self.zero or 0
+        if self.expert_slices and recovery != "exact":
+            raise ConfigError(f"--recovery {recovery} is incompatible with expert_slices: remove one of them")
+        default = 2 if self.expert_slices else 0
+        zero = int(option) if option else self.zero or default
         if (zero > 1 and recovery != "exact") or (zero and recovery == "stale"):
             raise ConfigError(f"--recovery {recovery} is incompatible with ZeRO-{zero}: remove one of them")
         if self.slices > 1 and recovery in ("stale", "neighbours+"):

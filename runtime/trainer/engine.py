@@ -234,6 +234,7 @@ class Engine:
         parts += ["master_weights"] if config.master_weights else []
         parts += [f"gradient_dtype={config.gradient_dtype}"] if config.gradient_dtype else []
         parts += [f"tensor_parallel={config.tensor_parallel}/{config.slices}"] if config.slices > 1 else []
+        parts += [f"expert_slices={config.expert_slices}"] if config.expert_slices else []
         parts += [self.model.digest] if self.model is not None else []
         # The recovery settings matter only to jobs that may recover inexactly.
         parts += [self.lossy.mode, config.neighbours, identity.snapshot_every] if self.lossy.allowed else []

@@ -89,7 +89,7 @@ class WeightGatherer:
         engine = self._engine
         if not self._model.weights.divided:
             return [engine.plan.workers(layer)[0]]
-        replicas = engine.plan.workers(layer)[: None if engine.config.zero == 3 else 1]
+        replicas = engine.plan.workers(layer)[: None if engine.config.shards_weights else 1]
         return [member for rank in replicas for member in engine.tensor_group.members(rank)]
 
     def publish(self) -> None:
@@ -100,7 +100,9 @@ class WeightGatherer:
         provides = self._model.weights.divided or (not self.asks and self._engine.rank in self._ranks)
         for entry in state.entries(gathered=True) if provides else ():
             layer, _, name = entry.name.partition(".")
-            if entry.state in MODEL_STATES and self._layer_of.get(name) == int(layer):
+            if entry.state not in MODEL_STATES or self._layer_of.get(name) != int(layer):
+                continue
+            if entry.region is not None or self._engine.rank == self._providers[int(layer)][0]:
                 found.tensors[name] = entry.tensor.clone() if entry.early else entry.tensor
                 self._regions[name] = entry.region
         if self._stream is not None:
@@ -140,7 +142,7 @@ class WeightGatherer:
             return Collected()
         found = Collected({**spooled})
         for layer, providers in self._providers.items():
-            for rank in reversed(providers):  # The first replica's buffers come last, and stay.
+            for rank in reversed(providers):  # The first replica's values come last, and stay.
                 parts = self._parts(own, layer)
                 if rank != group.rank:
                     self._ask(group, rank, self._engine.step, layer)

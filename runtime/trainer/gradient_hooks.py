@@ -7,8 +7,10 @@ from typing import Final
 
 from torch import nn
 
+from holdfast.proto.errors import ConfigError
+
 from .layers.state import ModelState
-from .parameters.slicing import slicing_of
+from .parameters.slicing import routed_slices, slicing_of
 
 log = logging.getLogger(__name__)
 _OF_MICROBATCH: Final = "the gradient of each microbatch, before averaging. That suits a mask"
@@ -27,11 +29,13 @@ class GradientHooks:
         self._warned: set[str] = set()
 
     def check(self, state: ModelState) -> None:
-        """Warn once, and give each copy of a tied weight its hooks."""
+        """Warn once, and give each copy of a tied weight its hooks. Raises ConfigError."""
         for key, parameter in state.parameters.items():
             first = state.parameters[state.first(key)]
             if not _has_hooks(first):
                 continue
+            if routed_slices(parameter):
+                raise ConfigError(f"{key[1]} has a gradient hook, which cannot run with expert_slices: {_INSTEAD}")
             # Post-accumulate hooks are not shared, because the reducer adds its own for each copy to that table.
             if first._backward_hooks and not parameter._backward_hooks:
                 parameter._backward_hooks = first._backward_hooks

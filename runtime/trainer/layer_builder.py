@@ -98,6 +98,8 @@ class LayerBuilder:
                 state = make_state()
         if self._model is not None and config.master_weights:
             self._model.mastered = state
+        if self._model is not None and self._model.routed is not None:
+            state.counters = self._model.routed.counters.tensors
         return state
 
     def _other_parameters(self, hosted: Collection[int]) -> dict[nn.Parameter, str]:
@@ -183,5 +185,6 @@ def origin_of(
         **({"accumulate": config.accumulate} if config.accumulate > 1 else {}),
         **({"gradient_dtype": str(config.gradient_dtype)} if config.gradient_dtype else {}),
         **({"tensor_slices": config.slices} if config.slices > 1 else {}),
+        **({"expert_slices": config.expert_slices} if config.expert_slices else {}),
         **({"master_weights": True} if config.master_weights else {}),
     }

@@ -35,7 +35,8 @@ class Undo:
         registered: list[Any] = [kept for part in parts for kept in (part._parameters, part._buffers) if kept]
         self._places = [(kept, dict(kept)) for kept in registered]
         self._weights = [(weight, weight.data) for module in state.modules.values() for weight in module.parameters()]
-        self._buffers = [(buffer, buffer.clone()) for layer in state.modules for buffer in state.buffers(layer)]
+        buffers = {buffer for layer in state.modules for buffer in state.buffers(layer)}
+        self._buffers = [(buffer, buffer.clone()) for buffer in buffers.union(state.counters().values())]
         # A state_dict may refer to values that its object continues to modify.
         self._user = {name: state.histories[name].copied(value.state_dict()) for name, value in state.user.items()}
         self._extra = copy.deepcopy(state.extra())

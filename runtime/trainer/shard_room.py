@@ -33,8 +33,9 @@ def fewest_ranks(engine: Engine) -> int:
     pending_bytes = sum(entry.tensor.nbytes for key, entry in sharded.items() if key not in present)
     weights = [entry for entry in sharded.values() if entry.state == "weight"]
     device_bytes = state_bytes
-    if shards.stage < 3:  # These shards are views of the complete weights.
-        device_bytes -= sum(entry.tensor.nbytes for entry in weights)
+    if shards.stage < 3:  # Except for routed experts, these shards are views of the complete weights.
+        routed_bytes = sum(shards.shard(key).nbytes for key in shards.routed)
+        device_bytes -= sum(entry.tensor.nbytes for entry in weights) - routed_bytes
     if shards.stage > 1:  # The gradients.
         device_bytes += sum(entry.tensor.nbytes for entry in weights if not entry.frozen)
     host_free_bytes = room().available_bytes // identity.local_ranks

@@ -88,7 +88,9 @@ def refresh_weights(engine: Engine, group: Group) -> None:
     """
     shards, zero = engine.state.shards, engine.config.zero
     if zero and (zero < 3 or (engine.model is None and not engine.step)):
-        lacks = shards is not None and (shards.stale or shards.behind or any(map(is_absent, shards.weights.values())))
+        lacks = shards is not None and (
+            shards.stale or shards.behind or any(is_absent(shards.weights[key]) for key in shards.gathered)
+        )
         if any(allgather_json(group, lacks).values()) and shards is not None:
             shards.behind = engine.lossy.allowed  # an interruption must leave the weights of survivors usable
             shards.refresh(group)

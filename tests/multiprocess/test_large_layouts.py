@@ -1,7 +1,6 @@
 """ZeRO-2, ZeRO-3 and tensor parallelism give the bits of one rank, whatever fails and however the layout changes."""
 
 import json
-import signal
 import sys
 from functools import cache
 
@@ -9,15 +8,10 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from holdfast.launcher.coordinator_client import ControlClient
-
 from support import jobs, warm
-from support.large_jobs import LAYOUTS, SCRIPT, SLICES, assert_same, kills, lost, run
-from support.loopback import LoopbackJob
+from support.large_jobs import LAYOUTS, SLICES, assert_same, kills, lose_a_host, lost, run
 from support.scripts import largejob
-from support.waiting import wait_for
 
-TOKEN = "5ec2e7" * 6
 HOLDFAST = (sys.executable, "-m", "holdfast.launcher.cli")
 MIXED = {"dtype": "bfloat16", "master_weights": True, "gradient_dtype": "float32", "checkpoint_activations": True}
 pytestmark = pytest.mark.slow("jobs of four ranks with several failures")
@@ -59,22 +53,8 @@ def test_a_job_shrinks_and_grows_again(model, layout, alone, tmp_path):
 
 @cases(["TP2xPP2", "TP2xZeRO3", "ZeRO3"])
 def test_a_lost_host(model, layout, alone, tmp_path, monkeypatch):
-    monkeypatch.setenv("HOLDFAST_TOKEN", TOKEN)
-    hurry, steps = tmp_path / "hurry", ("--steps", "12")
-    command = ("--nproc-per-node", "2", str(SCRIPT), "--model", model, *steps)
-    command += ("--config", json.dumps(LAYOUTS[layout]), "--slow-until", str(hurry), "--out", str(tmp_path / "out"))
-    with LoopbackJob(tmp_path, 2) as job:
-        for host in range(2):
-            job.start(host, *command)
-        wait_for(lambda: job.events("protected"), jobs.DEADLINE_S)
-        with ControlClient(job.events("coordinator_started")[0]["address"], TOKEN) as client:
-            wait_for(lambda: client.status(10.0)["redundancy"]["protected_step"] >= 2, jobs.DEADLINE_S)
-        job.send(job.processes(1, "host"), signal.SIGKILL)
-        hurry.touch()
-        assert job.wait([0], jobs.DEADLINE_S) == [0], job.output()
-        assert job.events("host_lost"), job.output()
-        assert job.events("recovery")[0]["resume_step"] >= 2
-    assert_same(jobs.Ended(0, "", "", [], tmp_path), alone(model, *steps))
+    steps = ("--steps", "12")
+    assert_same(lose_a_host(tmp_path, monkeypatch, LAYOUTS[layout], "--model", model, *steps), alone(model, *steps))
 
 
 @cases(["ZeRO3", "TP2xZeRO3"], short=("qwen3_moe", "ZeRO3"))

@@ -78,6 +78,7 @@ class FakeGroup:
     def __init__(self, post: FakeNetwork, rank: int, generation: int = 1) -> None:
         self._post, self.rank, self.ranks, self.generation = post, rank, post.ranks, generation
         self._gathered = 0
+        self._posted: dict[tuple[int, int], deque[list[torch.Tensor]]] = defaultdict(deque)
         self.sent = 0
         self.sent_to: Counter[tuple[int, int]] = Counter()
         """Bytes by receiver and tag."""
@@ -92,11 +93,18 @@ class FakeGroup:
         return lambda: None
 
     def irecv(self, tensor: torch.Tensor, src: int, tag: int) -> Callable[[], None]:
+        """Messages match receives in the order in which those were posted, whichever is awaited first."""
+        slot: list[torch.Tensor] = []
+        posted = self._posted[src, tag]
+        posted.append(slot)
+
         def receive() -> None:
             with self._post.changed:  # a box that is made by two at once would lose what is in the first
                 box = self._post.boxes[src, self.rank, tag]
-                self._post.wait_for(lambda: bool(box))
-                sent = box.popleft()
+                while not slot:
+                    self._post.wait_for(lambda: bool(box))
+                    posted.popleft().append(box.popleft())
+            sent = slot.pop()
             assert (sent.shape, sent.dtype) == (tensor.shape, tensor.dtype)
             with torch.no_grad():
                 tensor.copy_(sent)

@@ -7,7 +7,8 @@ device has passed them, and the host never waits for them.
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 
 import torch
 
@@ -24,6 +25,8 @@ class LayerTimer:
         self._device = device
         self._forwards: list[tuple[Mapping[int, float], Instant, Instant]] = []
         self._backwards: list[tuple[Sequence[int], Instant, Instant]] = []
+        self._pauses: list[tuple[Instant, Instant]] = []
+        self._timed_pauses = 0  # how many of them lie in a pass that has ended
         self._last: torch.Event | None = None
 
     def now(self) -> Instant:
@@ -33,17 +36,32 @@ class LayerTimer:
         self._last = timed_mark(self._device)
         return self._last
 
+    def begin(self) -> Instant:
+        """Start a pass. Pauses since the previous one were not part of any."""
+        del self._pauses[self._timed_pauses :]
+        return self.now()
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Leave out time that says nothing about this device, because it depends on other ranks or on a router."""
+        began = self.now()
+        yield
+        self._pauses.append((began, self.now()))
+
     def forward(self, weights: Mapping[int, float], began: Instant) -> None:
         """End a forward pass through some layers. Its time is divided in proportion to their `weights`."""
         self._forwards.append((weights, began, self.now()))
+        self._timed_pauses = len(self._pauses)
 
     def measured(self, seconds: Mapping[int, float]) -> None:
         """Add forward times that were measured elsewhere."""
         self._forwards.append((seconds, 0.0, sum(seconds.values(), 0.0)))
+        self._timed_pauses = len(self._pauses)
 
     def backward(self, layers: Sequence[int], began: Instant) -> None:
         """End a backward pass through `layers`. Its time is divided in proportion to their forward times."""
         self._backwards.append((layers, began, self.now()))
+        self._timed_pauses = len(self._pauses)
 
     def seconds(self) -> dict[int, float] | None:
         """Each layer's total time in the step, or None if the device has not finished the step."""
@@ -55,6 +73,7 @@ class LayerTimer:
         forwards = dict(totals)
         for layers, began, ended in self._backwards:
             _divide(_between(began, ended), {layer: forwards[layer] for layer in layers}, totals)
+        _divide(-sum(_between(*pause) for pause in self._pauses[: self._timed_pauses]), dict(totals), totals)
         return totals
 
 

@@ -31,6 +31,7 @@ _OPTIONS: Final = {
     "accumulate": "accumulate",
     "gradient_dtype": "gradient_dtype",
     "tensor_slices": "tensor_slices",
+    "expert_slices": "expert_slices",
     "compute": "build of torch, device or number of threads",
 }
 _PROGRESS: Final = ("last_epoch", "last_batch_iteration", "T_cur", "T_i", "best", "num_bad_epochs", "cooldown_counter")
@@ -129,7 +130,8 @@ def _record(meta: SnapshotMetadata) -> dict[str, Any]:
 
 def _options(meta: SnapshotMetadata) -> dict[str, Any]:
     """Return the settings that are not state: those of the job, the Trainer, its data and a framework's trainer."""
-    origin: Mapping[str, Any] = {"accumulate": 1, "gradient_dtype": None, "tensor_slices": 1, **meta["origin"]}
+    defaults = {"accumulate": 1, "gradient_dtype": None, "tensor_slices": 1, "expert_slices": None}
+    origin: Mapping[str, Any] = {**defaults, **meta["origin"]}
     found = {name: origin[key] for key, name in _OPTIONS.items()} | _record(meta).get("options", {})
     data = meta.get("data") or {}
     found["shuffle"] = data.get("shuffle", origin["shuffle"]) if "length" in data else origin["shuffle"]

@@ -14,10 +14,8 @@ from typing import Final
 
 from holdfast.proto.planning.plan import Hop, Path, Plan
 
-from ..pipeline.evidence import Checked, Checksums, Details, Measured
+from ..pipeline.evidence import HUGE, Checked, Checksums, Details, Measured
 
-HUGE: Final = 2.0**64
-"""The square of a larger value overflows float32, and with it the gradient norm."""
 GROSS: Final = 2.0
 """Values that differ by this factor do not differ by rounding."""
 
@@ -42,11 +40,13 @@ def first_difference(
     plan: Plan, wrong: Mapping[int, Checksums], right: Mapping[int, Checksums], *, repeatable: bool
 ) -> Culprit | None:
     """Compare each rank's checksums of two passes. Returns None if they agree."""
+    if (owner := _wrong_experts(wrong, right, repeatable=repeatable)) is not None:
+        return owner
     found = [
         (_causal_order(*key[:3]), rank, key)
         for rank, checksums in wrong.items()
         for key, value in checksums.items()
-        if differs(value, right[rank].get(key, value), repeatable=repeatable)
+        if key[0] != Checked.EXPERTS and differs(value, right[rank].get(key, value), repeatable=repeatable)
     ]
     if not found:
         return None
@@ -60,6 +60,21 @@ def first_difference(
         return Culprit()  # every replica's share was right, and any of them may have added the shares wrongly
     layers = {key[2] for _, _, key in found if key[0] >= Checked.TIED}.intersection(plan.worked(rank))
     return Culprit(rank, layer=layers.pop() if len(layers) == 1 else -1)
+
+
+def _wrong_experts(
+    wrong: Mapping[int, Checksums], right: Mapping[int, Checksums], *, repeatable: bool
+) -> Culprit | None:
+    """Find a rank whose experts have returned another result for a microbatch, from the same inputs."""
+    for rank, checksums in wrong.items():
+        spoiled = set()
+        for key in sorted((key for key in checksums if key[0] == Checked.EXPERTS), key=lambda key: key[3]):
+            _, microbatch, layer, index = key
+            if key not in right[rank] or differs(checksums[key], right[rank][key], repeatable=repeatable):
+                if index % 2 and microbatch not in spoiled:
+                    return Culprit(rank, microbatch, layer)
+                spoiled.add(microbatch)
+    return None
 
 
 def _causal_order(what: int, microbatch: int, place: int) -> tuple[int, int, int]:
@@ -96,20 +111,26 @@ def _results(details: Details, trigger: str) -> dict[int, float]:
     """Return each microbatch's loss, or the largest element of its gradients."""
     wanted = Measured.LOSS if trigger == "loss" else Measured.WEIGHT_GRADIENT
     results: dict[int, float] = defaultdict(float)
-    for (what, microbatch, _), value in details.items():
+    for (what, microbatch, *_), value in details.items():
         if what == wanted:
             results[microbatch] = max(results[microbatch], value)
     return results
 
 
-def _walk(plan: Plan, microbatch: int) -> Iterator[tuple[tuple[int, int, int], Culprit]]:
+def _walk(plan: Plan, microbatch: int) -> Iterator[tuple[tuple[int, ...], Culprit]]:
     """Yield the keys of a microbatch's details in the order of computation, each with the layer that computes it."""
     route = [Culprit(hop.rank, microbatch, layer) for hop in plan.paths[microbatch].hops for layer in hop.layers]
+
+    def experts(what: Measured, layer: int) -> Iterator[tuple[tuple[int, ...], Culprit]]:
+        return (((what, microbatch, layer, rank), Culprit(rank, microbatch, layer)) for rank in plan.workers(layer))
+
     for at in route:
+        yield from experts(Measured.EXPERT_OUTPUT, at.layer)
         yield (Measured.OUTPUT, microbatch, at.layer), at
     yield (Measured.LOSS, microbatch, route[-1].layer), route[-1]
     for at, after in reversed(list(zip(route, [*route[1:], route[-1]], strict=True))):
         yield (Measured.OUTPUT_GRADIENT, microbatch, at.layer), after
+        yield from experts(Measured.EXPERT_GRADIENT, at.layer)
         yield (Measured.WEIGHT_GRADIENT, microbatch, at.layer), at
 
 

@@ -100,7 +100,7 @@ class Redo:
         """Blame a device or the data for a suspicious result that repeats."""
         plan = self._engine.plan
         origin = suspect(plan, last.details, last.trigger)
-        elsewhere = self._run_elsewhere() if origin.microbatch >= 0 else None
+        elsewhere = self._run_elsewhere(origin) if origin.microbatch >= 0 else None
         if elsewhere and (at := faulty_device(plan, last.details, elsewhere, last.trigger, origin.microbatch)):
             raise Halted(self._report(last.trigger, "device", "continued", at))
         redone = self._report(last.trigger, "data", action, Culprit(-1, origin.microbatch, origin.layer))
@@ -108,17 +108,22 @@ class Redo:
             raise Halted(redone)
         self._on_redone(redone)
 
-    def _run_elsewhere(self) -> Details | None:
-        """Run every microbatch on another replica without any effect on the state. None if there are no replicas."""
+    def _run_elsewhere(self, origin: Culprit) -> Details | None:
+        """Run the origin's microbatch without its rank, with no effect on the state. None if there are no replicas."""
         engine = self._engine
         if (plan := rotated(engine.plan)) == engine.plan:
             return None
+        path = [hop.rank for hop in engine.plan.paths[origin.microbatch].hops]
+        bypassed = origin.rank if origin.rank >= 0 else path[0]
+        if bypassed not in path:  # It only owns experts, and a rotation could move the microbatch to it.
+            plan = engine.plan
         executor, after = engine.make_executor(plan), Undo(engine.state, engine.device.device)
         executor.attach(engine.group)
         try:
             evidence = self._rewind(wanted(plan, engine.rank, every_hop=engine.prefetcher.every_hop))
             sink = Discarded(engine.state.by_layer, evidence.weight_gradients)
-            executor.run(self._step, engine.prefetcher.source, sink, loss_scale=engine.scaler.scale, evidence=evidence)
+            source = engine.prefetcher.source
+            executor.run(self._step, source, sink, loss_scale=engine.scaler.scale, evidence=evidence, bypassed=bypassed)
         finally:
             after.restore()
             engine.prefetcher.source.rewind(wanted(engine.plan, engine.rank, every_hop=engine.prefetcher.every_hop))

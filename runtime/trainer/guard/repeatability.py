@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import logging
 import random
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -62,6 +62,10 @@ class Discarded:
             for _, parameter in own:
                 parameter.grad = None
 
+    def add_experts(self, microbatch: int, number: int, gradients: Mapping[tuple[int, str], torch.Tensor]) -> None:
+        """Show the gradients of a slice of experts."""
+        self._observe(microbatch, [(layer, gradient) for (layer, _), gradient in gradients.items()])
+
     def may_launch(self) -> None:
         """Nothing is reduced."""
 
@@ -85,12 +89,12 @@ def check_repeatable(engine: Engine, session: Session) -> None:
 
 def _gradients(engine: Engine, session: Session) -> Digests:
     """The digest of each local layer's gradients for the next step's first microbatch."""
-    digests: Digests = {}
+    digests: Digests = defaultdict(str)
 
     def observe(microbatch: int, gradients: Sequence[tuple[int, torch.Tensor | None]]) -> None:
         for layer in {layer for layer, _ in gradients}:
             own = (gradient for at, gradient in gradients if at == layer and gradient is not None)
-            digests[layer] = digest_of_tensors(gradient.to_dense().resolve_conj() for gradient in own)
+            digests[layer] += digest_of_tensors(gradient.to_dense().resolve_conj() for gradient in own)
 
     step, source = engine.step + 1, engine.prefetcher.source
     session.lease.renew(Phase.USER)  # reading data runs user code

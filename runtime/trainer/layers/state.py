@@ -158,6 +158,8 @@ class ModelState:
         self.by_design: dict[str, bool] = {}
         """The tensors of all ranks that were not finite when training started (snapshot/finite.py)."""
         self.shards: Shards | None = None
+        self.counters: Callable[[], Mapping[str, torch.Tensor]] = dict
+        """Returns the tensors that a step sums over the replicas, which need not be persistent buffers."""
         # The optimizer updates the first of the parameters that share memory, and only this rank's ZeRO-1 shards.
         self._same = {key: first for key, first in (same or {}).items() if key in self.parameters}
         self.shared = {f"{key[0]}.{key[1]}": f"{first[0]}.{first[1]}" for key, first in (same or {}).items()}
@@ -329,10 +331,12 @@ class ModelState:
 
     def entries(self, *, gathered: bool = False) -> list[Entry]:
         """Return every tensor of the state in a fixed order. `gathered` asks for the full weights of ZeRO-1 and 2."""
-        found, sharded = [], self.shards is not None and (self.shards.stage == 3 or not gathered)
+        found = []
+        all_sharded = self.shards is not None and (self.shards.stage == 3 or not gathered)
         for layer, module in self.modules.items():
             for name, parameter in module.named_parameters():
                 full, frozen = f"{layer}.{name}", not parameter.requires_grad
+                sharded = all_sharded or (self.shards is not None and (layer, name) in self.shards.routed)
                 owned = self._owned((layer, name), parameter) if sharded else parameter.detach()
                 found.append(self._entry(full, "weight", owned, frozen=frozen, sharded=sharded))
                 if not frozen and self._kept is not None:

@@ -24,6 +24,7 @@ from ..parallel.tensor_group import TensorGroup
 from ..parameters.registered import missing_from, tensors_of
 from .blocks import SplitAt, find_blocks
 from .components import users_of
+from .experts.model import RoutedModel
 from .layers import make_layers
 from .loss import Objective, Scored, form_of
 from .loss_terms import StepTargets, as_sum, is_only_term
@@ -79,6 +80,9 @@ class ModelOptions(Protocol):
     @property
     def tensor_plan(self) -> Mapping[str, Any] | None: ...
 
+    @property
+    def expert_slices(self) -> int | None: ...
+
 
 @dataclass(slots=True)
 class Collected:
@@ -110,17 +114,23 @@ class SplitModel:
         self._training = [module for module in model.modules() if module.training]
         self._owned: dict[int, dict[int, nn.Parameter]] = {}
         self.sliced = SlicedModel(self.parts, config.tensor_plan, group, device) if group and group.slices > 1 else None
+        slices = config.expert_slices
+        self.routed = RoutedModel(self.parts, config.tensor_plan, slices, device) if slices else None
         self._resident = config.zero != 3
         self._traces = self._trace_modes(config, samples)
         self.trace = trace = self._traces[True]
         self.set_mode(train=True)
         if self.sliced is not None:
             self.sliced.decide(config.autocast)
-        self.weights.divide(self.sliced.slicings if self.sliced is not None else {}, on_demand=config.zero == 3)
+        if self.routed is not None:
+            self.routed.decide(trace, config.autocast, warns=not (group and group.rank))
+        divided = self.sliced or self.routed
+        self.weights.divide(divided.slicings if divided is not None else {}, on_demand=config.zero == 3)
         self.layers = make_layers(self.parts, self.trace)
         for name in missing_from([*self.layers], model):
             raise ConfigError(f"cannot initialise, snapshot or save {name}: none of the model's layers has it")
         regions = [region.path for region in self.sliced.regions] if self.sliced is not None else []
+        regions += [*self.routed.slicings, *self.routed.counters.tensors()] if self.routed is not None else []
         self.digest = hashlib.sha256(repr((trace.operations, trace.live, *regions)).encode()).hexdigest()[:12]
         """Equal on ranks that split the model in the same way."""
         self.description = _describe(self.parts, self._saved)
@@ -157,7 +167,7 @@ class SplitModel:
         self.set_mode(train=train)
         cast = torch.autocast(self._device.type, dtype=config.autocast, enabled=config.autocast is not None)
         forward = self._objective.prepare(sample, self._device)
-        flow = None if self.sliced is None else self.sliced.dataflow
+        flow = self.routed if self.sliced is None else self.sliced.dataflow
         try:
             with torch.set_grad_enabled(train), cast, flow.watching() if flow else nullcontext():
                 check = refusing_other_state(self.parts, self._saved)

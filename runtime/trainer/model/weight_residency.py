@@ -20,7 +20,7 @@ from holdfast.proto.errors import ConfigError
 from ...base.device import rng
 from ..parallel.zero1 import can_shard
 from ..parameters.placeholders import ABSENT, is_absent, set_data, stand_in
-from ..parameters.slicing import SLICING, Slicing, slicing_of
+from ..parameters.slicing import SLICING, Slicing, routed_slices, slicing_of
 from .traced_layout import ModelParts, join
 
 _INIT: Final = 0x1417
@@ -94,7 +94,7 @@ class Weights:
             self._remove(parameter, parameter.dtype, slicing.shape)
             vars(parameter)[SLICING] = slicing
         self._on_demand = on_demand
-        self.divided = on_demand or any(one.count < one.slices for one in slicings.values())
+        self.divided = on_demand or any(one.routed or one.count < one.slices for one in slicings.values())
 
     def _remove(self, parameter: nn.Parameter, dtype: torch.dtype, shape: Sequence[int] | None = None) -> None:
         if shape is not None:  # Autograd expects the old shape while any graph is alive, unless the dtype changes.
@@ -115,7 +115,8 @@ class Weights:
             self._remove(parameters[name], parameters[name].dtype)
         for name in {*names} - self.hosted:
             parameter, sliced = parameters[name], slicing_of(parameters[name]) is not None
-            if not (self._on_demand and (sliced or can_shard(self._empty(name, "meta")))):
+            stays_sharded = self._on_demand or routed_slices(parameter)
+            if not (stays_sharded and (sliced or can_shard(self._empty(name, "meta")))):
                 set_data(parameter, parameter.new_empty(parameter.shape) if sliced else self._empty(name))
         self.hosted, self.filled = {*names}, self.filled & {*names}
         if not filled or self.divided:

@@ -43,12 +43,14 @@ class LayerWalk:
         self._at, self._in_forward = -1, False
         self._needs: list[list[Key]] = [[] for _ in range(layers)]
         self._users: dict[Key, list[torch.Tensor]] = {}
-        for key in shards.cuts if shards.stage == 3 else ():
+        for key in shards.gathered if shards.stage == 3 else ():
             self._needs[key[0]].append(first := shards.same.get(key, key))
             self._users.setdefault(first, []).append(shards.weights[key])
         self._placeholders: dict[Key, torch.Tensor] = {}  # of the weights that are gathered
         self._addresses: dict[int, Key] = {}
         self._coming: tuple[Work, dict[Key, torch.Tensor]] | None = None
+        self.before_leaving: Callable[[int], None] = lambda layer: None
+        """Called with the cursor's layer before each move, which is -1 at the start of a round."""
 
     @contextmanager
     def running(self) -> Iterator[None]:
@@ -74,7 +76,14 @@ class LayerWalk:
         for tensor in inputs:
             if tensor.grad_fn is not None:
                 tensor.register_hook(partial(self._descend, layer - 1))
+        self.before_leaving(self._at)
         self._move(layer, layer + 1 if layer < self._last else layer)
+
+    def reach(self, layer: int) -> bool:
+        """In a backward pass, finish the layers after this one. Returns whether the cursor is then at `layer`."""
+        if not self._in_forward:
+            self._descend(layer)
+        return self._at == layer
 
     def end_round(self) -> None:
         """Visit the layers that this round's microbatch has not, which are all of them if there is none."""
@@ -90,6 +99,7 @@ class LayerWalk:
                     f"the forward pass computes a gradient in layer {self._at}, as for a gradient penalty, which "
                     f"ZeRO-{self._shards.stage} cannot tell from the backward pass: use zero=1"
                 )
+            self.before_leaving(self._at)
             self._reduce(self._at)
             self._move(self._at - 1, self._at - 2)
 

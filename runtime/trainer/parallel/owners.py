@@ -59,7 +59,11 @@ def divisions_of(weights: Mapping[Key, nn.Parameter], shards: Shards | None, ran
     """Describe the weights of which `rank` has only a part during an update."""
     found: dict[Key, Division] = {}
     for key, weight in weights.items():
-        if shards is not None and key in shards.cuts and (weight.requires_grad or shards.stage == 3):
+        if (
+            shards is not None
+            and key in shards.cuts
+            and (weight.requires_grad or shards.stage == 3 or key in shards.routed)
+        ):
             cut = shards.cuts[key]
             found[key] = {REPLICAS: Axis(cut.holders, tuple(weight.shape), cut.ranges)}
         if (slicing := slicing_of(weight)) is not None and (degree := slicing.slices // slicing.count) > 1:

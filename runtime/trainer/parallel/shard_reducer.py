@@ -27,6 +27,7 @@ from holdfast.proto.planning.plan import Plan
 from ..comm.group import allgather_json
 from ..comm.mailbox import Work
 from .collectives import InPass
+from .expert_sums import ExpertSums
 from .grad_buckets import Bucket, Buffer, Values, real_view, sum_dtype
 from .grad_reducer import Observer
 from .host_sums import host_sums
@@ -84,9 +85,11 @@ class ShardReducer:
             _plan_turn(rank, dict(enumerate(self._ranks[: plan.microbatches - first], first)), placed, accumulate)
             for first in range(0, plan.microbatches, len(self._ranks))
         ]
-        self._keys: list[list[Key]] = [[] for _ in range(plan.layers)]
+        self._trained: list[list[Key]] = [[] for _ in range(plan.layers)]
         for key, weight in shards.weights.items():
-            self._keys[key[0]] += [key] if weight.requires_grad else []
+            self._trained[key[0]] += [key] if weight.requires_grad else []
+        self._keys = [[key for key in keys if key not in shards.routed] for keys in self._trained]
+        self._experts = ExpertSums(shards, rank, dtype)
         self._like = {key: (shards.own if key in shards.apart else shards.weights)[key] for key in shards.weights}
         self._buckets = [
             [(alike, Bucket([self._like[key] for key in alike], dtype)) for alike in _by_dtype(keys, self._like)]
@@ -102,12 +105,18 @@ class ShardReducer:
         self._observer = observer
         self._work = self._scattering = self._relaying = None
         self._rounds: Counter[int] = Counter()
-        self._unused = {key for keys in self._keys for key in keys}
+        self._unused = {key for keys in self._trained for key in keys}
+        self._experts.clear()
         for _, bucket in (one for some in self._buckets for one in some):
             bucket.clear()
 
     def may_launch(self) -> None:
         """Nothing to do, because there are no transfers between stages."""
+
+    def add_experts(self, microbatch: int, number: int, gradients: Mapping[Key, torch.Tensor]) -> None:
+        """Take a microbatch's gradients of one of this rank's slices of experts."""
+        self._unused.difference_update(gradients)
+        self._experts.add(number, gradients)
 
     @contextmanager
     def collecting(self, microbatch: int, layers: Collection[int]) -> Iterator[None]:
@@ -213,14 +222,17 @@ class ShardReducer:
             self._add_pending()
         rows = allgather_json(self._running.group, sorted(self._unused))
         unused = self._unused.intersection(*({*map(tuple, rows[rank])} for rank in self._ranks))
-        totals: dict[Key, torch.Tensor] = {}
+        totals = {key: total for key, total in self._experts.totals().items() if key not in unused}
+        if self._observer is not None:  # The diagnosis looks at the lowest number last, after the senders' gradients.
+            self._observer.share(-1, [*totals.values()])
         for keys, bucket in (one for some in self._buckets for one in some):
             total = tree_total(bucket.nodes, self._microbatches // self._accumulate, Buffer.merge)
             totals |= {key: view.detach() for key, view in zip(keys, total.views, strict=True) if key not in unused}
-        return {layer: [totals.get(key) for key in keys] for layer, keys in enumerate(self._keys)}
+        return {layer: [totals.get(key) for key in keys] for layer, keys in enumerate(self._trained)}
 
     def abort(self) -> None:
         """Free the buckets after a failed step or the last step."""
+        self._experts.release()
         self._work = self._scattering = self._relaying = None
         for _, bucket in (one for some in self._buckets for one in some):
             bucket.release()

@@ -30,9 +30,9 @@ from holdfast.proto.planning.plan import Plan
 from ..comm.group import Group
 from ..comm.mailbox import Work
 from ..parameters.placeholders import is_absent, set_data
-from ..parameters.slicing import slicing_of
+from ..parameters.slicing import routed_slices, slicing_of
 from .zero1_check import stand_in
-from .zero1_ranges import BLOCKED, Range, shard_layer
+from .zero1_ranges import BLOCKED, Range, shard_experts, shard_layer
 
 Key = tuple[int, str]
 
@@ -70,6 +70,9 @@ class Shards:
     ) -> None:
         """`same` maps a tied weight to the one whose memory it shares."""
         self.weights, self.cuts, self.same, self.stage, self._rank = weights, cuts, same, stage, rank
+        self.routed = frozenset(key for key in cuts if routed_slices(weights[key]))
+        """The weights of routed experts, which are placeholders in every stage."""
+        self.gathered = [key for key in cuts if key not in self.routed]
         self._own = {key: cut.of(rank) for key, cut in cuts.items()}
         self._elements = {key: weights[key].numel() for key in cuts}
         self._by_name = {f"{layer}.{name}": own for (layer, name), own in self._own.items()}
@@ -88,7 +91,13 @@ class Shards:
             else:
                 data = weights[key].new_empty(stop - start) if is_absent(weights[key]) else self.shard(key)
                 self.own[key] = nn.Parameter(data, weights[key].requires_grad)
-        self._layers = self._layers_of(key for key in cuts if weights[key].requires_grad) if stage < 3 else []
+        self._layers = self._layers_of(key for key in self.gathered if weights[key].requires_grad) if stage < 3 else []
+
+    def slice_owners(self, key: Key) -> list[int]:
+        """The rank that has each slice of a routed weight."""
+        cut = self.cuts[key]
+        size = self._elements[key] // routed_slices(self.weights[key])
+        return [rank for rank, own in zip(cut.holders, cut.ranges, strict=True) for _ in range(*own, size)]
 
     def shard(self, key: Key) -> torch.Tensor:
         """This rank's elements of a weight."""
@@ -122,7 +131,7 @@ class Shards:
 
         Small parameters are ignored, because their norms are computed over the complete tensor (grad_norm.py).
         """
-        self.apart = frozenset(key for key in keys if key in self._own and self._elements[key] >= BLOCKED)
+        self.apart = frozenset(key for key in keys if key in self.routed or self._elements.get(key, 0) >= BLOCKED)
 
     def part(self, key: Key, gradient: torch.Tensor | None) -> torch.Tensor | None:
         """Return this rank's shard of a gradient."""
@@ -160,7 +169,7 @@ class Shards:
         """Make every weight complete, including the frozen ones. Raises Fenced or PeerLost."""
         self.make_room()
         self.stale |= not self.behind
-        self._gather(group, self._layers_of(self.cuts))
+        self._gather(group, self._layers_of(self.gathered))
         self.stale = False
 
     # ---- stage 3
@@ -194,7 +203,7 @@ class Shards:
 
     def make_room(self) -> None:
         """Give memory to the weights that are placeholders. Only this rank's shards have values in it."""
-        for key in (key for key in self.cuts if is_absent(self.weights[key])):
+        for key in (key for key in self.gathered if is_absent(self.weights[key])):
             weight, own = self.weights[key], self.own[key]
             set_data(weight, self.weights[self.same[key]].data if key in self.same else own.new_empty(weight.shape))
             own.data = self.shard(key).copy_(own.detach())
@@ -243,8 +252,14 @@ def make_shards(
     cuts: dict[Key, Cut] = {}
     for layer in plan.worked(rank):
         holders = plan.workers(layer)
+        dense = []
+        for key in (key for key in weights if key[0] == layer):
+            if slices := routed_slices(weights[key]):
+                cuts[key] = Cut(holders, shard_experts(weights[key].numel(), slices, len(holders), layer))
+            else:
+                dense.append(key)
         for trained in kinds if len(holders) > 1 or stage > 1 else ():
-            keys = [key for key, weight in weights.items() if key[0] == layer and weight.requires_grad is trained]
+            keys = [key for key in dense if weights[key].requires_grad is trained]
             for at, ranges in cut_layer([weights[key] for key in keys], len(holders), layer).items():
                 cuts[keys[at]] = cuts.get(same.get(keys[at], keys[at])) or Cut(holders, ranges)
     return Shards(rank, weights, cuts, same, stage) if cuts or stage > 1 else None

@@ -62,3 +62,8 @@ def shard_layer(
             reached = stop
         found.append(tuple(parts))
     return tuple(found)
+
+
+def shard_experts(elements: int, slices: int, holders: int, layer: int) -> tuple[Range, ...]:
+    """Return each holder's range of a weight of routed experts. A slice has one holder in all weights of a layer."""
+    return shard_layer([elements], holders, layer * (slices % holders), [elements // slices])[0]

@@ -32,6 +32,8 @@ class Slicing:
     slices: int
     first: int
     count: int
+    routed: bool = False
+    """Whether the slices are experts to which tokens are sent. ZeRO shards those between slices, and gathers none."""
 
     def __post_init__(self) -> None:
         assert not self.whole[self.dim] % self.slices and not math.prod(self.whole) // self.slices % ALIGNMENT
@@ -79,3 +81,9 @@ class Slicing:
 def slicing_of(parameter: torch.Tensor) -> Slicing | None:
     """The parameter's slicing; None if every member of a tensor-parallel group has all of it."""
     return vars(parameter).get(SLICING)
+
+
+def routed_slices(parameter: torch.Tensor) -> int:
+    """The number of slices of a weight of routed experts; 0 for any other parameter."""
+    slicing = slicing_of(parameter)
+    return slicing.slices if slicing is not None and slicing.routed else 0

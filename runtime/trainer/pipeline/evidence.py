@@ -10,16 +10,20 @@ bit of the step. The faults `nan` and `flip` are injected here, just before the 
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from functools import partial
+from typing import Final
 
 import torch
 from torch import nn
 
 from ...base.rank.fault_injection import Injector, corrupt
 
+HUGE: Final = 2.0**64
+"""The square of a larger value overflows float32, and with it the gradient norm."""
 Values = Iterable[torch.Tensor | None]
 LayerValues = Sequence[tuple[int, torch.Tensor | None]]
 """Gradients of parameters, each with its layer."""
@@ -33,6 +37,7 @@ class Checked(IntEnum):
     SHARE = 2  # a rank's sum over its microbatches, before the sum over replicas
     TIED = 3  # the gradient of one occurrence of a tied parameter, before the sum over occurrences
     FINAL = 4  # the squared norm of a parameter's final gradient
+    EXPERTS = 5  # during the passes: what a rank's experts receive for a microbatch, and then return, alternately
 
 
 class Measured(IntEnum):
@@ -42,6 +47,8 @@ class Measured(IntEnum):
     LOSS = 1
     OUTPUT_GRADIENT = 2
     WEIGHT_GRADIENT = 3
+    EXPERT_OUTPUT = 4  # The keys of these two end with the experts' owner. They count only if the input was good.
+    EXPERT_GRADIENT = 5
 
 
 Checksums = Mapping[tuple[int, ...], float]
@@ -69,6 +76,7 @@ class Evidence:
         """Whether layer_output() and weight_gradients() have anything to do."""
         self._checksums: list[tuple[tuple[int, ...], torch.Tensor | float]] = []
         self._details: list[tuple[tuple[int, ...], torch.Tensor]] = []
+        self._expert_checksums: Counter[int] = Counter()  # by microbatch
 
     def checksum(self, what: Checked, microbatch: int, place: int, tensors: Values) -> None:
         """Record the sum of each floating-point tensor."""
@@ -106,6 +114,32 @@ class Evidence:
         self._inject("backward", microbatch, gradients)
         for layer, gradient in gradients:
             self._measure((Measured.WEIGHT_GRADIENT, microbatch, layer), gradient)
+
+    def experts(
+        self,
+        place: tuple[int, int, int],
+        inputs: Sequence[torch.Tensor],
+        results: Sequence[torch.Tensor],
+        weight_gradients: Sequence[torch.Tensor] | None,
+    ) -> None:
+        """Observe a pass through a slice of experts. `place` is the microbatch, the layer and the slice's owner.
+
+        `weight_gradients` is None in a forward pass.
+        """
+        microbatch, layer, _ = place
+        if weight_gradients is None:
+            self._inject("forward", microbatch, [(layer, result) for result in results])
+        else:
+            self.weight_gradients(microbatch, [(layer, gradient) for gradient in weight_gradients])
+        for tensors in (inputs, results):
+            key = Checked.EXPERTS, microbatch, layer, self._expert_checksums[microbatch]
+            self._checksums.append((key, sum(map(_total, _reals(tensors)))))
+            self._expert_checksums[microbatch] += 1
+        if self._detailed:
+            what = Measured.EXPERT_OUTPUT if weight_gradients is None else Measured.EXPERT_GRADIENT
+            is_good = torch.stack([real.abs().max().float() for real in _reals(inputs)]).max() < HUGE
+            for real in _reals([*results, *(weight_gradients or ())]):
+                self._measure((what, *place), real.abs().max().where(is_good, 0))
 
     def summed(self, gradients: LayerValues) -> None:
         """Observe this rank's sum of some gradients over its microbatches."""

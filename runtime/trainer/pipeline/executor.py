@@ -16,7 +16,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, Protocol, runtime_checkable
 
 import torch
 from torch import nn
@@ -36,6 +36,10 @@ from ..comm.activations import Gradients, Tensors, Transfer, Wire, as_if_transfe
 from ..comm.group import Group
 from ..data_source import Microbatches
 from ..layers.state import is_out_of_memory
+from ..model.experts.dispatch import Dispatcher
+from ..model.experts.exchange import TokenExchange
+from ..model.experts.model import RoutedModel
+from ..model.experts.owner import ExpertOwner
 from ..model.loss_terms import StepTargets, count_targets
 from ..model.split import SplitModel
 from ..model.stage import StageSpan
@@ -43,7 +47,7 @@ from ..parallel.collectives import InPass
 from ..parallel.layer_walk import LayerWalk
 from ..parallel.metrics import Scalar, Totals, read_scalars, scalar, totals_of
 from ..parallel.tensor_group import TensorGroup
-from ..parallel.zero1 import Shards
+from ..parallel.zero1 import Key, Shards
 from .evidence import Checked, Evidence
 from .schedule import Action, RankSchedule
 
@@ -61,6 +65,14 @@ class Collector(Protocol):
 
     def may_launch(self) -> None:
         """The rank's last transfer between stages is launched, so an ordered transport is free for reductions."""
+
+
+@runtime_checkable
+class ExpertCollector(Protocol):
+    """A Collector for a model with routed experts, whose gradients do not pass through the parameters."""
+
+    def add_experts(self, microbatch: int, number: int, gradients: Mapping[Key, torch.Tensor]) -> None:
+        """Take a microbatch's gradients of slice `number`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -188,11 +200,13 @@ class Executor:
         training_mode: bool = False,
         targets: StepTargets | None = None,
         mean_count: float = 1.0,
+        bypassed: int | None = None,
     ) -> Outcome:
         """Run this rank's actions for the `first` microbatches. Without a `reducer`, only evaluate them.
 
         With `training_mode`, such forward passes compute what they would in a step, and may change buffers.
         `targets` replaces the count of these microbatches' targets. A loss or metric without a count gets `mean_count`.
+        The experts of the rank `bypassed` are computed by another one.
 
         Raises Fenced, PeerLost, ConfigError, or any exception from the user's layers.
         """
@@ -202,7 +216,7 @@ class Executor:
         run.mean_count = mean_count
         self._set_mode(train)
         try:
-            with rng.preserved(self._device), torch.set_grad_enabled(train), run.collectives():
+            with rng.preserved(self._device), torch.set_grad_enabled(train), run.collectives(bypassed):
                 outcome = run.all()
             return Outcome() if self._tensor_group.index else outcome
         except Exception as error:
@@ -266,7 +280,7 @@ class _Run:
         self.walk: LayerWalk | None = None
 
     @contextmanager
-    def collectives(self) -> Iterator[None]:
+    def collectives(self, bypassed: int | None) -> Iterator[None]:
         """Prepare for communication inside the passes, which must all come from this thread."""
         x = self.x
         with ExitStack() as stack:
@@ -279,7 +293,20 @@ class _Run:
                 reduce = None if self.reducer is None else partial(_collect, self.reducer, self.running)
                 self.walk = LayerWalk(x._shards, x._plan.layers, self.running, reduce)
                 stack.enter_context(self.walk.running())
+            if x._model is not None and (routed := x._model.routed) is not None:
+                stack.enter_context(routed.counters.summed(self.running, train=self.train))
+                stack.enter_context(self.dispatcher(routed, bypassed).active())
             yield
+
+    def dispatcher(self, routed: RoutedModel, bypassed: int | None) -> Dispatcher:
+        """Connect the routed experts to this run."""
+        assert self.x._shards is not None and self.walk is not None
+        collect = self.reducer.add_experts if isinstance(self.reducer, ExpertCollector) else None
+        owner = ExpertOwner(routed, self.x._shards, self.running, collect, self.evidence)
+        if bypassed is not None:
+            owner.bypass(bypassed)
+        exchange = TokenExchange(routed, owner, self.running, self.x._plan.workers(0))
+        return Dispatcher(routed, exchange, self.walk, self.running, self.timer)
 
     def count_targets(self, ignore_indices: Collection[int]) -> StepTargets:
         """Count the targets of all microbatches. Each is counted by the rank that computes its loss."""
@@ -454,7 +481,7 @@ class _Run:
         watch = partial(self.watcher.layer_output, microbatch) if self.watcher is not None else None
         enter = self.walk.enter if self.walk is not None else None
         span = StageSpan(order, first, last, seed, x._numerics.checkpoint_activations, watch, enter)
-        batch, began = self.batch(microbatch), self.timer.now()
+        batch, began = self.batch(microbatch), self.timer.begin()
         outputs, scored, seconds = x._model.forward(span, batch, inputs, train=self.training_mode, targets=self.targets)
         if x._device.type == "cpu":
             self.timer.measured(seconds)
@@ -474,7 +501,7 @@ class _Run:
     def layer_forward(self, index: int, inputs: Tensors, microbatch: int) -> Tensors:
         """Run one layer, with the RNG seeded for this step, microbatch and layer."""
         x = self.x
-        module, before, began = x._modules[index], _origins(inputs), self.timer.now()
+        module, before, began = x._modules[index], _origins(inputs), self.timer.begin()
 
         def seeded(*given: torch.Tensor) -> Any:
             _seed(x._device, x._numerics.seed, self.step, microbatch, index)
@@ -549,7 +576,7 @@ class _Run:
                 gradients = tuple(gradient if exists else None for gradient, exists in self.received(action))
         x._lease.renew(Phase.BACKWARD)
         x._injector.at("backward", self.step, microbatch)
-        held, began = self.held.pop((microbatch, action.hop)), self.timer.now()
+        held, began = self.held.pop((microbatch, action.hop)), self.timer.begin()
         assert self.reducer is not None
         with self.reducer.collecting(microbatch, hops[action.hop].layers) if self.walk is None else nullcontext():
             if held.loss is None:

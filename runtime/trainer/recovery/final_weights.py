@@ -51,7 +51,7 @@ def keep_final_weights(engine: Engine, session: Session) -> None:
     local = [rank for rank in holders if hosts[rank] == hosts[engine.rank]]
     if local == holders or local[0] != engine.rank or not session.identity.snapshots:
         return
-    entries = [engine.state.unsharded(key) for key in shards.cuts if key not in shards.same]
+    entries = [engine.state.unsharded(key) for key in shards.gathered if key not in shards.same]
     job = CopyJob(engine.step, entries, {}, engine.device.mark(), mark_of(engine), {})
     try:
         with connect_manager(session, ANNEX + session.trainer) as client:
@@ -81,10 +81,10 @@ def restore_final_weights(
     engine: Engine, session: Session, memory: Memory, checkpoints: Checkpoints, formed: Form
 ) -> None:
     """Complete the restored shards from that copy, the replicas' snapshots or a checkpoint, or else end the job."""
-    if (shards := _completed(engine)) is None or not shards.stale or not shards.cuts:
+    if (shards := _completed(engine)) is None or not shards.stale or not shards.gathered:
         return
     shards.make_room()
-    targets = {key: engine.state.unsharded(key) for key in shards.cuts if key not in shards.same}
+    targets = {key: engine.state.unsharded(key) for key in shards.gathered if key not in shards.same}
     step, holders = formed.resume_step, _holders(shards)
     with suppress(PeerLost, SnapshotError), ExitStack() as opened:
         if session.identity.snapshots:

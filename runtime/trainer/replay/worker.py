@@ -108,7 +108,8 @@ def on_one_rank(config: TrainerConfig, request: ReplayRequest) -> TrainerConfig:
     plus = request.recovery == "neighbours+"
     config = replace(config, tensor_parallel=1, tensor_slices=config.slices)
     if not (config.swap or plus):
-        return replace(config, stages=1, replicas=1, split=None, interleave=1, schedule="1f1b", zero=0)
+        zero = 2 if config.expert_slices else 0
+        return replace(config, stages=1, replicas=1, split=None, interleave=1, schedule="1f1b", zero=zero)
     # The order of the layers depends on the stages, which a single rank then emulates.
     ranks = request.world_size if request.world_size > 1 else (config.stages or 1) * (config.replicas or 1)
     stages, replicas = choose_grid(ranks, config.stages, config.replicas)

@@ -68,7 +68,8 @@ def tolerance(job):
     if job["api"] == "protect" and job["resume"] != "other layout":
         return 0
     has_16_bits = job["precision"] in ("autocast", "bfloat16", "masters") or job["optimizer"] == "Muon and AdamW"
-    is_sliced = any(layout_of(part)["tensor_parallel"] > 1 for part in (job, resumed(job)))
+    layouts = map(layout_of, (job, resumed(job)))
+    is_sliced = any(layout["tensor_parallel"] > 1 or "expert_slices" in layout for layout in layouts)
     rounds_differently = is_sliced or job["hook"] == "clipping" or job["tied"] != "none" or job["api"] == "protect"
     return 0.1 if has_16_bits and rounds_differently else 1e-3
 

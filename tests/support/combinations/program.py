@@ -14,6 +14,7 @@ from .table import STEPS, THIRD_PARTY
 
 WIDTH = 16
 TOKENS = 23
+EXPERTS = 4
 MICROBATCH = 16
 CLIP_NORM = 0.05
 LOSS_SCALE = 1024.0
@@ -29,26 +30,52 @@ class Mlp(nn.Module):
         return self.down(self.up(hidden).tanh())
 
 
+class Experts(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.num_experts = EXPERTS
+        self.weight = nn.Parameter(torch.randn(EXPERTS, WIDTH, WIDTH) / 4)
+        self.bias = nn.Parameter(torch.zeros(EXPERTS, WIDTH))
+
+    def forward(self, hidden, chosen, scores):
+        outputs = (hidden @ self.weight + self.bias[:, None]).tanh()
+        return (outputs[chosen, torch.arange(len(hidden))[:, None]] * scores[..., None]).sum(1)
+
+
+class Mixture(nn.Module):
+    """Positions choose the experts, because rounding could flip a learned choice. The last expert gets no token."""
+
+    def __init__(self):
+        super().__init__()
+        self.router = nn.Linear(WIDTH, EXPERTS)
+        self.experts = Experts()
+
+    def forward(self, hidden):
+        chosen = torch.arange(2 * len(hidden)).view(-1, 2) % (EXPERTS - 1)
+        return hidden + self.experts(hidden, chosen, self.router(hidden).softmax(-1).gather(1, chosen))
+
+
 class Block(nn.Module):
-    def __init__(self, buffers):
+    def __init__(self, buffers, experts):
         super().__init__()
         self.norm = nn.BatchNorm1d(WIDTH) if buffers == "batch norm" else nn.LayerNorm(WIDTH)
         self.mix = nn.Linear(WIDTH, WIDTH)
         self.mlp = Mlp()
+        self.mixture = Mixture() if experts else nn.Identity()
         self.register_buffer("gain", torch.rand(WIDTH) + 0.5 if buffers == "constant" else None)
         self.register_buffer("shift", torch.arange(WIDTH) / WIDTH if buffers == "constant" else None, persistent=False)
 
     def forward(self, hidden):
         mixed = self.mix(self.norm(hidden))
-        return hidden + self.mlp(mixed if self.gain is None else mixed * self.gain + self.shift)
+        return self.mixture(hidden) + self.mlp(mixed if self.gain is None else mixed * self.gain + self.shift)
 
 
 class Model(nn.Module):
-    def __init__(self, buffers):
+    def __init__(self, buffers, experts):
         super().__init__()
         self.embedding = nn.Embedding(TOKENS, WIDTH)
         nn.init.normal_(self.embedding.weight, std=0.3)
-        self.blocks = nn.ModuleList(Block(buffers) for _ in range(3))
+        self.blocks = nn.ModuleList(Block(buffers, experts) for _ in range(3))
         self.head = nn.Linear(WIDTH, TOKENS, bias=False)
 
     def forward(self, tokens):
@@ -87,7 +114,7 @@ def _wrapped(block, wrapper):
 
 def model_of(job):
     torch.manual_seed(0)
-    model = Model(job["buffers"])
+    model = Model(job["buffers"], job["experts"])
     if job["tied"] == "head":
         model.head.weight = model.embedding.weight
     if job["tied"] == "across blocks":

@@ -22,6 +22,8 @@ LAYOUTS = {
         "stages, zero1": {"stages": 2, "replicas": 2, "zero": 1},
         "stages, tensor": {"stages": 2, "tensor_parallel": 2},
         "tensor, zero3": {"replicas": 2, "zero": 3, "tensor_parallel": 2},
+        "experts, zero2": {"replicas": 2, "zero": 2, "expert_slices": 4},
+        "experts, zero3": {"replicas": 2, "zero": 3, "expert_slices": 2},
     },
     "protect": {
         "one rank": {},
@@ -38,6 +40,7 @@ DIMENSIONS = {
     "tied": ["none", "head", "across blocks"],
     "frozen": ["none", "embedding", "block"],
     "buffers": ["none", "constant", "batch norm"],
+    "experts": [False, True],
     "lora": [False, True],
     "precision": ["float32", "autocast", "bfloat16", "masters", "loss scale"],
     "optimizer": ["SGD", "AdamW", "groups by fan-in", "Adafactor", "Muon and AdamW"],
@@ -52,14 +55,15 @@ THIRD_PARTY = {
     "Adan with clipping": ["one rank", "replicas"],
     "AdaGC": ["one rank", "replicas"],
     "Lookahead": ["one rank", "replicas", "stages", "interleaved", "zero1", "zero2", "stages, zero1"],
-    "SOAP": [name for name in LAYOUTS["trainer"] if "tensor" not in name],
+    "SOAP": [name for name in LAYOUTS["trainer"] if "tensor" not in name and "experts" not in name],
 }
 """Further optimizers of a Trainer, from pytorch-optimizer, and their layouts. The others refuse the first three."""
 RULES = {
     ("layout", "optimizer"): lambda job: job["layout"] in THIRD_PARTY.get(job["optimizer"], [job["layout"]]),
-    # SOAP amplifies the last bit of a gradient, which ties, clipping and tensor slices round differently.
+    # SOAP amplifies the last bit of a gradient, which ties, clipping and slices round differently.
     ("optimizer", "tied"): lambda job: job["optimizer"] != "SOAP" or job["tied"] == "none",
     ("optimizer", "hook"): lambda job: job["optimizer"] != "SOAP" or job["hook"] != "clipping",
+    ("layout", "experts"): lambda job: job["experts"] or "experts" not in job["layout"],
     ("end", "resume"): lambda job: job["end"] != "stop" or job["resume"] != "none",
     # A script has master weights only from FSDP2.
     ("api", "layout", "precision"): lambda job: (

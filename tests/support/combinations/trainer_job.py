@@ -32,6 +32,8 @@ options = layout_of(job) | PRECISIONS.get(job["precision"], {})
 if options["tensor_parallel"] > 1:
     mlp = next(name for name, _ in model.named_modules() if name.endswith("mlp")).replace("0", "*")
     options["tensor_plan"] = {f"{mlp}.up": "colwise", f"{mlp}.down": "rowwise"}
+if "expert_slices" in options:
+    options["tensor_plan"] = {name: "experts" for name, _ in model.named_modules() if name.endswith("experts")}
 trainer = holdfast.Trainer(
     model=model,
     optimizer=optimizer,

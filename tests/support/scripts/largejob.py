@@ -14,6 +14,7 @@ from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoi
 
 import holdfast
 
+from support import experts
 from support.pacing import report_no_timings
 from support.scripts.elastic import obey
 
@@ -23,6 +24,8 @@ WORDS = 1024
 def make_model(name, dropout=0.1):
     if "/" in name:
         return transformers.AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32, attention_dropout=dropout)
+    if name == "deepseek_v3":
+        return experts.add_counters(experts.make_model(name, vocab_size=WORDS, attention_dropout=dropout))
     sizes = {"vocab_size": WORDS, "hidden_size": 64, "num_hidden_layers": 2, "intermediate_size": 1024, "head_dim": 16}
     sizes |= {
         "num_attention_heads": 4,
@@ -89,9 +92,16 @@ def main():
         model = peft.get_peft_model(model, peft.LoraConfig(r=4, lora_dropout=0.1, target_modules="all-linear"))
     data = [{"input_ids": row, "labels": row} for row in make_rows()]
     config = {name: getattr(torch, one) if "float" in str(one) else one for name, one in arguments.config.items()}
+
+    def optimizer(parameters):
+        made = make_optimizer(parameters, arguments.muon)
+        if experts.routers_of(model):
+            made.register_step_post_hook(lambda *_: experts.balance(model))
+        return made
+
     trainer = holdfast.Trainer(
         model=model,
-        optimizer=lambda parameters: make_optimizer(parameters, arguments.muon),
+        optimizer=optimizer,
         data=data,
         validation=data,
         metrics=lambda output, target: {"largest": output.logits.max()},

@@ -5,6 +5,7 @@ All slices run in this process from a fixed seed, so the verdict is the same on 
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from functools import partial
 from typing import Any, Final
 
@@ -19,7 +20,7 @@ from ...parallel.tensor_group import TensorGroup
 from ..nested_tensors import SCALARS, replace_tensors, tensors_in
 from ..partial_forward import operation_name
 from ..tracing import left_unchanged, uncompiled
-from .dataflow import Example
+from .dataflow import Dataflow, Example
 from .forward import Forward, run_sliced
 from .plan import Region, parameters_in
 
@@ -28,6 +29,20 @@ _TOLERANCE: Final = 1e-3
 _TOLERANCE_16_BIT: Final = 5e-2
 _HINT: Final = "the slices must divide its (key-value) heads, and its forward must take their number from the tensors"
 _EXPERTS_HINT: Final = "its forward must take the tokens, the experts that each chose, and their weights"
+
+
+def refuse_different(
+    regions: Iterable[Region], dataflow: Dataflow, slices: int, device: torch.device, autocast: torch.dtype | None
+) -> None:
+    """Give a problem to each region that was not traced, or whose sliced form differs. Consumes the examples."""
+    for region in {*regions} - dataflow.called:
+        region.refuse("the first microbatch does not reach it")
+    for example in dataflow.examples.values():
+        alike = [region for region in example.regions if region.problem is None]
+        if alike and (why := difference(alike[0], example, slices, device, autocast)):
+            for region in alike:
+                region.refuse(why)
+    dataflow.examples.clear()
 
 
 def difference(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import sys
 from collections.abc import Mapping
 from contextlib import AbstractContextManager
@@ -16,10 +15,10 @@ from holdfast.proto.log import terminal
 from ...parallel.tensor_group import TensorGroup
 from ...parameters.slicing import ALIGNMENT, Slicing
 from ..traced_layout import ModelParts
-from .comparison import difference
+from .comparison import refuse_different
 from .dataflow import Dataflow
 from .forward import replaced, run_sliced, wrapping
-from .plan import Region, find_regions
+from .plan import Region, find_regions, problems_of
 
 
 class SlicedModel:
@@ -38,15 +37,8 @@ class SlicedModel:
 
     def decide(self, autocast: torch.dtype | None) -> None:
         """Retain the regions that pass all checks. Raises ConfigError if none does, or if a user's region fails."""
-        for region in {*self.regions} - self.dataflow.called:
-            region.refuse("the first microbatch does not reach it")
-        slicings = {region: self._divide(region) for region in self.regions if region.problem is None}
-        for example in self.dataflow.examples.values():
-            alike = [region for region in example.regions if region.problem is None]
-            if alike and (why := difference(alike[0], example, self._group.slices, self._device, autocast)):
-                for region in alike:
-                    region.refuse(why)
-        self.dataflow.examples.clear()
+        slicings = {region: self._divide(region) for region in self.dataflow.called if region.problem is None}
+        refuse_different(self.regions, self.dataflow, self._group.slices, self._device, autocast)
         refused = [region for region in self.regions if region.problem is not None]
         self.regions = [region for region in self.regions if region.problem is None]
         self._report(refused)
@@ -70,13 +62,7 @@ class SlicedModel:
         cannot = f"cannot divide {type(self._parts.model).__name__} into {self._group.slices} tensor-parallel slices"
         for region in refused if self._given else ():
             raise ConfigError(f"{cannot}: tensor_plan entry {region.entry!r} fails for {region.path}: {region.problem}")
-        paths: dict[tuple[str, str | None], list[str]] = {}
-        for region in refused:
-            paths.setdefault((re.sub(r"\.\d+\b", ".*", region.path), region.problem), []).append(region.path)
-        reasons = "; ".join(
-            f"{found[0] if len(found) == 1 else f'{len(found)} of {pattern}'}: {why}"
-            for (pattern, why), found in paths.items()
-        )
+        reasons = problems_of(refused)
         if not self.regions:
             none = "no plan names experts, or colwise and rowwise layers, in its blocks"
             raise ConfigError(f"{cannot}: {reasons or none}; pass a tensor_plan, or use stages or zero=3 instead")

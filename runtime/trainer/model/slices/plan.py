@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -54,6 +54,18 @@ class Region:
     def refuse(self, why: str) -> None:
         """Record a problem, unless there is an earlier one."""
         self.problem = self.problem or why
+
+
+def problems_of(regions: Iterable[Region]) -> str:
+    """List why regions cannot be sliced, with those of equal blocks together. Empty if all can."""
+    paths: dict[tuple[str, str], list[str]] = {}
+    for region in regions:
+        if region.problem is not None:
+            paths.setdefault((re.sub(r"\.\d+\b", ".*", region.path), region.problem), []).append(region.path)
+    return "; ".join(
+        f"{found[0] if len(found) == 1 else f'{len(found)} of {pattern}'}: {why}"
+        for (pattern, why), found in paths.items()
+    )
 
 
 def parameters_in(module: nn.Module) -> dict[Place, torch.Tensor]:

@@ -8,7 +8,7 @@ import torch
 
 from holdfast.launcher.cli import main
 from holdfast.launcher.cli.model_shape import read_shape, shape_of
-from holdfast.proto.planning.memory import Layout, ModelShape, Part, Training, footprints
+from holdfast.proto.planning.memory import Layout, ModelShape, Part, Training, footprints, layouts
 from holdfast.proto.planning.overhead import overhead
 from holdfast.runtime.trainer.parallel.grad_buckets import Bucket
 
@@ -26,6 +26,7 @@ MOE = LLAMA | {"model_type": "qwen3_moe", "num_experts": 4, "num_experts_per_tok
         (LLAMA, Layout(2, 1, 2, 1), True),
         (LLAMA, Layout(1, 4, 1, 0), False),  # Four slices do not divide the key-value heads.
         (MOE, Layout(1, 2, 2, 3), False),
+        (MOE, Layout(1, 1, 4, 2, expert_slices=4), True),
     ],
 )
 def test_the_estimated_state_is_that_of_an_engine(settings, layout, mixed):
@@ -40,7 +41,7 @@ def test_the_estimated_state_is_that_of_an_engine(settings, layout, mixed):
     data = [{"input_ids": words, "labels": words} for words in torch.arange(32).view(4, 8)]
     arguments = asdict(layout) | ({"dtype": torch.bfloat16, "master_weights": True} if mixed else {})
     job = ThreadedJob(
-        4, "exact", model=model, data=data, optimizer=torch.optim.AdamW, microbatches=2, microbatch_size=1, **arguments
+        4, "exact", model=model, data=data, optimizer=torch.optim.AdamW, microbatches=4, microbatch_size=1, **arguments
     )
     job.train(1)
     for stage, estimate in enumerate(stages):  # Shards of such small weights are uneven, so compare their sum.
@@ -104,6 +105,16 @@ def test_deep_pipelines_and_slices_across_hosts_are_slow():
     assert cost(1, 1, 8, 3).network_bytes == 0
     # In each round, half of the model leaves a host once as gradients and twice as weights.
     assert 8 * cost(1, 1, 16, 3).network_bytes == 8 * 3 * (64 << 29)
+
+
+def test_expert_slices_send_tokens_instead_of_weights():
+    weights = 128 * 3 * 4096 * 1536
+    model = ModelShape([[Part(0)], [Part(weights, width=128, choices=8)]], 0, 4096, 1)
+    training = Training(4096, 2, 2, microbatches=16)
+    routed = [layout for layout in layouts(model, training, 16) if layout.expert_slices]
+    assert routed == [Layout(1, 1, 16, 2, 16), Layout(1, 1, 16, 3, 16)]
+    sent = [overhead(model, training, layout, 1).network_bytes for layout in (routed[1], Layout(1, 1, 16, 3))]
+    assert sent == [4 * 4096 * 8 * 4096 * 2 * 15 / 16, 3 * weights * 2 * 15 / 16]
 
 
 def test_a_key_that_the_model_ignores_is_named(tmp_path, capsys):
