@@ -47,8 +47,8 @@ def compare_steps(script: Sequence[object], rounds: int, env: dict[str, str]) ->
         for side in ("experts", "zero3", "transformers"):
             is_ours = side != "transformers"
             launcher = (*HOLDFAST_RUN, "--snapshots", "off") if is_ours else (*TORCHRUN, "--standalone")
-            command = job_command(SCRIPT, side, *script, ranks=RANKS, launcher=launcher)
-            jobs[side] = stack.enter_context(contextlib.closing(Job(command, 1 if is_ours else RANKS, env=env)))
+            command = job_command(SCRIPT, side, *script, "--gated", RANKS, ranks=RANKS, launcher=launcher)
+            jobs[side] = stack.enter_context(contextlib.closing(Job(command, RANKS, env=env)))
             jobs[side].advance(3)
         turns = [{side: jobs[side].run(1) for side in chance.sample([*jobs], 3)} for _ in range(rounds * TURNS)]
         losses = {side: job.losses()[-1] for side, job in jobs.items()}
@@ -100,7 +100,7 @@ def _later_step_s(job: Job) -> float:
 def compare_pauses(script: Sequence[object], rounds: int, env: dict[str, str], folder: Path) -> dict[str, Any]:
     """Return the pauses of both directions, and their ratios to the restart of the same round."""
     checkpoint = folder / "checkpoint"
-    saving = job_command(SCRIPT, "experts", *script, "--save", ranks=RANKS, options=("--checkpoint-dir", checkpoint))
+    saving = job_command(SCRIPT, "experts", *script, "--gated=0", ranks=RANKS, options=("--checkpoint-dir", checkpoint))
     subprocess.run(saving, cwd=folder, check=True, capture_output=True, timeout=DEADLINE_S)
     options = ("--min-ranks", 1, "--events", "events.jsonl")
     command = job_command(SCRIPT, "experts", *script, ranks=RANKS, options=options)

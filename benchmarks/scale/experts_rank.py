@@ -43,9 +43,9 @@ def with_trainer(arguments: argparse.Namespace, rows: torch.Tensor) -> None:
         shuffle=False,
         **LAYOUTS[arguments.side],
     )
-    gate = Gate() if trainer.rank == 0 and not arguments.save else None  # The others wait for it in the step.
+    gate = Gate() if trainer.rank < arguments.gated else None
     loss = None
-    for done, step in enumerate(trainer.steps(until=2 if arguments.save else 10**5)):
+    for done, step in enumerate(trainer.steps(until=10**5 if arguments.gated else 2)):
         if gate is not None and not gate.wait(done, loss, coordinator=os.environ["HOLDFAST_COORDINATOR"]):
             break
         loss = step.run().loss
@@ -76,7 +76,7 @@ def main() -> None:
     parser.add_argument("side", choices=[*LAYOUTS, "transformers"])
     parser.add_argument("--model", required=True)
     parser.add_argument("--tokens", type=int, required=True)
-    parser.add_argument("--save", action="store_true", help="only train two steps, for a checkpoint")
+    parser.add_argument("--gated", type=int, default=1, help="ranks that wait for their turn; 0 trains two steps")
     arguments = parser.parse_args()
     rows = torch.randint(WORDS, (1024, arguments.tokens), generator=torch.Generator().manual_seed(0))
     (with_transformers if arguments.side == "transformers" else with_trainer)(arguments, rows)

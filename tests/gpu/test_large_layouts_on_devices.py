@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from support import warm
-from support.large_jobs import EXPERTS, LAYOUTS, RESIZED_STEPS, SLICES, assert_same, kills, lost, resize_with_kills, run
+from support.large_jobs import LAYOUTS, RESIZED_STEPS, SLICES, assert_same, kills, lost, resize_with_kills, run
 
 pytestmark = pytest.mark.slow("jobs of four ranks with several failures")
 LONG = [pytest.param(layout, marks=pytest.mark.long) for layout in ("TP2xPP2", "TP2xZeRO1", "TP4")]
@@ -29,5 +29,6 @@ def test_a_kill_inside_each_kind_of_collective(layout, alone, tmp_path):
 @pytest.mark.usefixtures("alone")
 def test_experts_move_through_kills(tmp_path):
     arguments = ("--model", "deepseek_v3", "--steps", str(RESIZED_STEPS))
-    ended = resize_with_kills(tmp_path / "resized", EXPERTS | {"zero": 3}, *arguments)
-    assert_same(ended, run(tmp_path / "alone", 1, EXPERTS, *arguments))
+    config = {"expert_slices": 4}
+    ended = resize_with_kills(tmp_path / "resized", config | {"zero": 3}, *arguments)
+    assert_same(ended, run(tmp_path / "alone", 1, config, *arguments))

@@ -12,7 +12,7 @@ from statistics import median
 from typing import Final
 
 from ..config import TrainerConfig
-from .diagnosis import HUGE
+from ..pipeline.evidence import HUGE
 
 WINDOW: Final = 32
 """A step is compared with the median of this many earlier steps."""

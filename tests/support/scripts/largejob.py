@@ -19,13 +19,16 @@ from support.pacing import report_no_timings
 from support.scripts.elastic import obey
 
 WORDS = 1024
+ON_MOCK_GPUS = {"experts_implementation": "eager", "num_hidden_layers": 1, "first_k_dense_replace": 0}
+"""The mocks are slow, and lack the kernels of the default experts."""
 
 
 def make_model(name, dropout=0.1):
     if "/" in name:
         return transformers.AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32, attention_dropout=dropout)
     if name == "deepseek_v3":
-        return experts.add_counters(experts.make_model(name, vocab_size=WORDS, attention_dropout=dropout))
+        changes = ON_MOCK_GPUS if torch.cuda.is_available() else {}
+        return experts.add_counters(experts.make_model(name, vocab_size=WORDS, attention_dropout=dropout, **changes))
     sizes = {"vocab_size": WORDS, "hidden_size": 64, "num_hidden_layers": 2, "intermediate_size": 1024, "head_dim": 16}
     sizes |= {
         "num_attention_heads": 4,

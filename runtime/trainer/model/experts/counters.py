@@ -90,8 +90,9 @@ class Counters:
         if not self._has_warned and len(ranks) > 1 and running.group.rank == ranks[0]:
             self._has_warned = True
             terminal.warning(
-                "%s, so results may depend on the number of ranks. To balance a router, count its tokens with += in "
-                "an integer buffer, from a hook that is registered before the Trainer is created",
+                "%s, so results may depend on the number of ranks. To balance a router, count its tokens with "
+                "`buffer += counts` in an integer buffer that no forward pass reads, from a hook that is registered "
+                "before the Trainer is created",
                 what,
             )
 

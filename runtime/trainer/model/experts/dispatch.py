@@ -23,7 +23,8 @@ from ....base.device import rng
 from ....base.rank.layer_timer import LayerTimer
 from ...parallel.collectives import InPass
 from ...parallel.layer_walk import LayerWalk
-from ..partial_forward import checkpoint_region
+from ..nested_tensors import SCALARS
+from ..partial_forward import checkpoint_region, version
 from ..slices.forward import Forward, replaced, wrapping
 from .exchange import BySlice, TokenExchange
 from .model import RoutedModel
@@ -64,6 +65,8 @@ class Dispatcher:
         self._timer = timer
         self._layers = {module.layer for module in model.modules}
         self._routes: dict[int, _Route] = {}
+        self._counters = {*model.counters.tensors().values()}
+        self._attributes = [self._attributes_of(index) for index in range(len(model.modules))]
 
     @contextmanager
     def active(self) -> Iterator[None]:
@@ -98,6 +101,7 @@ class Dispatcher:
         tokens, chosen, scores = *args, *kwargs.values()
         module = self._model.modules[index]
         self._reach(index)
+        self._check_attributes(index)
         # The weights are inputs so that the node exists if nothing else is trained. They are only placeholders.
         weights = [*module.trained_common(), *(getattr(*place) for place in module.routed)]
         has_backward = torch.is_grad_enabled() and any(tensor.requires_grad for tensor in (tokens, scores, *weights))
@@ -121,6 +125,25 @@ class Dispatcher:
             pairs = order.split([sum(counts.values()) for counts in slices.values()])
             route = _Route(request, dict(zip(slices, pairs, strict=True)), order.argsort().view(chosen.shape))
         return _Experts.apply(self, route, tokens, scores, *weights)  # type: ignore[no-untyped-call]
+
+    def _attributes_of(self, index: int) -> set[tuple[Any, ...]]:
+        """The name and value of each scalar in a module, and the name, identity and version of each tensor."""
+        region = self._model.modules[index].region
+        found: set[tuple[Any, ...]] = set()
+        for path, part in region.module.named_modules(prefix=region.path):
+            for key, value in (vars(part) | part._buffers).items():
+                if isinstance(value, SCALARS):
+                    found.add((f"{path}.{key}", value))
+                elif isinstance(value, torch.Tensor) and value not in self._counters:
+                    found.add((f"{path}.{key}", id(value), version(value), value))
+        return found
+
+    def _check_attributes(self, index: int) -> None:
+        for name, *_ in self._attributes_of(index) - self._attributes[index]:
+            raise ConfigError(
+                f"the forward pass changes {name}, which the experts on other ranks would not see: keep the value in "
+                "another module, or train without expert_slices"
+            )
 
     def _reach(self, index: int) -> None:
         module = self._model.modules[index]

@@ -119,7 +119,10 @@ class ExpertOwner:
         assert self._collect is not None
         graph = self._graphs.pop((request.forward_exchange, request.microbatch, number))
         leaves = [*graph.inputs, *graph.weights.values()]
-        gradients = torch.autograd.grad([graph.output], leaves, inputs, materialize_grads=True)
+        if graph.output.requires_grad:
+            gradients = torch.autograd.grad([graph.output], leaves, inputs, materialize_grads=True)
+        else:  # The module has skipped all rows, because they chose no expert.
+            gradients = tuple(map(torch.zeros_like, leaves))
         results = [gradient.contiguous() for gradient in gradients[: len(graph.inputs)]]
         own = gradients[len(graph.inputs) :]
         self._observe(request, number, inputs, results, own)

@@ -97,9 +97,12 @@ class _Trial:
         self.ran_unsliced = True
         sliced = partial(run_sliced, region, TensorGroup(slices=slices), device, region.module.forward)
         tolerance = _TOLERANCE if self._dtype.itemsize > 2 else _TOLERANCE_16_BIT
-        for one, other in zip(expected, self._results(sliced, arguments), strict=True):
-            if one.shape != other.shape or not ((one - other).norm() <= tolerance * one.norm()).cpu():
-                return "the sum of its slices differs from its own result"
+        if not _close(expected, self._results(sliced, arguments), tolerance):
+            return "the sum of its slices differs from its own result"
+        if not region.colwise:
+            skewed = replace_tensors(arguments, _same_choices, in_place=False)
+            if not _close(self._results(region.module.forward, skewed), self._results(sliced, skewed), tolerance):
+                return "its slices differ from it when all tokens choose the same experts, as with a capacity limit"
         return None
 
     def _weight(self, like: torch.Tensor, dim: int | None) -> torch.Tensor:
@@ -144,6 +147,17 @@ class _Trial:
                 if isinstance(value, (torch.Tensor, *SCALARS)):
                     found[id(module), key] = value.clone() if isinstance(value, torch.Tensor) else value
         return found
+
+
+def _same_choices(tensor: torch.Tensor) -> torch.Tensor:
+    return tensor if tensor.is_floating_point() else torch.arange(tensor.shape[-1]).repeat(len(tensor), 1).to(tensor)
+
+
+def _close(expected: list[torch.Tensor], found: list[torch.Tensor], tolerance: float) -> bool:
+    return all(
+        one.shape == other.shape and ((one - other).norm() <= tolerance * one.norm()).cpu()
+        for one, other in zip(expected, found, strict=True)
+    )
 
 
 def _same(one: Any, other: Any) -> bool:

@@ -41,21 +41,42 @@ class Experts(nn.Module):
         return (outputs[chosen, torch.arange(len(tokens))[:, None]] * scores[..., None]).sum(1)
 
 
+class Limited(Experts):
+    def forward(self, tokens, chosen, scores):
+        places = (chosen[..., None] == torch.arange(self.num_experts)).flatten(0, 1)
+        queue = places.cumsum(0)[places].view_as(chosen)
+        return super().forward(tokens, chosen, scores * (queue <= 1.9 * chosen.numel() / self.num_experts))
+
+
+class Optional(Experts):
+    """The index after the last expert stands for none."""
+
+    def forward(self, tokens, chosen, scores):
+        exists = chosen < self.num_experts
+        return super().forward(tokens, chosen * exists, scores * exists) if exists.any() else torch.zeros_like(tokens)
+
+
 class Block(nn.Module):
     def __init__(self, habit, inner):
         super().__init__()
         self.habit = habit
-        self.router = nn.Linear(WIDTH, 4)
-        self.experts = nn.ModuleList(Experts(inner) for _ in range(2))
+        # One router would be cast once or twice, as other threads clear autocast's cache.
+        self.routers = nn.ModuleList(nn.Linear(WIDTH, 4) for _ in range(2))
+        kind = {"capacity": Limited, "no expert": Optional}.get(habit, Experts)
+        self.experts = nn.ModuleList(kind(inner) for _ in range(2))
 
-    def mix(self, module, hidden):
-        shares = self.router(hidden).softmax(-1)
+    def mix(self, index, hidden):
+        shares = self.routers[index](hidden).softmax(-1)
         scores, chosen = (shares[:, :2] if self.habit == "same experts" else shares).topk(2)
-        return module(hidden, chosen, scores)
+        if self.habit == "no expert":
+            chosen = chosen + (chosen == 3)
+        if self.habit == "attribute":
+            self.experts[index].scale = hidden.std()
+        return self.experts[index](hidden, chosen, scores)
 
     def forward(self, hidden, words):
         for index in (1, 0):
-            mix = partial(self.mix, self.experts[index])
+            mix = partial(self.mix, index)
             is_odd = bool(words[index] % 2)
             if is_odd and self.habit == "skips":
                 continue
@@ -166,9 +187,19 @@ def test_five_microbatches_on_three_ranks_match_a_plain_loop(name, form, zero, s
 
 @pytest.mark.parametrize(
     "habit",
-    ["same experts", "skips", "no tokens", "detaches", "recomputes", "selective", "frozen experts", "only experts"],
+    [
+        "same experts",
+        "skips",
+        "no tokens",
+        "no expert",
+        "detaches",
+        "recomputes",
+        "selective",
+        "frozen experts",
+        "only experts",
+    ],
 )
-@pytest.mark.parametrize("zero", [2, 3])
+@pytest.mark.parametrize("zero", [pytest.param(2, marks=pytest.mark.long), 3])
 def test_microbatches_that_use_the_experts_differently_match_a_plain_loop_and_one_rank(habit, zero):
     job = job_of(3, Model(habit), zero=zero)
     assert_like_a_plain_loop(job, 2)
@@ -291,6 +322,7 @@ def test_a_nan_that_the_experts_compute_on_every_device_is_blamed_on_the_data():
         ({"mode": "neighbours"}, "incompatible with expert_slices"),
         ({"tensor_plan": None}, "no ep_plan names its experts"),
         ({"habit": "twice"}, "calls it several times"),
+        ({"habit": "capacity"}, "as with a capacity limit"),
     ],
 )
 def test_an_unsupported_combination_is_refused_at_the_start(arguments, message):
@@ -303,10 +335,12 @@ def test_an_unsupported_combination_is_refused_at_the_start(arguments, message):
 def test_what_would_change_the_sums_later_is_refused():
     with pytest.raises(ConfigError, match="more often or in another order"):
         job_of(2, Model("twice later")).train(1)
+    with pytest.raises(ConfigError, match=r"changes blocks\.0\.experts\.1\.scale"):
+        job_of(1, Model("attribute")).train(1)
     job = job_of(1, Model())
     job.engines[0].model.module.blocks[0].experts[0].up.register_hook(torch.zeros_like)
     with pytest.raises(ConfigError, match="up has a gradient hook"):
-        job.train(1)
+        job.engines[0].adjustments.record_for(1)
 
 
 def test_the_remainder_of_the_slices_goes_to_other_ranks_in_each_layer():
