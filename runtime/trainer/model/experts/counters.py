@@ -30,6 +30,7 @@ class Counters:
         self._candidates = {
             id(value): (path, key, value)
             for path, module in parts.modules.items()
+            if not hasattr(module, "track_running_stats")  # A batch norm counts for its own replica's statistics.
             for key, value in (vars(module) | module._buffers).items()
             if isinstance(value, torch.Tensor) and not (value.requires_grad or value.is_complex())
         }

@@ -168,7 +168,7 @@ def _add_linear(region: Region, layer: nn.Module, dim: int) -> None:
 
 def _add_experts(region: Region) -> None:
     count = vars(region.module).get("num_experts")
-    if count is None and hasattr(region.module, "base_layer"):
+    if hasattr(region.module, "base_layer"):
         return region.refuse("its experts have an adapter")
     if {weight.shape[:1] for weight in region.module.parameters(recurse=False)} != {(count,)}:
         return region.refuse("the first dim of its parameters is not its attribute num_experts")
