@@ -20,6 +20,8 @@ from .universal.model import Checkpoint
 
 BY_RANK: Final = "by_rank"
 """The key of the topic "trainer" that marks a checkpoint of such parts."""
+REPLICA: Final = ".replica"
+"""Stands between the name of a state and the number of the replica whose own copy it is."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +36,7 @@ class ModelPart:
     opaque: bool
     """Whether some tensors are a framework's own form of the weights, such as FSDP1's flat shards."""
     is_complete: bool
-    """Whether all ranks share a device mesh or all trained parameters. Other tensors are then replicas in any case."""
+    """Whether all ranks share a device mesh or all trained parameters. Untrained tensors then count as replicas."""
 
     @staticmethod
     def of(metadata: SnapshotMetadata) -> ModelPart | None:
@@ -71,13 +73,36 @@ def different_parts(
     parts = {slot: part for slot, metadata in slots.items() if (part := ModelPart.of(metadata))}
     if len({part.layout for part in parts.values()}) > 1 or any(part.opaque for part in parts.values()):
         return parts
-    copies: dict[object, dict[str, tuple[int, ArenaEntry]]] = {}
+    compared = {}
     for slot, part in parts.items():
-        for one in (one for one in entries[slot] if one.state == "weight" and not part.is_complete):
+        # A mesh over all ranks says nothing about the experts beside it.
+        trained = {name for group in slots[slot].get("groups", ()) for name in group["names"]}
+        compared[slot] = [one for one in entries[slot] if one.name in trained or not part.is_complete]
+    return parts if differing_weight(slots, compared, digest) else {}
+
+
+def differing_weight(
+    slots: Mapping[int, SnapshotMetadata],
+    entries: Mapping[int, Iterable[ArenaEntry]],
+    digest: Callable[[int, ArenaEntry], bytes],
+) -> str | None:
+    """Return the name of a weight whose owners have different values for the same elements."""
+    copies: dict[tuple[str, int, int, object], dict[str, tuple[int, ArenaEntry]]] = {}
+    for slot, metadata in slots.items():
+        if (part := ModelPart.of(metadata)) is None:
+            continue
+        for one in (one for one in entries[slot] if one.state == "weight"):
             by_owner = copies.setdefault((one.name, one.start, one.stop, one.selection), {})
             by_owner.setdefault(part.stored(one.name), (slot, one))
-    repeated = (by_owner.values() for by_owner in copies.values() if len(by_owner) > 1)
-    return parts if any(len({digest(*one) for one in found}) > 1 for found in repeated) else {}
+    for (name, *_), by_owner in copies.items():
+        if len(by_owner) > 1 and len({digest(*one) for one in by_owner.values()}) > 1:
+            return name
+    return None
+
+
+def weights_by_replica(checkpoint: Checkpoint) -> list[str]:
+    """Return the weights of which some replica has stored a copy that differs from the model's."""
+    return sorted({name for name, state in checkpoint.states if state.startswith(f"weight{REPLICA}")})
 
 
 def same_part(slots: Mapping[int, SnapshotMetadata], own: SnapshotMetadata) -> list[int]:

@@ -28,7 +28,7 @@ from holdfast.proto.errors import SnapshotIncomplete
 from ..memory import metadata as blob
 from ..memory.digest import digest_of
 from ..memory.table import ArenaEntry
-from ..model_parts import BY_RANK, different_parts
+from ..model_parts import BY_RANK, REPLICA, different_parts
 from ..scheduler_state import scheduler_for
 from ..snapshot_metadata import MASTER, Origin, SnapshotMetadata, is_from_trainer
 from ..universal.hyperparameters import Small, spelt
@@ -146,14 +146,13 @@ def _share(taken: Taken | Description) -> Share:
 
 # ---- tensors ------------------------------------------------------------------------------------------------
 
-_REPLICA: Final = ".replica"
 _Holders = list[tuple[Taken | Description, ArenaEntry]]
 Held = dict[tuple[str, str], _Holders]
 
 
 def of_replica(state: str, replica: int) -> str:
     """Return the name of a replica's own copy of a state, such as batch statistics or a local expert's weights."""
-    return f"{state}{_REPLICA}{replica}"
+    return f"{state}{REPLICA}{replica}"
 
 
 def _place(entry: ArenaEntry) -> object:
@@ -246,7 +245,7 @@ def _role(name: str, state: str, trained: set[str], masters: bool) -> Role:
         return "param" if name in trained else "frozen"
     if state == MASTER and masters:
         return "param"
-    return "opaque" if _REPLICA in state else "optim"
+    return "opaque" if REPLICA in state else "optim"
 
 
 def _extra_parts(shares: Sequence[Share]) -> Iterator[Part]:

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from ...dtypes import ITEM_BYTES
-from ...model_parts import BY_RANK
+from ...model_parts import BY_RANK, weights_by_replica
 from ...remote.location import Location, Place
 from ..accounting import keeps_of, kept, left_out, strange, widened
 from ..disk import free_bytes, refuse_existing
@@ -83,6 +83,8 @@ def estimate(checkpoint: Checkpoint, target: Path, wanted: Wanted, *, jobs: int,
     rounded = [f"{len(inexact)} tensors are rounded to {wanted.dtype}, such as {inexact[0]}"] if inexact else []
     odd = strange(checkpoint, weights_only=wanted.weights_only)
     gone += [line for line in strange(checkpoint) if line not in odd]
+    if wanted.kind != "holdfast" and (differing := weights_by_replica(checkpoint)):
+        gone.append(f"{differing[0]} differed between the ranks: the model gets only rank 0's weights")
     apart = []
     if wanted.kind != "holdfast" and checkpoint.topic("trainer").get(BY_RANK):
         apart = ["the ranks held different parts of a model, which are not assembled: the tensors are named rankN.NAME"]

@@ -28,7 +28,7 @@ from holdfast.ckpt.memory.client import BufferInfo, ManagerClient
 from holdfast.ckpt.memory.digest import RunningDigest, digest_of
 from holdfast.ckpt.memory.memfd import MappedBuffer
 from holdfast.ckpt.memory.table import HEADER_BYTES, ArenaEntry
-from holdfast.ckpt.model_parts import different_parts, other_layout, same_part
+from holdfast.ckpt.model_parts import different_parts, differing_weight, other_layout, same_part
 from holdfast.ckpt.parity.client import PARITY_SLOT
 from holdfast.ckpt.pieces import Piece
 from holdfast.ckpt.snapshot_metadata import SnapshotMetadata
@@ -237,10 +237,18 @@ def _of_same_model(buffers: Mapping[int, StoredKeeper], own: SnapshotMetadata) -
     if same := same_part(slots, own):
         return [buffers[slot] for slot in same]
     entries = {slot: buffer.table.entries for slot, buffer in buffers.items()}
-    if different_parts(slots, entries, lambda slot, entry: digest_of(buffers[slot].view(entry))):
+    ranks = slots[min(slots)]["origin"]["world_size"]
+
+    def digest(slot: int, entry: ArenaEntry) -> bytes:
+        return digest_of(buffers[slot].view(entry))
+
+    if different_parts(slots, entries, digest):
         for buffer in buffers.values():
             buffer.verify()  # Damage also makes replicas differ, and another source may then be used.
-        raise other_layout("the job's snapshots", slots[min(slots)]["origin"]["world_size"])
+        raise other_layout("the job's snapshots", ranks)
+    warns = own["origin"]["replica"] == 0 and own["origin"]["world_size"] != ranks
+    if warns and (name := differing_weight(slots, entries, digest)):
+        log.warning("%s differed between the %d ranks: all resume with one rank's weights", name, ranks)
     return list(buffers.values())
 
 

@@ -162,7 +162,9 @@ def _ddp_groups(found: Named) -> dict[int, list[int]]:
     for wrapper in found.replicated:
         ranks = sorted(dist.get_process_group_ranks(wrapper.process_group))
         named = wrapper.module.named_parameters()
-        groups |= {id(one): ranks for name, one in named if name not in wrapper.parameters_to_ignore}
+        # The reducer knows a parameter of the root module as ".name".
+        ignored = {name.removeprefix(".") for name in wrapper.parameters_to_ignore}
+        groups |= {id(one): ranks for name, one in named if name not in ignored}
     return groups
 
 

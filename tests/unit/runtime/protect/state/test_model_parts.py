@@ -136,3 +136,84 @@ def test_a_restarted_schedule_infers_its_shapes_without_changing_buffers() -> No
         assert model.num_batches_tracked == 2
     finally:
         dist.destroy_process_group()
+
+
+EXPERTS = ("ignored by DDP", "ignored by DDP's reducer", "ignored by FSDP2", "on a sub-mesh")
+
+
+@contextmanager
+def rank_with_expert(
+    kind: str, rank: int, value: float, *, ranks: int = 4, trained: bool = True
+) -> Iterator[ScriptState]:
+    """A rank whose dense layer spans all ranks. Its expert has the same name and shape everywhere."""
+    dist.init_process_group("fake", store=FakeStore(), rank=rank, world_size=ranks)
+    try:
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Linear(2, 4), nn.Linear(2, 4, bias=False).requires_grad_(trained))
+        expert = nn.init.constant_(model[1].weight, value)
+        if kind == "ignored by DDP's reducer":  # It puts a dot before the names of the root's own parameters.
+            model.weight = model.pop(1).weight
+        if "DDP" in kind:
+            model._ddp_params_and_buffers_to_ignore = ["1.weight", ".weight"]
+            model = DistributedDataParallel(model, init_sync=False)
+        else:
+            if kind == "on a sub-mesh":
+                axis = f"efsdp{rank}"
+                fully_shard(model[1], mesh=init_device_mesh("cpu", (ranks // 2, 2), mesh_dim_names=("ep", axis))[axis])
+            mesh = init_device_mesh("cpu", (ranks,), mesh_dim_names=(f"all{rank}",))
+            fully_shard(model, mesh=mesh, ignored_params={expert})
+        optimizer = torch.optim.AdamW(one for one in model.parameters() if one.requires_grad)
+        state = ScriptState({"model": model, "optimizer": optimizer}, rank=rank, world_size=ranks, device=CPU)
+        state.step = 1
+        yield state
+    finally:
+        dist.destroy_process_group()
+
+
+def save_experts(host: Host, folder: Path, kind: str, *, trained: bool = True) -> Path:
+    """Save two different experts on four ranks, and check that each rank gets its own back."""
+    expected = {}
+    for rank in range(4):
+        with rank_with_expert(kind, rank, rank // 2, trained=trained) as state:
+            Keeper(state, rank, 4, host.manager_socket).keep()
+            expected[rank] = values(state)
+    path = save(host.manager_socket, 1, 4, folder)
+    for restore in (Keeper.from_memory, Keeper.from_disk):
+        for rank in range(4):
+            with rank_with_expert(kind, rank, 9, trained=trained) as state:
+                restore(Keeper(state, rank, 4, host.manager_socket, folder), 1)
+                assert values(state) == expected[rank]
+    return path
+
+
+@pytest.mark.parametrize("kind", EXPERTS)
+def test_one_ranks_experts_never_stand_for_the_others(host: Host, tmp_path: Path, kind: str) -> None:
+    path = save_experts(host, tmp_path, kind)
+    assert main(["export", str(path), str(tmp_path / "model")]) == 7
+    for restore in (Keeper.from_memory, Keeper.from_disk):
+        with rank_with_expert(kind, 0, 9, ranks=2) as state, pytest.raises(ConfigError, match="held different parts"):
+            restore(Keeper(state, 0, 2, host.manager_socket, tmp_path), 1)
+
+
+@pytest.mark.parametrize("kind", EXPERTS)
+def test_experts_that_are_still_equal_are_snapshotted_by_each_rank(host: Host, tmp_path: Path, kind: str) -> None:
+    for rank in range(4):
+        with rank_with_expert(kind, rank, 1) as state:
+            assert state.peers() == state.replicas() == (rank,)
+            Keeper(state, rank, 4, host.manager_socket).keep()
+    assert main(["export", str(save(host.manager_socket, 1, 4, tmp_path)), str(tmp_path / "model")]) == 0
+
+
+@pytest.mark.parametrize("kind", EXPERTS)
+def test_frozen_weights_that_differ_are_dropped_only_with_a_warning(
+    host: Host, tmp_path: Path, kind: str, capsys: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture
+) -> None:
+    """They may be experts, or an average that only rank 0 updates."""
+    path = save_experts(host, tmp_path, kind, trained=False)
+    assert main(["export", str(path), str(tmp_path / "model")]) == 0
+    assert "weight differed between" in "".join(capsys.readouterr())
+    for restore in (Keeper.from_memory, Keeper.from_disk):
+        caplog.clear()
+        with rank_with_expert(kind, 0, 9, ranks=2, trained=False) as state:
+            restore(Keeper(state, 0, 2, host.manager_socket, tmp_path), 1)
+        assert "weight differed between the 4 ranks" in caplog.text
