@@ -1,4 +1,4 @@
-"""Recipes for `python -m torchtitan.train --module recipes --config NAME`: its debug Llama, reduced to two layers.
+"""Recipes for `python -m torchtitan.train --module recipes --config NAME`: its debug models, reduced to two layers.
 
 The mock GPUs have no FlashAttention, compiler or CUDA graphs, so a recipe chooses torch's attention and eager code.
 The data and the tokenizer are in the folder that TITAN_ASSETS names.
@@ -17,6 +17,7 @@ from torchtitan.components.data.text_datasets import TextProcessor
 from torchtitan.components.optim import EMA
 from torchtitan.config.parallelism import ParallelismConfig
 from torchtitan.models.common.attention import InnerAttention
+from torchtitan_recipes.tests.models.deepseek_v3 import deepseek_v3_debugmodel
 from torchtitan_recipes.tests.models.llama3 import llama3_debugmodel
 
 TOKENS = 16
@@ -45,13 +46,15 @@ class Attention(InnerAttention):
         return (torch.nn.functional.dropout(scores.softmax(-1), 0.1, self.training) @ value).transpose(0, 1)
 
 
-def recipe(**degrees):
+def recipe(model=llama3_debugmodel, **degrees):
     assets = Path(os.environ["TITAN_ASSETS"])
-    config = llama3_debugmodel(TOKENS, parallelism=ParallelismConfig(**degrees), attn_backend="flex")
+    config = model(TOKENS, parallelism=ParallelismConfig(**degrees), attn_backend="flex")
     config.model.layers = config.model.layers[:2]
     config.model.local_compile_regions = []
     for layer in config.model.layers:
-        layer.attention.inner_attention = Attention.Config()
+        inner = layer.attention.inner_attention  # Latent attention has one more level.
+        owner = inner if hasattr(inner, "inner_attention") else layer.attention
+        owner.inner_attention = Attention.Config()
     config.hf_assets_path = str(assets)
     files = {"data_files": [str(path) for path in sorted(assets.glob("*.jsonl"))]}
     source = HuggingFaceStreamingSource.Config(path="json", split="train", load_dataset_kwargs=files)
@@ -82,3 +85,8 @@ def hsdp():
 
 def pipeline():
     return recipe(pipeline_parallel_degree=2, num_pp_microbatches=2)
+
+
+def experts():
+    """DeepSeek-V3 has an expert bias, token counters and an auxiliary loss. Its first layer is dense."""
+    return recipe(deepseek_v3_debugmodel, expert_parallel_degree=2)

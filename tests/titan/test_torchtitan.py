@@ -1,6 +1,7 @@
 """Unmodified torchtitan under --protect, on mock GPUs, against itself under torchrun. Run `make test-torchtitan`."""
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -10,6 +11,8 @@ import pytest
 import torch
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 from torch.utils import _pytree as pytree
+
+from holdfast.ckpt.tensors import load
 
 from support import jobs, warm
 from support.gpus import gpus_of_host
@@ -101,3 +104,36 @@ def test_averages_and_an_interrupted_asynchronous_checkpoint_survive_a_kill(tmp_
         assert [(event["exact"], event["resume_step"] > 5) for event in job.events("recovery")] == [(True, True)]
         assert "Loading the checkpoint" not in job.output()
     assert differences(output, under_torchrun(tmp_path / "torchrun", "fsdp", 2)) == []
+
+
+def assert_same_experts(output, run, reference):
+    """Compare torchtitan's checkpoints, and the experts in Holdfast's last one, with those under torchrun."""
+    assert differences(output, reference) == []
+    expected = checkpoints(reference)
+    ours = load(run / f"step-{STEPS:08}")
+    assert ours["layers.1.feed_forward.expert_bias_E"].any()
+    assert {len(tensor) for name, tensor in ours.items() if "routed_experts" in name} == {8}
+    assert [name for name in ours if ours[name].numpy().tobytes() != expected[f"step-{STEPS}", f"[{name!r}]"]] == []
+
+
+def test_expert_parallelism_keeps_its_bits_through_a_kill_and_a_second_launch(tmp_path, assets):
+    output, gate, run = tmp_path / "out", assets / "wait-after", tmp_path / "run"
+    reference = under_torchrun(tmp_path / "torchrun", "experts", 2)
+    options = ("--nproc-per-node", "2", "--protect", "--drill", "--snapshot-every", "auto")
+    options += ("--checkpoint-dir", str(run), "--resume", "latest")
+    gate.write_text(str(output / "checkpoint" / "step-10"))
+    with LoopbackJob(tmp_path, 1) as job:
+        job.start(0, *options, "--faults", "rank=1,step=8", *command("experts", output), meet=False)
+        saved = output / "checkpoint" / "step-10" / ".metadata"
+        wait_for(lambda: saved.exists() or job.agents[0].poll() is not None, DEADLINE_S, "the checkpoint of step 10")
+        job.agents[0].terminate()
+        gate.unlink()
+        job.wait([0], DEADLINE_S)
+        assert [event["outcome"] for event in job.events("drill")] == ["passed"], job.output()[-6000:]
+        assert [event["rank"] for event in job.events("rank_lost")] == [1], job.output()[-6000:]
+        assert {event["exact"] for event in job.events("recovery")} == {True}, job.output()[-6000:]
+    launcher = [sys.executable, "-m", "holdfast.launcher.cli", "run", *options]
+    second = jobs.execute(tmp_path / "second", [*launcher, *command("experts", output)], deadline_s=DEADLINE_S)
+    assert second.code == 0, second.err[-6000:]
+    assert re.search("resuming from step (9|10|11):", second.err), second.err[-6000:]
+    assert_same_experts(output, run, reference)
