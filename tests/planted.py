@@ -127,7 +127,7 @@ digests: the last tensor of each file is not verified
     if s.digests and s.span.stop <= size] ─▶ if s.digests and s.span.stop < size]
 ZeRO-1: parameters and their gradients are sharded at different boundaries
     runtime/trainer/parallel/zero1.py ─▶ unit/runtime/trainer/parallel/test_zero1.py
-    , len(holders), layer) ─▶ , len(holders), 0)
+    keys], len(holders), layer) ─▶ keys], len(holders), 0)
 DeepSpeed reader: partitions are aligned to the number of ranks instead of twice that number
     ckpt/formats/deepspeed/zero.py ─▶ unit/ckpt/formats/test_deepspeed_partitions.py
     align = 2 * len(ranks) ─▶ align = len(ranks)

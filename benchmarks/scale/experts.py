@@ -85,12 +85,13 @@ def resize(job: Job, client: ControlClient, ranks: int) -> dict[str, float]:
     job.rest()
     first_s = job.run(1)
     first_step = job.step
-    pause_s = first_s - _later_step_s(job)
+    later_s = _later_step_s(job)
     (change,) = changes()[earlier:]
     if change["first_step"] != first_step:
         raise RuntimeError(f"the job was resized before step {change['first_step']}, not {first_step}")
     moved = sum(source["bytes"] for kind, source in change["sources"].items() if kind != "live")
-    return {"pause_s": pause_s, "switch_s": first_s - change["resume_ms"] / 1e3, "moved_mb": moved / 1e6}
+    first_s = max(first_s, change["total_ms"] / 1e3)  # The change may have begun before the step was released.
+    return {"pause_s": first_s - later_s, "switch_s": first_s - change["resume_ms"] / 1e3, "moved_mb": moved / 1e6}
 
 
 def _later_step_s(job: Job) -> float:

@@ -11,6 +11,7 @@ def pairs_in(jobs):
     return {pair for job in jobs for pair in itertools.combinations(job.items(), 2)}
 
 
+@pytest.mark.slow("builds the table of all pairs")
 @pytest.mark.parametrize("api", table.LAYOUTS)
 def test_the_jobs_cover_every_pair_that_can_occur(api):
     assert pairs_in(table.all_pairs(api, 0)) == pairs_in(table.at_random(api, seed) for seed in range(3000))

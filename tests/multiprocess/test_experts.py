@@ -66,7 +66,7 @@ def test_a_drilled_run_resumes_in_another_layout_and_is_exported_and_replayed(al
     ids=["auto", "meta", "mixed"],
 )
 def test_with_other_features(arguments, config, options, alone, tmp_path):
-    arguments += ("--model", "qwen3_moe")
+    arguments += ("--model", "qwen3_moe", "--steps", "9")  # A rank that restores alone cannot validate.
     faults = ["rank=2,step=4,at=combine-backward,kind=loop", "rank=1,step=7,at=backward,kind=nan"]
     ended = run(tmp_path, 3, EXPERTS | config, *arguments, "--die-after-the-loop", "0", options=options, faults=faults)
     assert lost(ended) == [2, 0]

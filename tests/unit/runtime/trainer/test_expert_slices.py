@@ -12,6 +12,7 @@ from torch.utils.data import default_collate
 from holdfast.benchmarks.testing.final_state import differences, put_together
 from holdfast.proto.errors import ConfigError, DeviceFault, JobFailed
 from holdfast.proto.log import terminal
+from holdfast.runtime.base.rank.layer_timer import LayerTimer
 from holdfast.runtime.trainer.api import _label
 from holdfast.runtime.trainer.model.experts.requests import Request, served_next
 from holdfast.runtime.trainer.parallel.zero1_ranges import shard_experts
@@ -353,3 +354,15 @@ def test_a_backward_pass_waits_for_recomputations_and_for_later_modules():
     requests = {rank: request(module=min(rank, 1), microbatch=5 - rank, forward_exchange=1) for rank in range(3)}
     assert [*served_next(requests)] == [2, 1]
     assert [*served_next(requests | {3: request(module=0, microbatch=6)})] == [3]
+
+
+def test_an_exchange_does_not_count_as_the_senders_time(monkeypatch):
+    timer = LayerTimer(torch.device("cpu"))
+    monkeypatch.setattr(timer, "now", iter([0.0, 5.0, 10.0, 11.0, 17.0, 18.0]).__next__)
+    with timer.paused():  # in a round without a microbatch
+        pass
+    began = timer.begin()
+    with timer.paused():
+        pass
+    timer.forward({1: 1.0}, began)
+    assert timer.seconds() == {1: 2.0}

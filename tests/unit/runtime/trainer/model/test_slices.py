@@ -9,6 +9,7 @@ from torch.nn import functional
 
 from holdfast.proto.errors import ConfigError, Fenced
 from holdfast.runtime.trainer.model.partial_forward import checkpoint_region
+from holdfast.runtime.trainer.model.slices import comparison
 from holdfast.runtime.trainer.model.slices import model as sliced_model
 from holdfast.runtime.trainer.parallel.tensor_group import TensorGroup
 
@@ -222,8 +223,8 @@ def test_attention_that_fills_a_cache_stays_replicated(capsys):
 
 
 def test_each_kind_of_region_is_compared_once_without_drawing_from_the_scripts_generator(monkeypatch):
-    compared, difference = [], sliced_model.difference
-    monkeypatch.setattr(sliced_model, "difference", lambda *given: compared.append(given[0].path) or difference(*given))
+    compared, difference = [], comparison.difference
+    monkeypatch.setattr(comparison, "difference", lambda *given: compared.append(given[0].path) or difference(*given))
     model, before = decoder("qwen3_moe"), torch.get_rng_state()
     hosted(model, TensorGroup(slices=2))
     assert compared == ["model.layers.0.self_attn", "model.layers.0.mlp.experts"]
