@@ -46,6 +46,7 @@ COMMANDS = (
     "transport --rounds 16",
     "erasure --codes 4,2 6,2",
     "shrink --rounds 1 --layer-ms 6",
+    "experts --rounds 2",
     "planner",
     "coordinator --ranks 1024 4096 --parity",
     "rebuild --rounds 25",
