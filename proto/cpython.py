@@ -1,7 +1,7 @@
-"""Reads two fields of CPython's objects, to see at the speed of memory whether a long list or its dicts have changed.
+"""Reads fields of CPython's objects, to see at the speed of memory whether those have changed.
 
-They are `ob_item` of a list, and `ma_version_tag` of a dict (PEP 509), which Python 3.14 no longer has. Without
-them, callers get the same answers more slowly.
+They are `ob_item` of a list, `ma_version_tag` of a dict (PEP 509), which Python 3.14 no longer has, and the opaque
+fields of an extension type. Without them, callers get the same answers more slowly.
 """
 
 from __future__ import annotations
@@ -33,6 +33,16 @@ def _memcmp() -> Any:
     function = ctypes.PyDLL(None).memcmp  # It keeps the GIL.
     function.argtypes = [ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t]
     return function
+
+
+def fields_of(value: object) -> memoryview:
+    """A live view of an object's memory after its header, which keeps it alive. Empty if the layout is unknown."""
+    if not _has_known_layout():
+        return memoryview(b"")
+    header_bytes = object.__basicsize__
+    fields = (ctypes.c_char * (type(value).__basicsize__ - header_bytes)).from_address(id(value) + header_bytes)
+    vars(fields)["owner"] = value
+    return memoryview(fields).toreadonly()
 
 
 def has_objects(values: list[Any], start: int, wanted: list[Any]) -> bool:

@@ -7,10 +7,13 @@ import random
 import struct
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from functools import cache, partial
 from typing import Any, Final
 
 import numpy as np
 import torch
+
+from holdfast.proto.cpython import fields_of
 
 from ..device import rng
 from ..device.backend import generators
@@ -20,6 +23,8 @@ States = dict[str, bytes]
 KINDS: Final = (random.Random, np.random.Generator, np.random.RandomState, torch.Generator)
 _PYTHON: Final = struct.Struct("<625I?d")
 _NUMPY: Final = struct.Struct("<2496siid")
+_PYTHON_GLOBAL: Final = vars(random)["_inst"]
+_NUMPY_GLOBAL: Final = np.random.mtrand._rand
 
 
 def _state_of(generator: Any) -> bytes:
@@ -51,8 +56,51 @@ def _set_state(generator: Any, state: bytes) -> None:
 
 def of_process(device: torch.device) -> dict[str, Any]:
     """The global generators of Python, numpy, torch and the device, by name."""
-    method: Any = np.random.set_state  # numpy's functions are methods of its global generator.
-    return {"python": vars(random)["_inst"], "numpy": method.__self__, **generators(device)}
+    return {"python": _PYTHON_GLOBAL, "numpy": _NUMPY_GLOBAL, **generators(device)}
+
+
+class _Twister:
+    """Encodes a Mersenne Twister of Python or numpy only if its memory has changed, since both export it word by word.
+
+    A framework's loader needs the global ones four times in a step, and few datasets draw from them.
+    """
+
+    def __init__(self, generator: Any) -> None:
+        self._generator = generator
+        self._bits = getattr(generator, "_bit_generator", None)
+        self._fields = [fields_of(part) for part in (generator, self._bits) if part is not None]
+        self._known: tuple[object, bytes] = (None, b"")
+
+    def _stamp(self) -> object:
+        return b"".join(self._fields), getattr(self._generator, "gauss_next", None)
+
+    def state(self) -> bytes:
+        generator = self._generator
+        known_stamp, state = self._known
+        if (stamp := self._stamp()) != known_stamp:
+            state = _state_of(generator)
+            # numpy.random.set_bit_generator() moves the state elsewhere, and another thread may have drawn meanwhile.
+            if getattr(generator, "_bit_generator", None) is self._bits and stamp == self._stamp():
+                self._known = stamp, state
+        return state
+
+
+def _shows_changes(probe: Any, normal: str) -> bool:
+    """Whether this build keeps the words, the position and the spare normal value where _Twister looks."""
+    twister = _Twister(probe)
+    draw = partial(getattr(probe, normal), 0, 1)
+    for change in (partial(probe.seed, 1), partial(probe.seed, 2), probe.random, probe.random, draw, draw):
+        change()
+        if twister.state() != _state_of(probe):
+            return False
+    return True
+
+
+@cache
+def _global_twisters() -> dict[int, _Twister]:
+    """By the id of the generator."""
+    probes = [(_PYTHON_GLOBAL, random.Random(0), "gauss"), (_NUMPY_GLOBAL, np.random.RandomState(0), "normal")]
+    return {id(found): _Twister(found) for found, probe, normal in probes if _shows_changes(probe, normal)}
 
 
 class Generators:
@@ -63,7 +111,11 @@ class Generators:
 
     def get(self) -> States:
         """The states of all generators."""
-        return {name: _state_of(generator) for name, generator in self.named.items()}
+        twisters = _global_twisters()
+        return {
+            name: twister.state() if (twister := twisters.get(id(generator))) else _state_of(generator)
+            for name, generator in self.named.items()
+        }
 
     def put(self, states: States) -> None:
         """Set the states of the generators named in `states`."""
