@@ -493,12 +493,23 @@ class ProtectedLoop:
 
         `keep` is false for steps that only accumulate gradients. Such steps are recomputed after a failure.
         """
-        keep = keep and self._state.admits_snapshot()
+        state = self._state
+        retention = self._retention
+        keep = keep and state.admits_snapshot()
         self._admit_step()
-        self._check_state(loss, keep=keep)
-        self._count_step(loss, keep=keep)
         if keep:
+            state.reshard()
+        may_copy = keep and not retention.is_in_lull(state.step + 1, self._steps_left())
+        if may_copy:
+            retention.wait_before_update()  # Normally already copied, unless no optimizer has stepped since.
+        self._check_state(loss, keep=keep)
+        self._count_step(loss, may_copy=may_copy)
+        if may_copy:
             self._begin_snapshot()
+        elif keep:
+            retention.pass_over(state.step, self._began)
+        if keep:
+            self._updated = not self.copy_hooks
         self._report_to_observers(loss, keep=keep)
         self._leave_step()
 
@@ -519,11 +530,8 @@ class ProtectedLoop:
         self._warnings.committing(restarted=restarted, hooked=bool(self.copy_hooks))
 
     def _check_state(self, loss: float, *, keep: bool) -> None:
-        """Bring the state to rest, and look for values that are not finite or not protected."""
+        """Look for values that are not finite or not protected."""
         state = self._state
-        if keep:
-            state.reshard()
-            self._retention.wait_before_update()  # Normally already copied, unless no optimizer has stepped since.
         if not self._guard.committing(loss, updated=keep):
             return
         if self._snapshots.schedule.is_holding:
@@ -538,12 +546,12 @@ class ProtectedLoop:
     def _search_if_postponed(self) -> None:
         self._state.outside.catch_up(self._session, self.step, self._protection, self._advice)
 
-    def _count_step(self, loss: float, *, keep: bool) -> None:
+    def _count_step(self, loss: float, *, may_copy: bool) -> None:
         """The commit point: the agent and the coordinator learn of the step."""
         session = self._session
         state = self._state
         snapshots = self._snapshots
-        if keep:  # Before the step is reported, so that observers wait for its copy.
+        if may_copy:  # Before the step is reported, so that observers wait for its copy.
             session.lease.set_snapshot_pending(True)
         self._retention.reporter.comparison.committing()
         state.step += 1
@@ -558,7 +566,6 @@ class ProtectedLoop:
 
     def _begin_snapshot(self) -> None:
         self._session.guarded(lambda: self._retention.begin(self._state.step, steps_left=self._steps_left()))
-        self._updated = not self.copy_hooks
         if self._snapshots.settled:
             self._session.lease.set_snapshot_pending(False)
 

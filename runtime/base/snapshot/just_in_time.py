@@ -86,6 +86,13 @@ class JustInTime:
             if held is not None:
                 self._changed.notify_all()
 
+    def pass_over(self, step: int) -> None:
+        """Like hold() without a state, if the previous step had none either."""
+        page = self._session.lease.page
+        page.set(Word.LIVE_STEP, step + 1)
+        if self._over:  # Read last, because another thread may set it at any time.
+            page.set(Word.LIVE_STEP, 0)
+
     def _begin_record(self, held: HeldState, *, recorded: bool) -> Callable[[], Label | None] | None:
         """On the CPU the record is complete on return. On a device it waits for the step, which the loop must not."""
         generation = self._session.lease.page.get(Word.GENERATION)

@@ -57,6 +57,7 @@ class _Window:
     first: int
     steps: int = 0
     seconds: float = 0.0
+    search_s: float = 0.0
 
 
 class _ParityPace:
@@ -112,6 +113,7 @@ class Schedule:
         self._decided_at = 0  # the step at which that last changed
         self._forecast = ""
         self._holds: deque[float] = deque(maxlen=STEP_SAMPLES)  # what each held step has cost
+        self._search_s = 0.0
         self._proposal = 0
         self._resumed = 0
         self._trials = 0  # periods of TRIAL_STEPS since then
@@ -190,6 +192,15 @@ class Schedule:
         """Note what a step without a snapshot has spent on being held and recorded."""
         self._holds.append(seconds)
 
+    def charge_search(self, seconds: float) -> None:
+        """Note the search for unprotected state that precedes the current snapshot, because its step was not held.
+
+        The snapshots of the trial have none, so the median of the costs would hide it.
+        """
+        self._search_s = seconds
+        if self._window is not None:
+            self._window.search_s = seconds
+
     def updating(self, now_s: float) -> None:
         """Note that the state starts to change."""
         self._updating_s = self._updating_s or now_s
@@ -237,7 +248,7 @@ class Schedule:
             return
         # The daemons' work, and the competition for memory and network bandwidth, show only in the step time.
         step_s = median(self._quiet) if self._quiet else window.seconds / window.steps
-        self._costs.append(max(self._charged_s, window.seconds - window.steps * step_s))
+        self._costs.append(max(self._charged_s, window.seconds - window.search_s - window.steps * step_s))
         self.typical_step_s = step_s
         self._proposal = min(self._choose(exposure), 2 * max(1, self.every))
 
@@ -250,12 +261,19 @@ class Schedule:
             replicated=exposure.replicated, several_hosts=exposure.several_hosts, updating=fmean(self._updates)
         )
         gains_time = not self._holds or records_gain_time(
-            step_s=step_s, record_s=median(self._holds), snapshot_s=snapshot_s, rate=rate, returning=returning
+            step_s=step_s,
+            record_s=median(self._holds),
+            snapshot_s=snapshot_s,
+            rate=rate,
+            returning=returning,
+            search_s=self._search_s,
         )
         if gains_time != self._records_gain_time:
             self._records_gain_time = gains_time
             self._decided_at = self._commits[1]
         is_rescued = exposure.replicated and self.is_holding
+        if not self.is_holding:
+            snapshot_s += self._search_s
         best = best_interval(step_s, snapshot_s, rate * returning if is_rescued else rate)
         proposed_at = max(self._decided_at, self._resumed + TRIAL_STEPS)
         if self._commits[1] >= proposed_at + TRIAL_STEPS:  # The ranks have agreed on holding by now.

@@ -59,7 +59,7 @@ class SkipCount(Implicit):
     def count(self, step: int, *, skipped: bool) -> None:
         """Count a step that has applied or skipped an update. Ends the job if a loss scale has collapsed."""
         self._in_a_row, self._trained = self._in_a_row + 1 if skipped else 0, self._trained or not skipped
-        if (line := skip_warning(step, self._in_a_row)) and not self._session.identity.rank:
+        if skipped and (line := skip_warning(step, self._in_a_row)) and not self._session.identity.rank:
             log.warning("%s", line)
         if self._scales and (reason := collapse(step, min(self._scales))):
             self._session.fail(reason)

@@ -103,6 +103,17 @@ class ScriptRetention:
         self.before_capture: Callable[[], None] = lambda: None
         """Called before a snapshot, and before the first held step that follows unheld ones."""
 
+    def is_in_lull(self, step: int, steps_left: int | None) -> bool:
+        """Whether the commit of `step` has no copy to wait for or to begin. It then calls only pass_over()."""
+        lull = self._lull
+        return lull is not None and lull.covers(step, step - self._updated_at, steps_left, self._news())
+
+    def pass_over(self, step: int, now_s: float) -> None:
+        """Count a step in a lull."""
+        self._updated_at = step
+        self.snapshots.schedule.passed(step, now_s)
+        self.snapshots.just_in_time.pass_over(step)
+
     def begin(self, step: int, *, must: bool = False, steps_left: int | None = None) -> None:
         """Copy the state after `step` once a buffer is free, unless the state changes first. Never blocks.
 
@@ -112,11 +123,6 @@ class ScriptRetention:
         stride = step - self._updated_at
         precedes_end = steps_left is not None and 0 < steps_left <= stride
         self._updated_at = step
-        lull = self._lull
-        if lull is not None and not must and lull.covers(step, stride, steps_left, self._news()):
-            snapshots.schedule.passed(step, time.monotonic())
-            snapshots.pass_over(step, self._keep)
-            return
         self._lull = None
         news = self._news()
         if self._keep.replicas_differ:
@@ -132,7 +138,7 @@ class ScriptRetention:
         due = snapshots.committed(step, must=must or last_good or beside_end)
         self._propose()
         if due:
-            self.before_capture()
+            self._search_before_snapshot()
             job = snapshots.describe(self._capture(step))
             self._end_quiet()
             self.reporter.snapshotted(self._holds(step - 1), job.entries)
@@ -157,6 +163,12 @@ class ScriptRetention:
             end = step - step % LOOK_STEPS + LOOK_STEPS
             if step >= self.suspect_step and schedule.is_idle_until(end, snapshots.durability):
                 self._lull = Lull(end, news)
+
+    def _search_before_snapshot(self) -> None:
+        began_s = time.perf_counter()
+        self.before_capture()
+        if not self.snapshots.schedule.is_holding:
+            self.snapshots.schedule.charge_search(time.perf_counter() - began_s)
 
     def _news(self) -> tuple[object, ...]:
         """What other threads and processes may change between two commits."""

@@ -83,3 +83,19 @@ def test_the_schedule_is_idle_only_until_the_next_snapshot_or_checkpoint(end, du
     schedule.passed(71, 7.1)
     schedule.passed(72, 7.2)
     assert schedule.is_idle_until(end, Durability(sealed=64, due=due)) is is_idle
+
+
+@pytest.mark.parametrize(("search_s", "every", "holds"), [(0, 128, False), (0.2, 512, False), (20, 1024, True)])
+def test_the_search_before_an_unheld_snapshot_is_priced_from_its_first_time(search_s, every, holds):
+    schedule = Schedule("auto")
+    schedule.agree(512)
+    exposure = Exposure(mtbf_s=10800, failures=0, age_s=0, replicated=True, several_hosts=False)
+    for step in range(1, 131):
+        schedule.is_holding = step <= 64
+        now_s = step / 10 + search_s * (step > 128)
+        schedule.committed(step, now_s, step - 1, lambda: exposure, snapshot=step.bit_count() == 1)
+        schedule.charge(0.01)
+        schedule.charge_hold(0.004)
+        if step == 128:
+            schedule.charge_search(search_s)
+    assert (schedule.proposal, not schedule.holding_loses_time) == (every, holds)
