@@ -127,7 +127,7 @@ class Job:
         first, ends = self.step + 1, [time.monotonic()]
         self._release(self.step + steps)
         self._await_idle()
-        ends += [self._end_s(step) for step in range(first, self.step + 1)]
+        ends += [self.end_s(step) for step in range(first, self.step + 1)]
         return [end - start for start, end in itertools.pairwise(ends)]
 
     def run(self, steps: int) -> float:
@@ -138,32 +138,42 @@ class Job:
         while not self._complete() and self._selector.select(DEADLINE_S / 10):  # Sampling memory would take a core.
             self._poll(())
         self._collect()
-        return self._end_s(self.step) - began_s
+        return self.end_s(self.step) - began_s
+
+    def begin(self, steps: int) -> None:
+        """Let the job run that many steps, without waiting for them."""
+        self._send(self.step + steps)
+
+    def is_training(self) -> bool:
+        """Receive the reports that have arrived, and return whether some are still to come."""
+        while self._selector.select(0):
+            self._poll(())
+        return not self._complete()
 
     def turn(self, *, settle: bool = False) -> Turn:
         """Run one step. With `settle`, a step that saves lasts until the background work has ended."""
-        before, tree = self.reports(), self._tree()
+        before, tree = self.reports(), self.processes()
         first = self.step in self.saves or any(one.get("submitted") == self.step for one in before)
         saving = first or any(one["saving"] for one in before)
-        used_s, began_s = _cpu_s(tree), time.monotonic()
+        used_s, began_s = cpu_s(tree), time.monotonic()
         self._release(self.step + 1)
-        after, ended_s = self.reports(), self._end_s(self.step)
+        after, ended_s = self.reports(), self.end_s(self.step)
         quiet = not (saving or any(one["saving"] for one in after))
         if settle and not quiet:
             self._await_idle()
             ended_s = time.monotonic() - IDLE_S
         training_s = sum(one["training_s"] for one in after)
-        return Turn(self.step, ended_s - began_s, _cpu_s(tree) - used_s, training_s, saving, first, quiet)
+        return Turn(self.step, ended_s - began_s, cpu_s(tree) - used_s, training_s, saving, first, quiet)
 
     def rest(self) -> float:
         """Wait for background work to end, and return its CPU time."""
-        used_s = _cpu_s(tree := self._tree())
+        used_s = cpu_s(tree := self.processes())
         self._await_idle()
-        return _cpu_s(tree) - used_s
+        return cpu_s(tree) - used_s
 
     def cpu_s(self) -> float:
         """The CPU time of the job's live processes."""
-        return _cpu_s(self._tree())
+        return cpu_s(self.processes())
 
     def reports(self) -> list[dict[str, Any]]:
         """Wait for the current step, and return the ranks' reports of it."""
@@ -184,7 +194,7 @@ class Job:
     def recover(self) -> float:
         """Kill the last rank. Returns the seconds until all ranks have completed the next step."""
         killed_s = self.kill(self._ranks - 1)
-        return self._end_s(self.step) - killed_s
+        return self.end_s(self.step) - killed_s
 
     def losses(self) -> list[float]:
         """Return each step's loss, averaged over the ranks that reported one."""
@@ -209,13 +219,13 @@ class Job:
         Reading PSS walks the page tables, which would slow the steps. So PSS is read now, while the job is idle, and
         the peak of anonymous memory above its present size is added. That is a counter, sampled during the steps.
         """
-        tree = self._tree()
+        tree = self.processes()
         transient = max(0, self._peak_private_bytes - proc_bytes(tree, "status", "RssAnon"))
         return proc_bytes(tree, "smaps_rollup", "Pss") + transient
 
     def close(self) -> None:
         """Let the ranks leave their loops, and kill whatever has not ended soon after."""
-        tree = self._tree()
+        tree = self.processes()
         for key in list(self._selector.get_map().values()):
             key.fileobj.close()
         self._selector.close()
@@ -226,14 +236,16 @@ class Job:
             launcher.wait()
         self._folder.cleanup()
 
-    def _tree(self) -> list[psutil.Process]:
+    def processes(self) -> list[psutil.Process]:
+        """The launchers and their descendants."""
         tree = []
         for launcher in self._launchers:
             with contextlib.suppress(psutil.NoSuchProcess):
                 tree += [launcher, *launcher.children(recursive=True)]
         return tree
 
-    def _end_s(self, step: int) -> float:
+    def end_s(self, step: int) -> float:
+        """The monotonic time at which the last rank completed that step."""
         return max(report["time_s"] for report in self._reports[step].values())
 
     def _release(self, target: int) -> None:
@@ -254,7 +266,7 @@ class Job:
         """Receive reports until all ranks have reached the target."""
         if self._complete():
             return
-        tree, deadline_s = self._tree(), time.monotonic() + DEADLINE_S
+        tree, deadline_s = self.processes(), time.monotonic() + DEADLINE_S
         while not self._complete():
             if any(one.poll() is not None for one in self._launchers) or time.monotonic() > deadline_s:
                 raise RuntimeError(f"{self.output()}\nthe job ended or stalled before it completed step {self.step}")
@@ -266,8 +278,8 @@ class Job:
 
     def _await_idle(self) -> None:
         """A snapshot or checkpoint that is still being written must not slow the next job's turn."""
-        tree, deadline_s, used_s = self._tree(), time.monotonic() + DEADLINE_S, -1.0
-        while (now_s := _cpu_s(tree)) - used_s > IDLE_S * (1 + len(self._launchers)) / 10 or _is_waiting(tree):
+        tree, deadline_s, used_s = self.processes(), time.monotonic() + DEADLINE_S, -1.0
+        while (now_s := cpu_s(tree)) - used_s > IDLE_S * (1 + len(self._launchers)) / 10 or _is_waiting(tree):
             if time.monotonic() > deadline_s:
                 raise RuntimeError(f"the job does not become idle after step {self.step}")
             used_s = now_s
@@ -295,7 +307,7 @@ class Job:
         connection.close()
 
 
-def _cpu_s(processes: Sequence[psutil.Process]) -> float:
+def cpu_s(processes: Sequence[psutil.Process]) -> float:
     """Read each process's CPU-time clock, which is more precise than the ticks in /proc."""
     total = 0.0
     for process in processes:

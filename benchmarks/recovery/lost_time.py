@@ -273,6 +273,10 @@ def measure(system: System, arguments: argparse.Namespace, deadline_s: float, st
         unbroken.advance(SLOW_STEPS)
         run = Run(system, job, unbroken)
         run.prepare(arguments.mtbf)
+        while len(run.pairs) < arguments.pairs and not system.returns_to_save and time.monotonic() < deadline_s:
+            run.step()
+        # A restarted rank's heap has huge pages, and their gain must not hide the cost of protection.
+        first_pairs = [] if system.returns_to_save else list(run.pairs)
         began_s = time.monotonic()
 
         def train_for(periods: float) -> None:
@@ -288,8 +292,6 @@ def measure(system: System, arguments: argparse.Namespace, deadline_s: float, st
                 break
         train_for(arguments.kills)
         while job.step < steps and time.monotonic() < deadline_s:
-            run.step()
-        while len(run.pairs) < arguments.pairs and not system.returns_to_save and time.monotonic() < deadline_s:
             run.step()
         periodic = len(run.turns) / max(1, sum(turn.first for turn in run.turns))
         if run.rate and len(run.pairs) < 2 * arguments.kills:  # Its interval is so short that few steps were quiet.
@@ -308,7 +310,7 @@ def measure(system: System, arguments: argparse.Namespace, deadline_s: float, st
             "kind": "computed" if planned else kind,
             "mtbf_s": arguments.mtbf,
             "step_s": round(step_s, 4),
-            "pairs": run.pairs,
+            "pairs": first_pairs or run.pairs,
             "saves": [round(cost, 3) for cost in run.save_costs()],
             "every": every,
             "rate": run.rate,
@@ -329,7 +331,7 @@ def main() -> int:
     parser.add_argument("--only", nargs="*", choices=SYSTEMS, help="run only these systems; none prints the tables")
     parser.add_argument("--mtbf", type=parse_duration, default=300.0, metavar="DURATION", help="default 5m")
     parser.add_argument("--kills", type=int, default=10, help="for each system; default 10")
-    parser.add_argument("--pairs", type=int, default=20, help="least undisturbed steps of a system with replicas (20)")
+    parser.add_argument("--pairs", type=int, default=20, help="steps of a system with replicas before any kill (20)")
     parser.add_argument("--full-length", action="store_true", help="run all the time between failures")
     parser.add_argument("--seconds", type=float, default=1800, help="mean time for a system, after which kills stop")
     parser.add_argument("--seed", type=int, default=0)

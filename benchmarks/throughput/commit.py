@@ -22,9 +22,10 @@ from holdfast.benchmarks.throughput.step_cost import Settings, measure
 
 SCRIPT = "benchmarks.throughput.commit_rank"
 PROTECTED = (*HOLDFAST_RUN, "--standbys", "0", "--snapshot-every", "auto", "--mtbf", "999d")
-WARM_STEPS = 72
+WARM_STEPS = 136
 """The start-up checks and the trial of records have ended by then."""
-BLOCK_STEPS = 3
+BLOCK_STEPS = 16
+"""The first commit of a block follows a pause, after which the reports that go by the clock are due."""
 
 
 def started(launcher: tuple[str, ...], *arguments: object) -> contextlib.closing[Job]:
@@ -34,7 +35,7 @@ def started(launcher: tuple[str, ...], *arguments: object) -> contextlib.closing
 def commits() -> dict[str, Any]:
     with started(PROTECTED, 200) as small, started(PROTECTED, 2000) as large:
         jobs = {"200": small, "2000": large}
-        for steps in (WARM_STEPS, *[BLOCK_STEPS] * 8):
+        for steps in (WARM_STEPS, *[BLOCK_STEPS] * 3):
             for job in jobs.values():
                 job.advance(steps)
         times = {name: [r["commit_ms"] for r in job.history if r["step"] > WARM_STEPS] for name, job in jobs.items()}

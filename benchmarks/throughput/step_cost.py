@@ -4,9 +4,10 @@
     emulated    a step of about 0.1 s that mostly sleeps, as a host does that waits for its GPU
     ddp, fsdp2  SmolLM2-135M; three jobs do not fit in 23 GB, so the two of torchrun get launches of their own
 
-In each launch, Holdfast's job and two of torchrun stay alive together, and take short turns in a shuffled order. The
-second torchrun job shows what the instrument reports when there is no difference. The 95% intervals resample both the
-launches and their rounds. Snapshots that fall in a turn count, although the interval of `auto` is still growing.
+In each launch, Holdfast's job and two of torchrun stay alive together, and take turns of about 0.1 s: a short step in a
+shuffled order, or a time slice of a long one. The second torchrun job shows what the instrument reports when there is
+no difference. The 95% intervals resample both the launches and blocks of their steps. Snapshots count, although the
+interval of `auto` is still growing. It counts the wait for a turn as part of a step.
 
 Holdfast's daemons also run during the other jobs' turns. Their CPU time then, divided by the ranks, is subtracted from
 those turns, and torchrun's likewise. The emulated workload has idle cores, and gets no such correction.
@@ -30,22 +31,20 @@ from typing import Any
 
 from holdfast.benchmarks.harness.environments import model_folder, require
 from holdfast.benchmarks.harness.launch import ALLOCATORS, HOLDFAST_RUN, TORCHRUN, job_command
-from holdfast.benchmarks.harness.lockstep import Job
+from holdfast.benchmarks.harness.lockstep import Job, cpu_s
+from holdfast.benchmarks.harness.time_slices import run_sliced
 from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options
 
 RECOMMENDED = ("--protect", "--drill", "--snapshot-every", "auto", "--checkpoint-dir", "run", "--resume", "latest")
 SIDES = {"holdfast": (*HOLDFAST_RUN, *RECOMMENDED), "torchrun": TORCHRUN, "again": TORCHRUN}
 WORKLOADS = {"short": (136, 5), "emulated": (136, 5), "ddp": (18, 1), "fsdp2": (18, 1)}
-"""The steps that Holdfast's start-up checks take, and the steps of a turn.
-
-A job counts the wait for its turn as part of a step. So most short steps must follow another one directly, or `auto`
-would decide as for long steps.
-"""
+"""The steps that Holdfast's start-up checks take, and the steps of a round."""
+BLOCKS = 8
 LARGE = ("ddp", "fsdp2")
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 RANKS = 2
 Round = Mapping[str, float]
-"""The seconds of a step on each side."""
+"""The seconds of the same steps on each side."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -55,6 +54,11 @@ class Settings:
     launches: int = 1
     rounds: int
     width: int = 32
+
+    @property
+    def steps(self) -> int:
+        """The steps that are measured in a launch."""
+        return self.rounds * WORKLOADS[self.workload][1]
 
 
 def ratio(launches: Sequence[Sequence[Round]], side: str, baselines: Sequence[str]) -> dict[str, float]:
@@ -77,7 +81,8 @@ def ratio(launches: Sequence[Sequence[Round]], side: str, baselines: Sequence[st
 
 def launch(settings: Settings, sides: Sequence[str], chance: random.Random) -> tuple[list[Round], Round]:
     """Start these sides. Returns their rounds, and the page faults of each side's ranks in a step."""
-    warm_steps, steps = WORKLOADS[settings.workload]
+    warm_steps, _ = WORKLOADS[settings.workload]
+    steps = settings.steps
     model = model_folder(MODEL) if settings.workload in LARGE else "none"
     script = ["benchmarks.throughput.step_cost_rank", settings.workload, "--model", model, "--width", settings.width]
     with contextlib.ExitStack() as stack:
@@ -90,16 +95,36 @@ def launch(settings: Settings, sides: Sequence[str], chance: random.Random) -> t
             )
             jobs[side].advance(1)
         before = {side: _faults(job) for side, job in jobs.items()}
-        rounds = []
-        for _ in range(settings.rounds):
-            times = {}
-            for side in chance.sample(list(jobs), len(jobs)):
-                others = [job for name, job in jobs.items() if name != side and settings.workload != "emulated"]
-                used_s = sum(job.cpu_s() for job in others)
-                seconds = jobs[side].run(steps)
-                times[side] = (seconds - (sum(job.cpu_s() for job in others) - used_s) / RANKS) / steps
-            rounds.append(times)
-        return rounds, {side: (_faults(job) - before[side]) / settings.rounds / steps for side, job in jobs.items()}
+        if settings.workload in LARGE:
+            rounds = _sliced_rounds(jobs, steps)
+        else:
+            rounds = _rounds_of_turns(jobs, steps, chance, cores_are_busy=settings.workload != "emulated")
+        return blocks(rounds), {side: (_faults(job) - before[side]) / steps for side, job in jobs.items()}
+
+
+def _sliced_rounds(jobs: Mapping[str, Job], steps: int) -> list[Round]:
+    seconds = run_sliced(jobs, steps)
+    return [{side: seconds[side][step] for side in jobs} for step in range(steps)]
+
+
+def _rounds_of_turns(
+    jobs: Mapping[str, Job], steps: int, chance: random.Random, *, cores_are_busy: bool
+) -> list[Round]:
+    processes = {side: job.processes() if cores_are_busy else [] for side, job in jobs.items()}
+
+    def turn_s(side: str) -> float:
+        others = [process for name in jobs if name != side for process in processes[name]]
+        used_s = cpu_s(others)
+        return jobs[side].run(1) - (cpu_s(others) - used_s) / RANKS
+
+    return [{side: turn_s(side) for side in chance.sample(list(jobs), len(jobs))} for _ in range(steps)]
+
+
+def blocks(rounds: Sequence[Round]) -> list[Round]:
+    """Add up consecutive rounds, whose errors are not independent, into at most BLOCKS."""
+    bounds = sorted({len(rounds) * number // BLOCKS for number in range(BLOCKS + 1)})
+    parts = [rounds[start:stop] for start, stop in itertools.pairwise(bounds)]
+    return [{side: sum(times[side] for times in part) for side in rounds[0]} for part in parts]
 
 
 def _faults(job: Job) -> int:
@@ -114,8 +139,11 @@ def measure(settings: Settings) -> dict[str, Any]:
     launches = [rounds for rounds, faults in results if "holdfast" in faults]
     controls = [rounds for rounds, faults in results if "again" in faults]
     return {
-        "step_s": round(statistics.fmean(times["torchrun"] for rounds in launches for times in rounds), 3),
+        "step_s": round(
+            statistics.fmean(sum(times["torchrun"] for times in rounds) for rounds in launches) / settings.steps, 3
+        ),
         "ratio": ratio(launches, "holdfast", groups[0][1:]),
+        "each_launch": [ratio([rounds], "holdfast", groups[0][1:])["mean"] for rounds in launches],
         "torchrun_against_itself": ratio(controls, "again", ["torchrun"]),
         "page_faults": {side: [round(counts[side]) for _, counts in results if side in counts] for side in SIDES},
     }

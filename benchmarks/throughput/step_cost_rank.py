@@ -15,13 +15,16 @@ from holdfast.benchmarks.harness.lockstep import Gate
 
 
 class Turns(transformers.TrainerCallback):
-    """After the first steps, trains only when it is this job's turn."""
+    """After the first steps, trains only when it is this job's turn.
+
+    Holdfast commits a step after this hook, so the background work that a commit starts falls in the job's own turn.
+    """
 
     def __init__(self, warm_steps: int) -> None:
         self._warm_steps = warm_steps
         self._gate: Gate | None = None
 
-    def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         if (step := state.global_step - self._warm_steps) >= 0:
             self._gate = self._gate or Gate()
             faults = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
