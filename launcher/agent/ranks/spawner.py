@@ -20,6 +20,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Final
 
+from holdfast.ckpt.memory.memfd import room
 from holdfast.proto import env
 from holdfast.proto.lease import Word
 from holdfast.proto.log import job_log
@@ -45,6 +46,8 @@ from .watcher import Slot, SlotState
 
 REFILL_S: Final = 10.0  # the pool is refilled once the new rank has caught up, or after this long
 FIRST_FORKS_S: Final = 60.0  # longest wait for the fork server's imports; a fresh rank would need as long
+FRESH_START_MIN_S: Final = 10.0  # a shorter start varies too much with the host's load to be a limit
+HEAP_ROOM: Final = 2  # the available memory that prepared heaps need, as a multiple of their size
 CATCH_UP_STEPS: Final = 3  # new standbys start after this many steps, to leave the cores to those that are recomputed
 FORK_WAIT_S: Final = 1.0  # longest wait for a warm fork server before a fresh process is started
 
@@ -143,6 +146,7 @@ class Spawner:
         """When all ranks on this host had first reached protect() or a Trainer, in seconds since the epoch."""
         self.first_hello: float | None = None
         """When the first of them had."""
+        self._started_at: float | None = None  # when this host started its first ranks
         self._conflicts: set[str] = set()
         self._sizes: tuple[int, ...] = ()
         self._opened: Any = None
@@ -181,6 +185,13 @@ class Spawner:
         cpus = numa_cpus(slot.local_rank, program.numa_options)
         return Assignment(self._environment(slot), list(argv), is_module, os.getcwd(), cpus)
 
+    def _heap_bytes(self, slot: Slot) -> int:
+        """What the slot's last process had allocated. The next may use little of such a heap, so it needs room."""
+        nbytes = slot.page.lease.get(Word.HEAP_BYTES)
+        if not nbytes or self.drill is DrillPhase.STARTING_OVER:
+            return 0
+        return nbytes if HEAP_ROOM * nbytes * len(self.programs) <= room().available_bytes else 0
+
     def _start(self, slot: Slot) -> Started | None:
         program, environment = self.programs[slot.local_rank], self._environment(slot)
         logs = {"stdout": program.stdout, "stderr": program.stderr}
@@ -189,9 +200,11 @@ class Spawner:
             warm = self.warm if self.alone else None
             if warm is not None and (handler := warm.promote(slot.local_rank, assignment, **logs)) is not None:
                 return Started(handler, "warm")
-            if (self.pool.learning or self.pool.starting) and self._may_wait(slot.local_rank, FIRST_FORKS_S):
+            patience_s = import_patience_s(self._started_at, self.first_hello)
+            if (self.pool.learning or self.pool.starting) and self._may_wait(slot.local_rank, patience_s):
                 self.pool.refill(at_least=len(self._asked))
                 return None
+            assignment = replace(assignment, heap_bytes=self._heap_bytes(slot))
             handler = self.pool.assign(slot.local_rank, assignment, **logs)
             if handler is not None:
                 self._asked.pop(slot.local_rank, None)
@@ -265,6 +278,7 @@ class Spawner:
 
     def first_standbys(self, count: int) -> list[Standby]:
         """Standbys for all ranks of a start, or none if unavailable (main thread, without the supervisor's lock)."""
+        self._started_at = self._started_at or time.time()
         self._read_settings()
         if self.pool is None or self.settings is None:
             return []
@@ -345,6 +359,13 @@ class Spawner:
         for program in list(self.programs.values())[:1]:
             if env.SETUP_RECORDS in program.environment:  # The job may have ended during a repeated setup.
                 SetAside(program.environment).put_back()
+
+
+def import_patience_s(started_at: float | None, first_hello: float | None) -> float:
+    """How long a recovery waits for the fork server's imports: as long as this host's first rank took to start."""
+    if started_at is None or first_hello is None:
+        return FIRST_FORKS_S
+    return min(FIRST_FORKS_S, max(FRESH_START_MIN_S, first_hello - started_at))
 
 
 def _has_caught_up(slot: Slot) -> bool:

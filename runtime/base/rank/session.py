@@ -23,6 +23,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any, ClassVar, Final, NoReturn, Protocol, Self, TypeVar
 
+from holdfast.ckpt.util.heap import trim_heap
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError, Fenced, JobFailed, PeerLost, SnapshotError
 from holdfast.proto.faults import ScriptedFault, parse_faults
@@ -63,6 +64,9 @@ OBSTACLE_S: Final = 5.0
 """The interval at which a rank reports an obstacle to its protection."""
 REPORT_S = 5.0
 """Rank 0 reports every eighth step, and any step that comes this long after its last report."""
+QUIET_STEPS = 32
+QUIET_S = 2.0
+"""So many steps after an automatic snapshot, reports are this far apart, because each wakes several threads."""
 MIXED = (
     "one script cannot use both holdfast.Trainer and protect(), because they recover in different ways: run the two "
     "trainings as separate jobs"
@@ -317,10 +321,15 @@ class Session:
         self, step: int, loss: float, durability: Durability, *, first: bool, urgent: bool = False, alarm: str = ""
     ) -> None:
         """Report a generation's first commit, an alarm, or rank 0's periodic progress. Never blocks."""
+        if first:
+            trim_heap()
+            self.lease.note_heap()
         now = time.monotonic()
         every = self.snapshot_every
-        due = urgent or every != self._reported_every or step % 8 == 0 or now - self._reported_at > REPORT_S
-        has_news = (self.obstacle or self._reported_obstacle) and now - self._reported_at > OBSTACLE_S
+        waited_s = now - self._reported_at
+        is_periodic = step % 8 == 0 and (waited_s > QUIET_S or not self._is_quiet(step, durability))
+        due = urgent or every != self._reported_every or is_periodic or waited_s > REPORT_S
+        has_news = (self.obstacle or self._reported_obstacle) and waited_s > OBSTACLE_S
         if self._member is not None and (first or alarm or has_news or (self.identity.rank == 0 and due)):
             self._reported_obstacle = self.obstacle
             self._reported_at = now
@@ -330,6 +339,11 @@ class Session:
             self._member.committed(
                 Committed(self.generation, step, loss, first, *protected, alarm, obstacle=self.obstacle, **snapshots)
             )
+
+    def _is_quiet(self, step: int, durability: Durability) -> bool:
+        """Whether the last automatic snapshot has long been protected, in a job that plans no change of its size."""
+        is_settled = self.snapshot_every > 0 and 0 < self.snapshot_due <= durability.reached() < step - QUIET_STEPS
+        return is_settled and not self.identity.elastic
 
     def begin(self) -> None:
         """Take over the process's Seat. Raises ConfigError if a trainer created later has already used it."""
