@@ -8,7 +8,7 @@ import struct
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from functools import cache, partial
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import numpy as np
 import torch
@@ -24,7 +24,7 @@ KINDS: Final = (random.Random, np.random.Generator, np.random.RandomState, torch
 _PYTHON: Final = struct.Struct("<625I?d")
 _NUMPY: Final = struct.Struct("<2496siid")
 _PYTHON_GLOBAL: Final = vars(random)["_inst"]
-_NUMPY_GLOBAL: Final = np.random.mtrand._rand
+_NUMPY_GLOBAL: Final = cast("Any", np.random.set_state).__self__  # numpy's functions are its methods.
 
 
 def _state_of(generator: Any) -> bytes:
