@@ -25,6 +25,7 @@ COMMANDS = (
     "lost_time --only holdfast_ddp --pairs 60",
     "lost_time --only dcp_ddp torchft",
     "step_cost --only short --allocator default --rounds 50",
+    "step_cost --only ddp --allocator retained --launches 1 --rounds 24",
     "step_cost --only fsdp2 --allocator retained --launches 2 --rounds 14",
     "commit",
     "overhead --seconds 160",
