@@ -170,11 +170,12 @@ def test_ranks_that_arrive_together_wait_for_forks_while_forks_keep_arriving(mon
         command=("python",), environment={}, stdout="", stderr="", error_file="", python=((), False)
     )
     spawner.programs, sources = dict.fromkeys(range(5), program), dict[int, str]()
+    slots = [Slot.vacant(rank, rank, 0, 0) for rank in spawner.programs]
     for turn in range(8):
         now[0] += 0.6 * starter_module.FORK_WAIT_S
         forks += [object()] * (0 < turn < 5)
         for rank in sorted(spawner.programs.keys() - sources.keys()):
-            if started := spawner.launch(SimpleNamespace(local_rank=rank, incarnation=0, adopted=True)):
+            if started := spawner.launch(slots[rank]):
                 sources[rank] = started.source
     assert list(sources.values()) == ["standby"] * 4 + ["fresh"]
 
