@@ -24,9 +24,10 @@ from holdfast.benchmarks.testing.report import find_checkout
 COMMANDS = (
     "lost_time --only holdfast_ddp --pairs 60",
     "lost_time --only dcp_ddp torchft",
-    "step_cost --only short --allocator default --rounds 50",
+    "step_cost --only short --allocator default --launches 2 --rounds 50",
+    "step_cost --only emulated --allocator default --launches 2 --rounds 25",
     "step_cost --only ddp --allocator retained --launches 1 --rounds 24",
-    "step_cost --only fsdp2 --allocator retained --launches 2 --rounds 14",
+    "step_cost --only fsdp2 --allocator retained --launches 1 --rounds 16",
     "commit",
     "overhead --seconds 160",
     "compare --only ddp --rounds 3",
