@@ -148,6 +148,7 @@ class Word(IntEnum):
     NUMERICS = 51  # number of the trainer whose numerics identity the page holds; 0: none
     NOTES = 52  # number of StepNotes written to their ring, at first by the agent from the previous page
     HEAP_BYTES = 53  # what a rank on the CPU had allocated at its first commit
+    STEADY_NS = 54  # a silence that each of the last steps may have had; 0 until there are enough of them
     REJOINING = 118  # 1: the rank is recovering, or has only waited for peers since it was
     EXIT_LOCKED = 119  # 1: the monitor thread holds EXIT_LOCK
     EXIT_LOCK = 120  # the first of 8 words that hold a mutex (exit_lock.py)
@@ -203,8 +204,12 @@ class LeasePage:
 
     @property
     def usual_silence_ns(self) -> int:
-        """How long the rank may make no progress before the costly diagnosis of a stall begins: 1 to 5 s."""
-        return min(5_000_000_000, max(1_000_000_000, self.step_ns * 3 // 2))
+        """How long the rank may make no progress before the costly diagnosis of a stall begins.
+
+        That is 1 to 5 s, because the last step may have included an evaluation. Several long ones allow up to 30 s.
+        """
+        most_ns = min(30_000_000_000, max(5_000_000_000, self.get(Word.STEADY_NS) * 3 // 2))
+        return min(most_ns, max(1_000_000_000, self.step_ns * 3 // 2))
 
     def renew(self, now_ns: int, phase: Phase) -> None:
         """Record that the training thread has made progress and is now in `phase`.

@@ -10,6 +10,7 @@ import sys
 import threading
 import time
 import traceback
+from collections import deque
 from collections.abc import Callable, Sequence
 from types import FrameType
 
@@ -38,6 +39,7 @@ class Lease:
         self._last_ns = self._step_began_ns = time.monotonic_ns()
         self._thread = threading.get_ident()
         self._longest_ns = 0
+        self._last_steps_ns = deque([0, 0, 0], maxlen=3)
         self._phase = Phase.STARTING
         self._witness = Witness(page, self._locate)
         self.locator = Locator()
@@ -88,6 +90,8 @@ class Lease:
         page.set(Word.STEP, step + 1)
         page.set(Word.STEP_NS, int(seconds * 1e9))
         page.set(Word.COMMIT_NS, now_ns)
+        self._last_steps_ns.append(int(seconds * 1e9))
+        page.set(Word.STEADY_NS, min(self._longest_ns, *self._last_steps_ns))
 
     def note_heap(self) -> None:
         """Record how much host memory the rank's next process will need for a state that is on the CPU."""

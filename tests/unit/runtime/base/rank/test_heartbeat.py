@@ -16,6 +16,9 @@ class Clock:
     def monotonic_ns(self) -> int:
         return self.now_ns
 
+    def time(self) -> float:
+        return self.now_ns / 1e9
+
 
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
@@ -35,6 +38,28 @@ def test_the_longest_phase_is_remembered_but_not_a_wait_for_peers(clock: Clock) 
         clock.now_ns += seconds * 10**9
     lease.renew(Phase.FORWARD)
     assert lease.page.get(Word.LONGEST_NS) == 7 * 10**9
+
+
+@pytest.mark.parametrize(
+    ("steps_s", "phases", "silence_s"),
+    [
+        ([0.1] * 3, 1, 1),
+        ([2] * 3, 1, 3),
+        ([12] * 3, 1, 18),
+        ([100] * 3, 1, 30),
+        ([12] * 2, 1, 5),  # compilation
+        ([2, 2, 100], 1, 5),  # an evaluation
+        ([12] * 3, 24, 5),  # A Trainer reports progress within its steps.
+    ],
+)
+def test_the_diagnosis_of_a_stall_waits_for_a_step_of_the_usual_length(clock, steps_s, phases, silence_s):
+    lease = make()
+    for step, step_s in enumerate(steps_s, 1):
+        for _ in range(phases):
+            clock.now_ns += int(step_s / phases * 1e9)
+            lease.renew(Phase.SCRIPT)
+        lease.committed(step, 0.0, step_s, 0)
+    assert lease.page.usual_silence_ns == silence_s * 10**9
 
 
 def test_a_finding_counts_for_the_action_in_which_it_was_made() -> None:
