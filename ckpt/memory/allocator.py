@@ -18,8 +18,8 @@ from typing import Final
 from holdfast.proto.errors import SnapshotError
 from holdfast.proto.linux import memory_file, seal_size
 
+from ..util.parallel import usable_cpus
 from .memfd import RESERVE_BYTES, numa_nodes, require_room, resize, room
-from .parallel import usable_cpus
 
 log = logging.getLogger("holdfast.smp")
 

@@ -21,7 +21,7 @@ import xxhash
 
 from holdfast.proto.errors import HoldfastError
 
-from .parallel import map_spans, usable_cpus
+from ..util.parallel import map_spans, usable_cpus
 
 DIGEST_BYTES: Final = 16
 DIGEST_BLOCK_BYTES: Final = 1 << 20

@@ -27,7 +27,7 @@ from typing import Final
 from holdfast.proto.errors import SnapshotError, SnapshotIncomplete
 
 from ..ipc.rpc import Channel
-from ..memory.parallel import map_spans
+from ..util.parallel import map_spans
 from .change_signal import ChangeCounter
 from .local_snapshots import is_spare
 from .options import BLOCK_BYTES, ParityOptions

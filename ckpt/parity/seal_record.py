@@ -20,8 +20,8 @@ import xxhash
 from holdfast.proto.errors import ProtocolViolation, SnapshotCorrupt, SnapshotError
 
 from ..memory.digest import DIGEST_BLOCK_BYTES, NO_PREFIX, Prefix, block_count, block_sum, digest_from, from_hex
-from ..memory.parallel import map_spans
 from ..memory.table import HEADER_BYTES, Table
+from ..util.parallel import map_spans
 from .options import BLOCK_BYTES
 
 DIGEST_BYTES: Final = 8

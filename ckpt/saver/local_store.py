@@ -14,7 +14,6 @@ from typing import Final
 from holdfast.proto.errors import ConfigError
 
 from ..memory.memfd import room
-from ..memory.parallel import usable_cpus
 from ..remote.location import Place
 from ..universal.disk import Disk, explained
 from ..universal.errors import CheckpointError
@@ -25,6 +24,7 @@ from ..universal.retention import POINTER, committed, prune, remove_hidden, writ
 from ..universal.write.journal import Journal
 from ..universal.write.save import GATHERED_BYTES, Part, put_parts, save_universal
 from ..universal.write.writer import Assembled, Details, WriteOptions, Writer
+from ..util.parallel import usable_cpus
 from .attempt import Attempt
 from .disk_space import is_disk_full, may_not_fit
 from .local_share import Reading

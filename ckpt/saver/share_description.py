@@ -13,10 +13,10 @@ from dataclasses import dataclass
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Final
 
-from ..memory.parallel import map_spans
 from ..memory.table import ArenaEntry
 from ..selection import from_json, to_json
 from ..universal.chunks import Buffer
+from ..util.parallel import map_spans
 from .local_share import Taken
 
 if TYPE_CHECKING:

@@ -1,6 +1,6 @@
 """Gives a new process a heap of huge pages for the state that it is about to build in host memory.
 
-    grow_heap() ──▶ the setup, the restore and the first step allocate from it ──▶ trim_heap()
+    reserve_heap() ──▶ the setup, the restore and the first step allocate from it ──▶ trim_heap()
 
 malloc would map each tensor separately, take a fault for every 4 KiB, and unmap the setup's temporaries only to map
 others for the restore. It prefers free blocks of its heap to that, so none of its settings has to change.
@@ -15,6 +15,7 @@ import resource
 from typing import Final
 
 from .madvise import allocate, enlarge
+from .parallel import map_spans
 
 BLOCK_BYTES: Final = 31 << 20
 """glibc takes blocks of up to 32 MiB from its heap, once it has unmapped one of that size."""
@@ -51,18 +52,24 @@ def _glibc() -> ctypes.CDLL:
 
 
 def grow_heap(expected_bytes: int) -> None:
-    """Add free, resident blocks for what allocated_bytes() still lacks of `expected_bytes`."""
+    """Reserve what allocated_bytes() still lacks of `expected_bytes`, if that is much."""
     missing_bytes = expected_bytes - allocated_bytes() if expected_bytes else 0
-    if missing_bytes < LEAST_BYTES:
+    if missing_bytes >= LEAST_BYTES:
+        reserve_heap(missing_bytes)
+
+
+def reserve_heap(nbytes: int) -> None:
+    """Leave malloc with about that much free, resident memory."""
+    if not hasattr(ctypes.CDLL(None), "malloc_trim"):
         return
     libc = _glibc()
     libc.free(libc.malloc(BLOCK_BYTES))
     start = libc.sbrk(0)
-    blocks = sorted(libc.malloc(BLOCK_BYTES) for _ in range(missing_bytes // BLOCK_BYTES + 1))
+    blocks = sorted(libc.malloc(BLOCK_BYTES) for _ in range(nbytes // BLOCK_BYTES + 1))
     stop = libc.sbrk(0)
     if start <= blocks[-1] < stop:
         enlarge(memoryview((ctypes.c_char * (stop - start)).from_address(start)))
-        allocate(start, blocks[-1] - start)
+        map_spans(lambda span: allocate(span.start, span.stop - span.start), range(start, blocks[-1], 1 << 20))
         _top_blocks.append(blocks.pop())
         os.register_at_fork(before=trim_heap)  # A loader's workers would keep the unused pages.
     for block in blocks:

@@ -12,7 +12,7 @@ import os
 import sys
 from collections.abc import Callable, Collection
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 import torch
 from torch.distributed import Store, TCPStore
@@ -21,6 +21,7 @@ from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
+from holdfast.ckpt.util.heap import reserve_heap
 from holdfast.proto import env
 from holdfast.proto.unfinished_line import watch_pipe
 
@@ -28,13 +29,14 @@ from ..base.device.backend import host_memory, uses_gpu
 from ..base.rank.excepthook import excuse_setup
 from ..base.repeat.csv_logs import continue_csv_logs
 from ..base.state.optimizer import reserve_state
-from ..base.state.reserved_memory import reserve_heap
 from .restart import deferred_load, precompile
 from .restart.groups.registry import ProcessGroups
 from .restart.groups.setup_record import NotRecorded, SetupRecord
 from .snapshot.sequence import repeats_script
 from .state.adapters import bare
 
+FIRST_STEP_BYTES: Final = 96 << 20
+"""The heap that a warm standby reserves for the smaller tensors of its first step."""
 Prepared = TypeVar("Prepared")
 _await_promotion: Callable[[], None] | None = None
 
@@ -99,7 +101,8 @@ def _reserve_memory(objects: Collection[Any]) -> None:
         weight.data.copy_(weight.data.clone())  # build() may have left it untouched.
     wrappers = [part for module in modules for part in module.modules() if isinstance(part, DistributedDataParallel)]
     reduced = weights & {one for wrapper in wrappers for one in wrapper.parameters() if one.requires_grad}
-    reserve_heap(sum(one.nbytes for one in reduced))  # for DDP's buckets
+    bucket_bytes = sum(weight.nbytes for weight in reduced)
+    reserve_heap(FIRST_STEP_BYTES + bucket_bytes)
 
 
 def check_fresh_start() -> None:

@@ -1,4 +1,4 @@
-"""Host memory that a warm standby touches in advance, for the optimizer state that it will restore and its first step.
+"""Host memory that a warm standby touches in advance, for the optimizer state that it will restore.
 
 Page faults take three quarters of the time of a restore into new memory (measured with distilgpt2).
 """
@@ -14,22 +14,12 @@ from holdfast.ckpt.util.madvise import allocate
 
 from ..device.backend import host_memory, prefer_huge_pages
 
-HEAP_BYTES: Final = 96 << 20
-BLOCK_BYTES: Final = 64 << 10
-"""malloc takes blocks of this size from its heap. It maps larger ones separately, and unmaps them after use."""
-_HEAP_TOP: Final[list[bytes]] = []
 _RESERVED: Final[defaultdict[tuple[Any, ...], list[torch.Tensor]]] = defaultdict(list)
 
 
 def reserve_like(model: torch.Tensor, dtype: torch.dtype) -> None:
     """Set aside a tensor for a later call of empty_like() with these arguments, on the model's device."""
     _RESERVED[_key(model, dtype, model.device)].append(_allocate(model, dtype, model.device).zero_())
-
-
-def reserve_heap(more_bytes: int = 0) -> None:
-    """Leave malloc with free memory that is already mapped, for the first step's smaller tensors and `more_bytes`."""
-    blocks = [b"\1" * BLOCK_BYTES for _ in range((HEAP_BYTES + more_bytes) // BLOCK_BYTES)]
-    _HEAP_TOP.append(max(blocks, key=id))  # malloc returns only the memory above its highest block to the system
 
 
 def empty_like(model: torch.Tensor, dtype: torch.dtype, device: torch.device) -> torch.Tensor:

@@ -18,12 +18,12 @@ import torch
 from safetensors.torch import load_file, save_file
 from torch import nn
 
-from holdfast.ckpt.memory import parallel
 from holdfast.ckpt.memory.budget import PARITY_SLOT
 from holdfast.ckpt.memory.client import ManagerClient
 from holdfast.ckpt.memory.deadlines import SLOWEST_BYTES_PER_S
 from holdfast.ckpt.memory.digest import Prefix, RunningDigest, block_sum, digest_from, digest_while
 from holdfast.ckpt.parity.seal_record import measure
+from holdfast.ckpt.util import parallel
 from holdfast.proto.errors import ConfigError, PeerLost, SnapshotCorrupt, SnapshotError
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages.rank import Form

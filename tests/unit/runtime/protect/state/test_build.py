@@ -160,7 +160,7 @@ def test_a_warm_standby_prepares_a_wrapped_model_without_initializing_it(
     built = startup.end_setup([wrapper, torch.optim.AdamW(wrapper.parameters())], lambda: building.claim([wrapper]))
     release_reserved()
     assert len(built) == 1
-    assert seen == [(4,), sum(one.nbytes for one in wrapper.parameters()), "waits"]
+    assert seen == [(4,), startup.FIRST_STEP_BYTES + sum(one.nbytes for one in wrapper.parameters()), "waits"]
 
 
 @pytest.mark.parametrize("make", [lambda: (net(), net()), lambda: nn.LazyLinear(2), lambda: net().to("meta")])
