@@ -19,6 +19,8 @@ server.preload([])
 excluded = recorded_imports.import_recorded(recorded_imports.Imported(tuple(sys.argv[1:]), {}, ()), ())
 assert not excluded, excluded
 assert all(name in sys.modules for name in sys.argv[1:])
+server.settle()
+assert sys.modules["transformers.conversion_mapping"]._checkpoint_conversion_mapping_cache
 """
 
 

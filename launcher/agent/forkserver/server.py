@@ -99,8 +99,15 @@ def settle() -> None:
     for finalizer in list(finalize._registry):
         finalizer.atexit = False
     search_in_advance()
+    _build_conversion_table()
     # No child scans these objects again, so their pages stay shared and garbage collection in a rank stays cheap.
     gc.freeze()
+
+
+def _build_conversion_table() -> None:
+    """The first from_pretrained() of a process compiles the patterns of all architectures: 0.3 s (measured)."""
+    with contextlib.suppress(KeyError, AttributeError, TypeError):  # The ranks use another release, or none.
+        sys.modules["transformers.conversion_mapping"].get_checkpoint_conversion_mapping("")
 
 
 def _own_modules() -> list[str]:
