@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
-from statistics import fmean, median
+from statistics import fmean, median, median_low
 from typing import Final
 
 from holdfast.proto import env
@@ -113,7 +113,7 @@ class Schedule:
         self._decided_at = 0  # the step at which that last changed
         self._forecast = ""
         self._holds: deque[float] = deque(maxlen=STEP_SAMPLES)  # what each held step has cost
-        self._search_s = 0.0
+        self._searches: deque[float] = deque(maxlen=COST_SAMPLES)
         self._proposal = 0
         self._resumed = 0
         self._trials = 0  # periods of TRIAL_STEPS since then
@@ -197,7 +197,7 @@ class Schedule:
 
         The snapshots of the trial have none, so the median of the costs would hide it.
         """
-        self._search_s = seconds
+        self._searches.append(seconds)
         if self._window is not None:
             self._window.search_s = seconds
 
@@ -255,6 +255,7 @@ class Schedule:
     def _choose(self, exposure: Exposure) -> int:
         """Decide whether records gain time, and return the best interval."""
         snapshot_s = median(self._costs)
+        search_s = median_low(self._searches or [0.0])
         step_s = self.typical_step_s
         rate = failure_rate(exposure.mtbf_s, exposure.failures, exposure.age_s)
         returning = fallback_fraction(
@@ -266,14 +267,14 @@ class Schedule:
             snapshot_s=snapshot_s,
             rate=rate,
             returning=returning,
-            search_s=self._search_s,
+            search_s=search_s,
         )
         if gains_time != self._records_gain_time:
             self._records_gain_time = gains_time
             self._decided_at = self._commits[1]
         is_rescued = exposure.replicated and self.is_holding
         if not self.is_holding:
-            snapshot_s += self._search_s
+            snapshot_s += search_s
         best = best_interval(step_s, snapshot_s, rate * returning if is_rescued else rate)
         proposed_at = max(self._decided_at, self._resumed + TRIAL_STEPS)
         if self._commits[1] >= proposed_at + TRIAL_STEPS:  # The ranks have agreed on holding by now.

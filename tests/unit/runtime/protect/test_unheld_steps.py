@@ -85,9 +85,14 @@ def test_the_schedule_is_idle_only_until_the_next_snapshot_or_checkpoint(end, du
     assert schedule.is_idle_until(end, Durability(sealed=64, due=due)) is is_idle
 
 
-@pytest.mark.parametrize(("search_s", "every", "holds"), [(0, 128, False), (0.2, 512, False), (20, 1024, True)])
-def test_the_search_before_an_unheld_snapshot_is_priced_from_its_first_time(search_s, every, holds):
+@pytest.mark.parametrize(
+    ("earlier_s", "search_s", "every", "holds"),
+    [(None, 0, 128, False), (None, 0.2, 512, False), (None, 20, 1024, True), (0.2, 20, 512, False)],
+)
+def test_the_search_before_an_unheld_snapshot_is_priced_by_its_usual_time(earlier_s, search_s, every, holds):
     schedule = Schedule("auto")
+    if earlier_s is not None:
+        schedule.charge_search(earlier_s)
     schedule.agree(512)
     exposure = Exposure(mtbf_s=10800, failures=0, age_s=0, replicated=True, several_hosts=False)
     for step in range(1, 131):
