@@ -57,10 +57,12 @@ def note_script(path: str, source: bytes) -> None:
 
 
 def _before_import(name: str, folders: Sequence[str] | None) -> None:
-    if name.partition(".")[0] == "holdfast" or (folders and all(is_installed(str(folder)) for folder in folders)):
+    """Search only the program's folders, because libraries look for absent packages in every step."""
+    if name.partition(".")[0] == "holdfast":
         return
+    own_folders = [folder for folder in folders or sys.path if not is_installed(str(folder))]
     with contextlib.suppress(ImportError, LookupError, AttributeError, TypeError, ValueError):  # The import reports it.
-        spec = PathFinder.find_spec(name, folders)
+        spec = PathFinder.find_spec(name, own_folders)
         if spec is not None and spec.origin and not is_installed(spec.origin):
             _read(os.path.abspath(spec.origin))
 

@@ -15,15 +15,19 @@ from ..state.objects import labelled
 
 
 class _WatchedList(list[Any]):
-    """Reports each item that a loop over the list has finished with. A copy is a plain list."""
+    """Reports the callback during whose turn in a loop over the list a stop is requested. A copy is a plain list."""
 
-    around: Callable[[Any], Callable[[], None]]
+    is_stopping: Callable[[], bool]
+    on_stop: Callable[[Any], None]
 
     def __iter__(self) -> Iterator[Any]:
-        for item in super().__iter__():
-            finished = self.around(item)
-            yield item
-            finished()
+        is_stopping = self.is_stopping()
+        for callback in super().__iter__():
+            was_stopping = is_stopping
+            yield callback
+            is_stopping = self.is_stopping()
+            if is_stopping and not was_stopping:
+                self.on_stop(callback)
 
     def __reduce_ex__(self, protocol: Any) -> tuple[Any, ...]:
         return list, (self[:],)
@@ -45,17 +49,12 @@ class CallbackRoster:
     def watch_stops(self, owner: Any, is_stopping: Callable[[], bool], undo: ExitStack) -> None:
         """Notice which of `owner.callbacks` asks the loop to stop, until `undo` is closed."""
 
-        def around(callback: Any) -> Callable[[], None]:
-            was_stopping = is_stopping()
-
-            def finished() -> None:
-                if not was_stopping and is_stopping():
-                    self._stopper = callback
-
-            return finished
+        def on_stop(callback: Any) -> None:
+            self._stopper = callback
 
         watched = _WatchedList(owner.callbacks)
-        watched.around = around
+        watched.is_stopping = is_stopping
+        watched.on_stop = on_stop
         owner.callbacks = watched
         undo.callback(lambda: setattr(owner, "callbacks", owner.callbacks[:]))
 
