@@ -27,6 +27,7 @@ COMMANDS = (
     "step_cost --only short --allocator default --launches 2 --rounds 50",
     "step_cost --only emulated --allocator default --launches 2 --rounds 25",
     "step_cost --only ddp --allocator retained --launches 1 --rounds 40",
+    "step_cost --only ddp --allocator default --launches 1 --rounds 24",
     "step_cost --only fsdp2 --allocator retained --launches 1 --rounds 32",
     "commit",
     "overhead --seconds 160",
