@@ -15,7 +15,7 @@ from ..state.objects import labelled
 
 
 class _WatchedList(list[Any]):
-    """Reports the callback during whose turn in a loop over the list a stop is requested. A copy is a plain list."""
+    """While a loop calls the callbacks, reports the one that requests a stop. A copy is a plain list."""
 
     is_stopping: Callable[[], bool]
     on_stop: Callable[[Any], None]
