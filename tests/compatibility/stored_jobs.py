@@ -29,7 +29,7 @@ def resume(checkpoint, folder, *arguments, ranks=2):
 
 
 def assert_continues(job, folder, *arguments):
-    """Resume one of the jobs in PROTECTED, which must run just the later steps, with the old release's weights."""
+    """Resume a stored job on one rank, which must run just the later steps, with the old release's weights."""
     (checkpoint,) = job.glob("step-*")
     resume(checkpoint, folder, *arguments, ranks=1)
     _, *later = expected(job)["weights"].items()

@@ -3,13 +3,15 @@
 Each folder in stored/ was written by the commit that it is named after, running stored/train.py with one injected kill.
 a6affdf6-loop comes from stored/loop.py instead, 526d1601-divided from stored/divided.py, e2393a22-towers from
 stored/towers.py, and e2393a22-protect from stored/frameworks.py, stored/preempted.py and stored/stream.py.
-tests/interop/test_stream_anchors.py resumes the last.
+tests/interop/test_stream_anchors.py resumes the last. e9cb65c7-protect comes from stored/frameworks.py and
+stored/attributes.py, and e9cb65c7-experts from stored/experts.py. `soup` is a greedy soup of two equal checkpoints.
 `bucket` holds the objects that it wrote to S3. Only the host name and absolute paths in the event records were
 replaced. Never regenerate them; add a folder instead.
 """
 
 import csv
 import json
+import shutil
 
 import pytest
 
@@ -20,12 +22,14 @@ from compatibility.surface import call
 from support import warm
 from support.object_store import copy_folder, s3  # noqa: F401
 
-RELEASES = [STORED / name for name in ("b113258", "39506fa", "a6affdf6", "526d1601", "e2393a22")]
+RELEASES = [STORED / name for name in ("b113258", "39506fa", "a6affdf6", "526d1601", "e2393a22", "e9cb65c7")]
 DIVIDED = [STORED / "526d1601-divided" / kind for kind in ("zero3", "slices", "parts")]
 CHECKPOINTS = [
     path for release in RELEASES for path in sorted(release.iterdir()) if path.is_dir() and path.name != "run"
 ] + [job / "step-00000004" for job in DIVIDED]
-CHECKPOINTS += sorted(PROTECTED.glob("*/step-*"))
+CHECKPOINTS += sorted(STORED.glob("*-protect/*/step-*"))
+EXPERTS = STORED / "e9cb65c7-experts"
+CHECKPOINTS += [EXPERTS / "step-00000004"]
 each_release = pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
 
 
@@ -98,12 +102,28 @@ def test_a_protected_loop_resumes_from_a_stored_checkpoint_at_the_same_sample(ra
 @pytest.mark.job
 @pytest.mark.slow("the job imports the framework")
 @pytest.mark.parametrize("framework", ["transformers", "lightning"])
+@pytest.mark.parametrize("release", ["e2393a22", "e9cb65c7"])
 def test_a_framework_resumes_with_the_attributes_and_flags_that_the_old_release_stored(
-    framework, tmp_path, monkeypatch
+    release, framework, tmp_path, monkeypatch
 ):
     if framework == "transformers":
         monkeypatch.setenv(warm.MODULES, warm.TRANSFORMERS)
-    assert_continues(PROTECTED / framework, tmp_path, "--protect", STORED / "frameworks.py", framework)
+    job = STORED / f"{release}-protect" / framework
+    assert_continues(job, tmp_path, "--protect", STORED / "frameworks.py", framework)
+
+
+@pytest.mark.job
+@pytest.mark.slow("the stored claim is from another machine, so the job waits until it is stale")
+def test_a_job_continues_in_a_folder_with_a_claim_a_drill_and_the_attributes_of_a_dataset(tmp_path):
+    job = shutil.copytree(STORED / "e9cb65c7-protect" / "attributes", tmp_path / "saved")
+    assert_continues(job, tmp_path, "--checkpoint-dir", job, "--resume", "latest", STORED / "attributes.py")
+
+
+@pytest.mark.job
+@pytest.mark.slow("the job imports transformers")
+def test_the_expert_slices_of_two_ranks_resume_on_one_as_the_old_release_continued(tmp_path, monkeypatch):
+    monkeypatch.setenv(warm.MODULES, warm.TRANSFORMERS)
+    assert_continues(EXPERTS, tmp_path, STORED / "experts.py")
 
 
 @pytest.mark.job
