@@ -6,6 +6,9 @@
 On one machine, the kernel says whether a claim's process is alive. From another, a claim is alive if its file changes,
 so no clocks are compared. Invariant: of two jobs that have both passed await_free(), only one keeps writing. The other
 has a later claim, or finds that its own was removed while it was suspended.
+
+A claim names its folder, because a copy of the folder has the claim too. Another name alone proves nothing: it may be
+another mount of the same folder.
 """
 
 from __future__ import annotations
@@ -43,6 +46,8 @@ ENDING_S: Final = 600.0
 CLAIMING_HOSTS: Final = 8
 """Of the hosts that a job starts with, only this many claim the folder. All replacements do."""
 _FILE_BYTES: Final = 1024
+_COPY_LAG: Final = 3
+"""A claim that is this many renewals behind the one in its own folder is a copy."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -58,6 +63,8 @@ class Holder:
     since: float
     beat: int = 0
     is_ending: bool = False
+    folder: str = ""
+    """As its job names it. Earlier releases have stored none."""
 
     @staticmethod
     def decode(content: bytes) -> Holder | None:
@@ -77,6 +84,19 @@ class Holder:
         except PermissionError:  # /proc may hide the processes of other users.
             return None
         return _birth_of(self.pid) == self.born
+
+    def is_running_in(self, folder: Place, name: str) -> bool | None:
+        """Like is_running(), for a claim with this file name that may have been copied to `folder`."""
+        is_running = self.is_running()
+        if is_running is False or self.folder in ("", str(folder)):
+            return is_running
+        with contextlib.suppress(OSError):
+            if isinstance(folder, Path) and folder.samefile(self.folder):
+                return is_running
+            original = Holder.decode(Path(self.folder, name).read_bytes())
+            if original is not None and original.beat >= self.beat + _COPY_LAG:
+                return False
+        return None
 
 
 class Verdict(Enum):
@@ -112,7 +132,7 @@ def await_free(folder: Place, launch: str, option: str, *, announces: bool = Tru
                 changed[name] = content, waited_s
             holder = Holder.decode(content)
             verdict = judge(
-                is_running=holder.is_running() if holder else None,
+                is_running=holder.is_running_in(folder, name) if holder else None,
                 is_ending=holder is None or holder.is_ending,
                 has_changed=content != before,
                 quiet_s=waited_s - since_s if content == before else 0.0,
@@ -189,7 +209,7 @@ class Claim:
         self._name = f"{PREFIX}{launch}-{os.urandom(4).hex()}"
         pid = os.getpid()
         self._holder = Holder(
-            job=job, host=socket.gethostname(), machine=_machine(), pid=pid, born=_birth_of(pid), since=time.time()
+            job=job, host=socket.gethostname(), machine=_machine(), pid=pid, born=_birth_of(pid), since=time.time(), folder=str(folder)
         )
         self._renewed_s: float | None = None
         self._has_tidied = False
@@ -273,7 +293,7 @@ class Claim:
 
     def _write(self) -> None:
         self._holder = replace(self._holder, beat=self._holder.beat + 1)
-        content = json.dumps(asdict(self._holder)).encode().ljust(_FILE_BYTES)
+        content = json.dumps(asdict(self._holder)).encode().ljust(_FILE_BYTES + len(json.dumps(self._holder.folder)))
         path = self._folder / self._name
         if not isinstance(path, Path):
             path.write_bytes(content)
