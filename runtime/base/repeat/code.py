@@ -10,6 +10,7 @@ import contextlib
 import functools
 import hashlib
 import os
+import re
 import sys
 import time
 from collections.abc import Mapping, Sequence
@@ -24,7 +25,9 @@ from ..compat.own_code import is_installed, is_own, module_value
 
 SCRIPT: Final = "__main__"
 """The name of the script's own file, which stays the script if it is renamed."""
-_GENERATED: Final = ("torch.", "_remote_module", "__triton", "__mp_main__")
+_GENERATED: Final = ("torch.", "_remote_module", "__triton", "__mp_main__", "transformers_modules.")
+_CACHE: Final = re.compile(r"\.[^.].*|(.*(compiled|triton|inductor|hf|jit).)?caches?|torchinductor_.*|\w+--.+")
+"""The folders in which compilers and the Hugging Face Hub keep modules."""
 
 
 @dataclass
@@ -86,12 +89,18 @@ def digest_on_disk(path: str) -> str:
 
 
 def own_paths() -> dict[str, str]:
-    """The absolute path of each imported module of the program, without those that torch generates."""
+    """The absolute path of each imported source file of the program."""
     paths = {}
     for name in list(sys.modules):
         if is_own(name) and not name.startswith(_GENERATED) and isinstance(path := module_value(name, "__file__"), str):
             paths[name] = _absolute(path)
-    return paths
+    folder = os.path.dirname(_script())
+    return {name: path for name, path in paths.items() if name == SCRIPT or is_source(os.path.relpath(path, folder))}
+
+
+def is_source(name: str) -> bool:
+    """Whether a file, named as in files(), is the project's source. Two builds of the same source may differ."""
+    return name == SCRIPT or (name.endswith(".py") and not any(map(_CACHE.fullmatch, name.split(os.sep)[:-1])))
 
 
 @functools.cache

@@ -110,7 +110,7 @@ def changes() -> str:
     loaded = code.files(also_new=True)
     found = []
     for name, digest in before.files.items():
-        if (loaded.get(name) or _digest_now(name) or digest) != digest:
+        if code.is_source(name) and (loaded.get(name) or _digest_now(name) or digest) != digest:
             found.append(code.shown(name))
     for name, version in code.libraries().items():
         if before.libraries.get(name, version) != version:
@@ -199,6 +199,7 @@ class Run:
     def record(self, value: Any) -> None:
         """Store a JSON value for later launches."""
         _process.runs[self._key] = value
+        _process.encoded = None, {}
 
 
 def broken_runs() -> list[str]:

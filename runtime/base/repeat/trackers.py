@@ -59,7 +59,7 @@ class Trackers:
         if flush_mlflow := getattr(sys.modules.get("mlflow"), "flush_async_logging", None):
             flush_mlflow()
         if closes and (run := getattr(sys.modules.get("wandb"), "run", None)) is not None:
-            run.finish()
+            run.finish(exit_code=1)  # The script has not ended. A process that continues the run reopens it.
 
     def _starting(self, tracker: str) -> launch.Run | None:
         """The run's record across launches. One that is started inside the loop belongs to a part of the training."""
@@ -89,17 +89,24 @@ class Trackers:
             if first is None and lasting is not None and not _names_wandb_run(named):
                 first = lasting.inherited()
                 self._choices.record(key, first)
-            if first is None:
+
+            def start() -> Any:
+                if first is not None:
+                    try:
+                        return _resume_wandb(init, **named | first)
+                    except Exception as error:  # The script's own call shows whether the stored id is the cause.
+                        terminal.warning(f"cannot continue wandb's run {first['id']}, so a new one starts: {error}")
                 run = init(**named)
                 if run is not None and not run.disabled:
                     self._record(key, lasting, {"id": run.id, "name": run.name})
                 return run
-            self._record("", lasting, first)
-            named = {name: value for name, value in named.items() if name not in ("resume_from", "fork_from")}
-            start = functools.partial(_resume_wandb, init, **named | first)
-            if not self._waits:
+
+            if first is not None:
+                self._record("", lasting, first)
+            if first is None or not self._waits:
                 return start()
-            self._postponed.append(_postpone_wandb(wandb, stand_in := start(mode="disabled"), start))
+            stand_in = _resume_wandb(init, **named | first | {"mode": "disabled"})
+            self._postponed.append(_postpone_wandb(wandb, stand_in, start))
             return stand_in
 
         wandb.init = continue_run
@@ -174,7 +181,7 @@ class Trackers:
             if not (folder := named.get(parameter)):
                 key = self._key("TensorBoard's default", named.get("comment"))
                 first = self._choices.earlier().get(key) or _inherited(lasting)
-                create(writer, **named | {parameter: first})
+                create(writer, **named | {parameter: _if_writable(first)})
                 self._record(key, lasting, getattr(writer, parameter, None))
                 return
             earlier = self._folders.named("TensorBoard", folder)
@@ -188,6 +195,14 @@ class Trackers:
 
 def _inherited(lasting: launch.Run | None) -> Any:
     return None if lasting is None else lasting.inherited()
+
+
+def _if_writable(folder: str | None) -> str | None:
+    """A run's folder may belong to the user who has started the earlier launch."""
+    if folder and os.path.lexists(folder) and not (os.path.isdir(folder) and os.access(folder, os.W_OK)):
+        terminal.warning(f"cannot write to TensorBoard's run {folder}, so a new one starts")
+        return None
+    return folder
 
 
 def _wandb_project(named: dict[str, Any]) -> str:
@@ -205,6 +220,7 @@ def _names_wandb_run(named: dict[str, Any]) -> bool:
 
 def _resume_wandb(init: Callable[..., Any], **named: Any) -> Any:
     """Resume a run. Its config then has the first process's values, which this process must be able to change."""
+    named = {name: value for name, value in named.items() if name not in ("resume_from", "fork_from")}
     run = init(**named | {"resume": "allow", "allow_val_change": True})
     if (sanitize := getattr(type(run.config), "_sanitize", None)) is not None:
         type(run.config)._sanitize = lambda config, key, val, *_, **__: sanitize(config, key, val, True)
