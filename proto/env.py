@@ -19,6 +19,7 @@ MAX_RANKS: Final = "HOLDFAST_MAX_RANKS"  # ranks that the job may grow to; unset
 SAVER: Final = "HOLDFAST_SAVER"  # file of the page that ranks share with the saver; unset: none
 CHECKPOINTS: Final = "HOLDFAST_CHECKPOINTS"  # folder of the job's checkpoints
 RESUME: Final = "HOLDFAST_RESUME"  # checkpoint that the job started from
+RESUME_NAMED: Final = "HOLDFAST_RESUME_NAMED"  # "1": --resume has named a path, so its state may be of any training
 RESUME_STEP: Final = "HOLDFAST_RESUME_STEP"  # --resume-step
 RESUME_MAP: Final = "HOLDFAST_RESUME_MAP"  # --resume-map
 PARITY_SERVICE: Final = "HOLDFAST_PROTECTOR"  # abstract unix socket of the host's parity service; unset: none
@@ -67,6 +68,6 @@ OF_RANK: Final = (
     *(JOB, TOKEN, AGENT, SNAPSHOT_MANAGER, PARITY_SERVICE, SAVER, COORDINATOR, RUN_DIR, ADDRESS, HOST, HOST_LEASE),
     *(INCARNATION, FAULTS, PRELOADED, MIN_RANKS, MAX_RANKS, CHECKPOINTS, RESUME, TRANSPORT, ZERO, RECOVERY, MEMORY),
     *(SNAPSHOT_EVERY, SNAPSHOTS, PROTECT, HANDOVER, WARM_STANDBYS, KEEP_RANKS, SETUP_RECORDS, SETUP_ALONE),
-    *(SEED, TRAINING_SINCE, OWNER, TRACE, MTBF, RESUME_STEP, RESUME_MAP, DRILL),
+    *(SEED, TRAINING_SINCE, OWNER, TRACE, MTBF, RESUME_NAMED, RESUME_STEP, RESUME_MAP, DRILL),
 )
 """The variables that describe one rank of one job. A program that the rank starts must not act on them."""

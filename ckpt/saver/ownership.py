@@ -209,7 +209,13 @@ class Claim:
         self._name = f"{PREFIX}{launch}-{os.urandom(4).hex()}"
         pid = os.getpid()
         self._holder = Holder(
-            job=job, host=socket.gethostname(), machine=_machine(), pid=pid, born=_birth_of(pid), since=time.time(), folder=str(folder)
+            job=job,
+            host=socket.gethostname(),
+            machine=_machine(),
+            pid=pid,
+            born=_birth_of(pid),
+            since=time.time(),
+            folder=str(folder),
         )
         self._renewed_s: float | None = None
         self._has_tidied = False

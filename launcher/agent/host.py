@@ -192,6 +192,8 @@ class HostServices:
             variables[env.CHECKPOINTS] = str(daemons.saving.folder)
         if daemons.saving.resume is not None:
             variables[env.RESUME] = daemons.saving.encoded_resume()
+        if daemons.saving.is_named:
+            variables[env.RESUME_NAMED] = "1"
         if self.memory is not None:
             variables[env.MEMORY] = str(self.memory.path)
         variables[env.SETUP_RECORDS] = str(daemons.local.directory)

@@ -14,6 +14,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from typing import Any, Final, TypeVar
 
 import torch
@@ -34,6 +35,8 @@ from ..base.data.stream import END
 from ..base.device import rng
 from ..base.device.backend import device_of
 from ..base.drill.rehearsal import DrilledLoop, Rehearsal
+from ..base.experiment.check import ExperimentCheck
+from ..base.experiment.objects import of_own_loop, scheduler_settings
 from ..base.inventory.coverage import Protection
 from ..base.repeat import setup
 from ..base.requirements import torch_classes_in
@@ -170,7 +173,11 @@ class ProtectedLoop:
             others.on_keep = self._retention.on_keep
             others.copied = self._retention.copied
         session.begin()
+        self.experiment = ExperimentCheck(session, lambda: of_own_loop(state.optimizers, self._modules))
+        self.experiment.has_settings(lambda: scheduler_settings(state.setup().settings))
         self.restorer.join(others, self._imports)
+        self.experiment.restored(self.step)
+        setup.at_success(partial(self.experiment.idle, is_final=True))  # A loop that only commits may end unseen.
         if self.restorer.source == "disk" and own_resume:
             self.notify(f"resuming from step {self.step} in {session.identity.checkpoints}")
         if self._tracer is not None:
@@ -268,6 +275,8 @@ class ProtectedLoop:
         """See Protected.batches()."""
         if until is None and self.epoch + 1 < self._epoch_count:
             self._joins.check_loader(loader)
+        if loader is not self._loader:
+            self.experiment.reads(loader)
         self._epoch_length = length_of(loader) if until is None else None
         steps = self._rest_of_epoch(loader) if until is None else self._until(loader, until)
         self._loop = NumberedBatches(steps, loader, until, self._left.hold)
@@ -283,6 +292,7 @@ class ProtectedLoop:
         if self.progress.epoch_generators is not None:
             rng.restore(self.progress.epoch_generators, self._device.devices)
         self._epoch_count = until
+        self.experiment.ends_at(until)
         self._rehearsal.epochs_begin()
         self._state.outside.epochs_begin()
         self.other_loaders.loop_begins()
@@ -336,6 +346,8 @@ class ProtectedLoop:
         return None if self._epoch_length is None else self._epoch_length - self.batch - 1
 
     def _end_epoch(self, epoch: int) -> None:
+        if epoch + 1 >= self._epoch_count:
+            self.experiment.idle()  # The code after the epoch may save the model.
         self._session.send(EpochEnd(self._session.generation, self.step))
         if self._first:
             self.notify(
@@ -412,6 +424,7 @@ class ProtectedLoop:
 
     def steps(self, until: int) -> Iterator[int]:
         """See Protected.steps()."""
+        self.experiment.ends_at(until)
         if self.step > until:  # The job is already in a later loop of the script, if there is one.
             self._explain_if_idle(f"the loop ends at step {until}")
             self._session.done()
@@ -463,6 +476,7 @@ class ProtectedLoop:
         self._session.lease.renew(Phase.SCRIPT)
 
     def _explain_if_idle(self, why: str) -> None:
+        self.experiment.idle()
         if self._first and not self._has_explained:
             self._has_explained = True
             self._session.explain_idle_launch(self.step, why)
@@ -523,6 +537,7 @@ class ProtectedLoop:
         if self._updated:
             self.restorer.check_rates()
         if self._first:
+            self.experiment.trains()
             self._imports.report()
             self.restorer.end_setup()
             self._warnings.check_devices(self._modules)

@@ -36,6 +36,7 @@ from ..base.repeat import setup
 from ..base.requirements import require
 from ..base.state.owner import Entry, is_selection
 from .config import TrainerConfig
+from .experiment import check_of
 from .layers.optimizers import NamedParameters
 from .model.saving import copied_state, save_pretrained
 from .model.split import Collected
@@ -369,7 +370,9 @@ class Trainer:
         self._worker.until = until if tracer is None else min(until, tracer.last_step)
         self._session.guarded(self._session.begin)
         self._session.leave = self._break_off
+        self._experiment = check_of(self._worker.engine, self._session, until)
         self._session.guarded(self._join)
+        self._experiment.restored(self.step)
         self._worker.engine.loop.begin()
         atexit.register(_at_exit, weakref.ref(self._worker), os.getpid())
         runner = os.getpid(), threading.get_ident()
@@ -395,6 +398,7 @@ class Trainer:
         if self._session.solo and engine.report is not None:
             worker.until = self.step  # the step at which the other ranks finished
         if self.step >= worker.last_step:
+            self._experiment.idle()
             self._session.explain_idle_launch(self.step, f"the loop ends at step {worker.last_step}")
         if (self.step == worker.last_step and engine.report is not None) or engine.loop.has(self.step):
             self._over = self.step
@@ -402,6 +406,7 @@ class Trainer:
             yield Step(self, self.step)
         while self.step < worker.last_step:
             number = self.step + 1
+            self._experiment.trains()
             self._session.lease.renew(Phase.USER)
             self._session.injector.at("user", number)
             if worker.tracer is not None:
@@ -454,6 +459,7 @@ class Trainer:
             if not worker.engine.begun:
                 raise ConfigError(f"{caller}() was called before trainer.steps(): call it inside or after the loop")
             if self._closed and sys.exception() is None and self._may_end_early():
+                self._experiment.idle()
                 worker.early_end.leave(self.step)
             collected = Collected() if self._finished else worker.collect()
             if collected is None or not worker.gatherer.asks:
@@ -507,6 +513,7 @@ class Trainer:
 
     def _break_off(self) -> None:
         """Finish a loop that the script has left early."""
+        self._experiment.idle()
         self._worker.early_end.leave(self.step)
         if not self.step:
             self._worker.until = 0

@@ -26,7 +26,9 @@ def program(tmp_path_factory):
 @pytest.mark.parametrize(
     ("api", "ending", "change"),
     [
-        *histories.pairs("protect", ("finished", "nothing"), ("finished", "branch"), changes=CHANGES),
+        *histories.pairs(
+            "protect", ("finished", "nothing"), ("finished", "rate"), ("finished", "branch"), changes=CHANGES
+        ),
         *histories.pairs("trainer", ("SIGKILL", "rate"), changes=CHANGES),
     ],
 )

@@ -178,8 +178,12 @@ def expected(program, ending, change):
 
 
 def check(program, ending, change):
-    oracle = expected(program, ending, change)
     ours = program.history(ending, change, holdfast=True)
+    if (ending, change) == ("finished", "rate"):  # Another experiment must not get the finished model.
+        assert (ours.code, ours.steps, ours.weights) == (2, [], ""), ours.output
+        assert "holds a finished training that differs from this one in the optimizer's lr" in ours.output
+        return
+    oracle = expected(program, ending, change)
     assert ours.code == 0, ours.output
     assert ours.steps == [pytest.approx(step) for step in oracle.steps], ours.output
     assert ours.files == oracle.files, ours.output

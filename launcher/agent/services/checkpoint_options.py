@@ -70,6 +70,11 @@ class Saving:
         """Whether --checkpoint-dir was given. A joining host learns a script's folder only from its ranks."""
         return self.folder is not None and not self.by_script
 
+    @property
+    def is_named(self) -> bool:
+        """Whether the user has chosen the checkpoint to resume from by its path."""
+        return self.asked not in ("", LATEST)
+
     def stop_s(self, write_s: float) -> float:
         """How long a stop may take: the ranks exit, a periodic write ends, and the final one follows."""
         if not write_s:

@@ -49,6 +49,7 @@ from holdfast.proto.recovery.interval import AUTO, MTBF_S
 
 from ..repeat import code, launch, setup
 from . import excepthook, ownership
+from .api_options import as_implemented, ignored_options
 from .client import AgentLink, Member
 from .config import Identity
 from .fault_injection import Injector
@@ -103,7 +104,7 @@ def identity_from_environment(*, own_loop: bool = False) -> Identity:
         raise ConfigError(
             f"{world_size} ranks without a Holdfast agent: start the script with `holdfast run` instead of torchrun"
         )
-    return Identity(
+    identity = Identity(
         rank=int(get("RANK", "0")),
         local_rank=int(get("LOCAL_RANK", get("SLURM_LOCALID", "0"))),
         world_size=world_size,
@@ -136,6 +137,7 @@ def identity_from_environment(*, own_loop: bool = False) -> Identity:
         elastic=env.MIN_RANKS in os.environ,
         own_loop=own_loop,
     )
+    return as_implemented(identity)
 
 
 def _with_code(join: Join) -> Join:
@@ -166,11 +168,13 @@ class Seat:
         launch.begin(os.environ.get(env.SEED) or identity.job)
         link = AgentLink(identity)
         ownership.claim()
+        if not (identity.rank or identity.incarnation) and (ignored := ignored_options(identity, os.environ)):
+            terminal.warning(f"warning: {ignored}")
         self.injector = Injector(identity.rank, faults, link.page)
         self.lease = Lease(link.page, self.injector.ordered)
         self.member = Member(identity, link, self.lease)
         self.stopping = Stopping(link.page)
-        self.trackers = TrackerFlush(link.page, closes=not os.environ.get(env.KEEP_RANKS))
+        self.trackers = TrackerFlush(link.page, closes=not (identity.own_loop and os.environ.get(env.KEEP_RANKS)))
         if identity.own_loop:
             self.member.on_replaced = self.trackers.begin
         self.stopping.before_parking = self.trackers.run
@@ -483,12 +487,17 @@ class Session:
         except ConfigError as error:
             self.refuse(error)
 
-    def refuse(self, error: ConfigError) -> NoReturn:
-        """Under an agent, report the error in one line and exit with code 2. Otherwise raise it."""
+    def refuse(self, error: ConfigError, *, fails_runs: bool = True) -> NoReturn:
+        """Under an agent, report the error in one line and exit with code 2. Otherwise raise it.
+
+        wandb learns of the exit code only through sys.exit(), which is avoided unless `fails_runs`.
+        """
         if self._member is None:
             raise error
         self.notify_agent(config_error=str(error))
         sys.stdout.flush()
+        if fails_runs:
+            sys.exit(2)
         raise SystemExit(2)
 
     def fail(self, reason: str) -> NoReturn:
@@ -497,7 +506,7 @@ class Session:
             raise JobFailed(reason)
         sys.stdout.flush()
         self.notify_agent(failed=reason)
-        raise SystemExit(1)
+        sys.exit(1)
 
     # ---- entering a generation -----------------------------------------------------------------------
 

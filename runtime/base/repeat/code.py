@@ -73,8 +73,13 @@ def _before_import(name: str, folders: Sequence[str] | None) -> None:
 def _read(path: str) -> None:
     _reads.digests[path] = digest_on_disk(path)
     with contextlib.suppress(OSError):
-        if _reads.began < os.stat(path).st_mtime <= time.time():
+        if is_after_start(os.stat(path).st_mtime):
             _reads.written_since.add(path)
+
+
+def is_after_start(modified: float) -> bool:
+    """Whether a file with this time was written while the program ran."""
+    return _reads.began < modified <= time.time()
 
 
 def _digest(content: bytes) -> str:

@@ -38,6 +38,8 @@ class Record:
     libraries: Mapping[str, str] = field(default_factory=dict)
     runs: Mapping[str, Any] = field(default_factory=dict)
     """The runs that the rank's trackers have started."""
+    training: Mapping[str, Any] = field(default_factory=dict)
+    """The training's fingerprint (experiment/fingerprint.py)."""
 
     @staticmethod
     def of(origin: Mapping[str, Any]) -> Record:
@@ -51,6 +53,7 @@ class _Process:
     id: str = ""
     restored: Record | None = None
     runs: dict[str, Any] = field(default_factory=dict)
+    training: Mapping[str, Any] = field(default_factory=dict)
     started: Counter[str] = field(default_factory=Counter)
     encoded: tuple[object, dict[str, str]] = (None, {})
 
@@ -63,6 +66,28 @@ def begin(launch_id: str) -> None:
     _process.id = launch_id
 
 
+def has_record() -> bool:
+    """Whether begin() has been called."""
+    return bool(_process.id)
+
+
+def describe_training(fingerprint: Mapping[str, Any]) -> None:
+    """Store these JSON values with the next snapshots."""
+    if fingerprint != _process.training:
+        _process.training = fingerprint
+        _process.encoded = None, {}
+
+
+def training() -> Mapping[str, Any]:
+    """The fingerprint that the next snapshot gets."""
+    return _process.training
+
+
+def restored_training() -> Mapping[str, Any]:
+    """The fingerprint in the state that was loaded last. Empty if it has none, or this process's own."""
+    return {} if _process.restored is None else _process.restored.training
+
+
 def origin() -> dict[str, str]:
     """The entry for the origin of a snapshot. It is cheap unless something has been imported since the last call."""
     key = (_process.id, len(sys.modules), len(_process.runs))
@@ -73,6 +98,7 @@ def origin() -> dict[str, str]:
             files=_not_imported_yet() | code.files(),
             libraries=code.libraries(),
             runs=_process.runs,
+            training=_process.training,
         )
         _process.encoded = key, {"launch": json.dumps(asdict(record), sort_keys=True)}
     return _process.encoded[1] if _process.id else {}
@@ -164,6 +190,16 @@ def has_begun(folder: str, trainer: int) -> bool:
     from holdfast.ckpt.saver.step_selection import folder_of
 
     return _has_checkpoints(str(folder_of(folder, trainer)))
+
+
+def stored_training(folder: str, trainer: int) -> Mapping[str, Any]:
+    """The fingerprint in the newest checkpoint of the script's training with this number. Empty if there is none."""
+    from holdfast.ckpt.saver.step_selection import committed_steps, folder_of
+
+    with contextlib.suppress(HoldfastError, OSError):
+        for path in committed_steps(folder_of(folder, trainer), 1).values():
+            return _record_in(str(path)).training
+    return {}
 
 
 def _has_checkpoints(folder: str) -> bool:

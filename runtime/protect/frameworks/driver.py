@@ -98,6 +98,9 @@ class Driver:
         self._run = run = ProtectedLoop(objects, every=self._settings.every, skip=self._settings.skip_nonfinite)
         run.readers = self._readers
         run.promise_end()
+        run.experiment.reads(parts.loader)
+        run.experiment.has_settings(lambda: parts.settings)
+        run.experiment.ends_at(parts.limit)
         if restarts_because:
             run.keeper.refuse(restarts_because)
         if self._settings.announces and run.is_first_process:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Any, ClassVar
 
@@ -45,6 +45,10 @@ class Parts:
     follow: Callable[[], Epochs] | None = None
     """Makes the loop read through Holdfast's position. None if one of the objects holds the position."""
     batches_per_step: int = 1
+    settings: Mapping[str, Any] = field(default_factory=dict)
+    """The numbers and strings that tell this experiment from another, apart from those of the optimizer."""
+    limit: int = 0
+    """The number of steps or epochs that the script has asked for, or 0."""
 
 
 @dataclass(frozen=True, slots=True)

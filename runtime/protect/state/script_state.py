@@ -371,10 +371,10 @@ class ScriptState:
         return dict(with_devices(cast("SnapshotMetadata", self._varying(names, trainable)), self._devices))
 
     def outline(self) -> object:
-        """A value that changes with the optimizers that have stepped, their sizes, the buffers and the plan."""
+        """A value that changes with the stepped optimizers, their sizes, the buffers, the plan and the fingerprint."""
         sizes = [len(optimizer.state) for optimizer in self.optimizers], self.objects.group_sizes()
         unset = [place.get() is None for place in self._named.buffers.values()]
-        return self.gradients.stepped(), sizes, self.plan_digest, self._separate, unset
+        return self.gradients.stepped(), sizes, self.plan_digest, self._separate, unset, launch.training()
 
     def probe(self, turn: int, metadata: Mapping[str, Any]) -> bool:
         """Whether a few parameters and attributes, chosen by `turn`, are as they were when `metadata` was captured."""

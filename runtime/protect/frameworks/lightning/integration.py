@@ -18,6 +18,8 @@ from torch.optim.swa_utils import AveragedModel
 from holdfast.proto.errors import ConfigError
 
 from ....base.compat import features
+from ....base.experiment.options import defining, flattened
+from ....base.experiment.program import job_ids
 from ....base.recovery.restorable import SavedProgress
 from ....base.repeat import launch
 from ....base.repeat.csv_logs import continue_csv_logs
@@ -135,7 +137,17 @@ class _Integration(Integration):
             loader=trainer.fit_loop._combined_loader.flattened[0],
             follow=lambda: self._early or self._follow(),
             batches_per_step=trainer.accumulate_grad_batches,
+            settings=self._settings(),
+            limit=trainer.max_steps if trainer.max_steps > 0 else trainer.max_epochs or 0,
         )
+
+    def _settings(self) -> dict[str, Any]:
+        """A number with many digits was probably computed from the data, which may be a random split."""
+        trainer = self._trainer
+        found = {"gradient_clip_val": float(trainer.gradient_clip_val or 0)}
+        for owner in (trainer.lightning_module, trainer.datamodule):
+            found |= flattened(getattr(owner, "hparams", None))
+        return {name: value for name, value in defining(found, job_ids()).items() if len(str(value)) < 10}
 
     def _owners(self) -> dict[str, Any]:
         """The objects to search for state. capture() and _averages() cover Lightning's own callbacks."""

@@ -18,7 +18,7 @@ from itertools import takewhile
 from numbers import Real
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Final
 
 import torch
 from transformers import Trainer, TrainerCallback
@@ -31,6 +31,7 @@ from holdfast.proto import env
 from ....base.compat import features
 from ....base.compat.framework_tables import ACCELERATE
 from ....base.device import rng
+from ....base.experiment.options import defining, stable
 from ....base.recovery.restorable import SavedProgress
 from ....base.repeat import launch
 from ...data.accelerate_loaders import follow, is_prepared
@@ -47,6 +48,21 @@ from .initial_weights import InitialWeights
 from .progress import INTERVALS, JSON, Progress
 from .table import TRANSFORMERS, TRL
 from .trl_rollouts import Rollouts, has_rollouts
+
+_SETTINGS: Final = (
+    *("learning_rate", "weight_decay", "max_grad_norm", "lr_scheduler_type", "label_smoothing_factor", "seed"),
+    *("per_device_train_batch_size", "gradient_accumulation_steps", "neftune_noise_alpha", "data_seed", "warmup_steps"),
+    *("max_length", "packing", "beta", "loss_type", "temperature", "num_generations", "assistant_only_loss"),
+)
+"""The arguments of transformers and TRL that define an experiment."""
+
+
+def _settings_of(trainer: Trainer) -> dict[str, Any]:
+    values = {name: stable(getattr(trainer.args, name, None)) for name in _SETTINGS}
+    adapters = getattr(trainer.model, "peft_config", None)
+    for adapter in adapters.values() if isinstance(adapters, dict) else ():
+        values |= defining({name: getattr(adapter, name, None) for name in ("lora_alpha", "lora_dropout")})
+    return {name: value for name, value in values.items() if value is not None}
 
 
 def checked_options(trainer: Trainer, options: dict[str, Any]) -> dict[str, Any]:
@@ -193,6 +209,8 @@ class _Integration(Integration, TrainerCallback, RestoresHistories):  # type: ig
             loader=loader,
             follow=lambda: track(loader, self._driver.restore_generators, trainer.args.device),
             batches_per_step=trainer.args.gradient_accumulation_steps,
+            settings=_settings_of(trainer),
+            limit=trainer.state.max_steps,
         )
 
     def _owners(self) -> dict[str, Any]:

@@ -1,10 +1,12 @@
 """A checkpoint folder belongs to one live job, and a dead job's claim needs no cleaning."""
 
 import json
+import shutil
 import subprocess
 import sys
 import threading
 from dataclasses import asdict
+from pathlib import Path
 
 import pytest
 
@@ -60,6 +62,19 @@ def test_a_second_job_is_refused_with_the_name_of_the_first(folder, claims, mach
     first.release()
     assert names(folder) == []
     await_free(folder, "b", "--checkpoint-dir")
+
+
+@pytest.mark.parametrize("folder", ["disk"], indirect=True)
+def test_a_claim_holds_for_another_name_of_its_folder_but_not_for_a_copy(folder, claims, tmp_path_factory):
+    first = claims("a")
+    elsewhere = tmp_path_factory.mktemp("elsewhere")
+    (elsewhere / "link").symlink_to(folder)
+    shutil.copytree(folder, elsewhere / "mount", copy_function=lambda old, new: Path(new).hardlink_to(old))
+    for name in ("link", "mount"):
+        with pytest.raises(ConfigError, match="is in use"):
+            await_free(elsewhere / name, "b", "--checkpoint-dir")
+    await_free(shutil.copytree(folder, elsewhere / "copy"), "b", "--checkpoint-dir")
+    assert (names(elsewhere / "copy"), len(names(folder)), first.lost) == ([], 1, "")
 
 
 def test_the_claim_of_a_process_that_has_exited_is_removed_without_a_wait(folder):

@@ -1,0 +1,1 @@
+"""Tells whether a checkpoint belongs to the training that resumes from it."""

@@ -1,0 +1,33 @@
+"""Describes a Trainer's training for the comparison with its checkpoint (base/experiment)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from ..base.experiment.check import ExperimentCheck
+from ..base.experiment.objects import optimizer_settings, scheduler_settings
+from ..base.rank.session import Session
+from .engine import Engine
+
+
+def check_of(engine: Engine, session: Session, until: int) -> ExperimentCheck:
+    """Call before the first restore."""
+    check = ExperimentCheck(session, lambda: _described(engine))
+    check.reads(engine.config.data)
+    check.ends_at(until)
+    return check
+
+
+def _described(engine: Engine) -> dict[str, Any]:
+    config = engine.config
+    settings = scheduler_settings(engine.state.initial) | {
+        "batch_size": config.microbatch_size * config.step_microbatches,
+        "clip_norm": float(config.clip_norm or 0),
+        "shuffle": str(config.shuffle),
+    }
+    return {
+        "part": f"{engine.rank} {list(engine.state.modules)}",
+        "optimizer": optimizer_settings(engine.state.initial.groups),
+        "settings": settings,
+        "seed": int(config.seed),
+    }

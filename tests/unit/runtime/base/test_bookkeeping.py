@@ -1,0 +1,57 @@
+"""Trackers, the comparison of code and the other API's options neither end a job, misreport it nor weaken it."""
+
+import sys
+from types import ModuleType, SimpleNamespace
+from unittest import mock
+
+import pytest
+
+from holdfast.launcher.options import Recovering
+from holdfast.proto import env
+from holdfast.runtime.base.rank.api_options import ignored_options
+from holdfast.runtime.base.rank.session import identity_from_environment
+from holdfast.runtime.base.repeat import code, launch
+from holdfast.runtime.base.repeat.choices import Choices
+from holdfast.runtime.base.repeat.trackers import Trackers
+
+
+def test_a_deleted_wandb_run_is_replaced_and_an_interrupted_one_is_no_success(monkeypatch, capsys):
+    run = SimpleNamespace(id="new", name="second", disabled=False, finish=mock.Mock())
+    init = mock.Mock(side_effect=[RuntimeError("it was deleted"), run])
+    wandb = SimpleNamespace(init=init, run=run)
+    monkeypatch.setitem(sys.modules, "wandb", wandb)
+    monkeypatch.setattr(launch, "_process", launch._Process(id="launch"))
+    monkeypatch.setattr(launch.Run, "inherited", lambda self: {"id": "old", "name": "first"})
+    trackers = Trackers(Choices({}), None, waits=False)
+    trackers.hooks()["wandb"](wandb)
+    assert wandb.init(project="p") is run
+    init.assert_called_with(project="p")
+    assert "cannot continue wandb's run old" in capsys.readouterr().err
+    assert list(launch.Record.of(launch.origin()).runs.values()) == [{"id": "new", "name": "second"}]
+    trackers.flush(closes=True)
+    run.finish.assert_called_once_with(exit_code=1)
+
+
+def test_only_the_projects_sources_are_compared(monkeypatch):
+    sources = {"model.py", "kv_cache/paged.py", "../shared/loss.py"}
+    built = {"ops.so", "../.triton/a/utils.py", "../hub/models--a--b/ops.py", "unsloth_compiled_cache/sft.py"}
+    monkeypatch.setattr(code, "_script", lambda: "/home/.hidden/project/train.py")
+    for number, name in enumerate(sources | built):
+        module = ModuleType(f"compared{number}")
+        module.__file__ = code.path_of(name)
+        monkeypatch.setitem(sys.modules, module.__name__, module)
+    assert code.files().keys() & (sources | built) == sources
+
+
+@pytest.mark.parametrize("asked", [Recovering(mode="neighbours", snapshots=False), Recovering(mode="stale", every=50)])
+def test_an_inexact_mode_takes_no_snapshot_from_a_protected_script(monkeypatch, asked):
+    variables = asked.environment() | {env.KEEP_RANKS: "1"}
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    script = identity_from_environment(own_loop=True)
+    assert (script.recovery, script.snapshots, script.snapshot_every) == ("exact", True, 0)
+    assert ignored_options(script, variables).startswith("ignoring --recovery, ")
+    assert ignored_options(script, Recovering().environment()) == ""
+    trainer = identity_from_environment()
+    assert (trainer.recovery, trainer.snapshots, trainer.snapshot_every) == (asked.mode, asked.snapshots, asked.every)
+    assert ignored_options(trainer, variables).startswith("ignoring --keep-ranks, ")
