@@ -22,7 +22,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
-from functools import cache, wraps
+from functools import cache, partial, wraps
+from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -366,6 +367,27 @@ def _iterator_adapters() -> dict[int, Callable[[Any], None]]:
     adapters: dict[int, Callable[[Any], None]] = {}
     hook_base_seed(lambda _: None, lambda loader, iterator: adapters.get(id(loader), lambda _: None)(iterator))
     return adapters
+
+
+def fetcher_of(dataset: Any, collate: Callable[[Any], Any], *, batched: bool, drop_last: bool) -> Callable[[Any], Any]:
+    """The function with which torch's loader reads a map-style dataset, or what a library has put in its place."""
+    kinds: Any = torch.utils.data.dataloader._DatasetKind
+    fetch: Callable[[Any], Any] = kinds.create_fetcher(kinds.Map, dataset, not batched, collate, drop_last).fetch
+    return fetch
+
+
+def observe_fetches(iterator: Any, observer: Callable[[Callable[[Any], Any], Any], Any]) -> None:
+    """Make a new iterator without workers call `observer(fetch, indices)` for each batch."""
+    reference = weakref.ref(iterator)
+
+    def first_batch() -> Any:  # The fetcher does not exist earlier.
+        living: Any = reference()
+        del living._next_data
+        if (fetcher := getattr(living, "_dataset_fetcher", None)) is not None:
+            living._dataset_fetcher = SimpleNamespace(fetch=partial(observer, fetcher.fetch))
+        return living._next_data()
+
+    iterator._next_data = first_batch
 
 
 def drop_persistent_workers(loader: DataLoader[Any]) -> None:

@@ -80,6 +80,47 @@ class Prioritized(data.WeightedRandomSampler):
         self.weights[step % LENGTH] *= 3
 
 
+class Resuming(ReshufflingWithEpoch):
+    """Declares its position, which takes effect in its next epoch, as torchdata's distributed sampler does."""
+
+    def __init__(self):
+        self.epoch = 0
+        self.given = 0
+        self.skip = None
+
+    def __iter__(self):
+        self.given = self.skip or 0
+        self.skip = None
+        for index in random.Random(self.epoch).sample(range(LENGTH), LENGTH)[self.given :]:
+            self.given += 1
+            yield index
+
+    def state_dict(self):
+        return {"given": self.given}
+
+    def load_state_dict(self, state):
+        self.skip = state["given"]
+
+
+class ResumingAtOnce(Resuming):
+    def load_state_dict(self, state):
+        self.skip = self.given = state["given"]
+
+
+def declaring_a_closure():
+    state = {"passes": 0}
+
+    class Declaring(ReshufflingWithEpoch):
+        state_dict = staticmethod(state.copy)
+        load_state_dict = staticmethod(state.update)
+
+        def __iter__(self):
+            state["passes"] += 1
+            return iter(np.roll(np.arange(LENGTH), state["passes"]).tolist())
+
+    return Declaring()
+
+
 def counting_in_a_closure():
     passes = itertools.count()
 
@@ -117,6 +158,9 @@ SAMPLERS = {
     "queue": Queue,
     "cycling": Cycling,
     "prioritized": Prioritized,
+    "resuming": Resuming,
+    "resuming at once": ResumingAtOnce,
+    "declaring a closure": declaring_a_closure,
 }
 
 
@@ -277,6 +321,7 @@ class Recipe:
     ahead: int = 0
     workers: int = 0
     persistent: bool = False
+    epochs: int = 4
 
     @classmethod
     def of_seed(cls, seed):

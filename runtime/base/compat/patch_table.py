@@ -200,7 +200,7 @@ _TORCH: Final = (
     Patch(
         "runtime/base/torch_compat.py",
         "DataLoader.__init__ DataLoader._get_iterator _BaseDataLoaderIter.__init__ _BaseDataLoaderIter._next_data",
-        "Restore the seeds of loader workers, and resume their streams.",
+        "Restore the seeds of loader workers, resume their streams, and see the reads behind a loader's wrapper.",
         "unit/runtime/base/test_torch_compat.py",
     ),
     Patch(

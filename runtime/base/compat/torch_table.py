@@ -126,7 +126,8 @@ _TENSORS_AND_MODULES: Final = (
 
 _DATA: Final = (
     Use(_BOTH, f"{_LOADER}:DataLoader", "_get_iterator _index_sampler _auto_collation self._iterator"),
-    Use(_BOTH, _LOADER, "_BaseDataLoaderIter"),
+    Use(_BOTH, _LOADER, "_BaseDataLoaderIter _DatasetKind"),
+    Use((PROTECT,), f"{_LOADER}:_SingleProcessDataLoaderIter", "self._dataset_fetcher"),
     Use(_BOTH, f"{_LOADER}:_BaseDataLoaderIter", "self._base_seed self._num_yielded self._dataset self._index_sampler"),
     Use(_BOTH, f"{_LOADER}:_BaseDataLoaderIter", "_next_data self._auto_collation self._collate_fn self._timeout"),
     Use(_BOTH, "torch.utils.data._utils.signal_handling", "_set_SIGCHLD_handler"),

@@ -17,7 +17,7 @@ import operator
 import warnings
 from collections.abc import Callable, Iterator, Mapping
 from itertools import count
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Self
 
 import torch
 from torch import multiprocessing
@@ -25,6 +25,7 @@ from torch.utils.data import DataLoader
 
 from holdfast.proto.errors import ConfigError
 
+from .. import torch_compat
 from ..device import rng
 from ..device.backend import uses_gpu
 from ..state.digest import digest
@@ -59,12 +60,23 @@ class Loaded(NamedTuple):
 class SampleReader:
     """The dataset that torch's DataLoader sees. Its keys are tasks."""
 
-    def __init__(self, dataset: Any, collate: Callable[[Any], Any], seed: int, *, batched: bool = False) -> None:
+    def __init__(
+        self, dataset: Any, collate: Callable[[Any], Any], seed: int, *, batched: bool = False, drop_last: bool = False
+    ) -> None:
         """With `batched`, the dataset returns complete batches, and is indexed once with all of a task's indices."""
         self.dataset = dataset
         self._batched = batched
         self._collate = collate
         self._seed = seed
+        self._drop_last = drop_last
+        self._fetch: Callable[[Any], Any] | None = None
+
+    @classmethod
+    def of(cls, loader: DataLoader[Any]) -> Self:
+        """A reader that reads as the loader does."""
+        return cls(
+            loader.dataset, loader.collate_fn, 0, batched=loader.batch_sampler is None, drop_last=loader.drop_last
+        )
 
     def __getitem__(self, task: Task) -> Loaded:
         """The microbatch, collated."""
@@ -78,11 +90,11 @@ class SampleReader:
 
     def read(self, indices: Any) -> Any:
         """The collated samples."""
-        if self._batched:
-            return self._collate(self.dataset[indices])
-        if callable(several := getattr(self.dataset, "__getitems__", None)):
-            return self._collate(several(indices))
-        return self._collate([self.dataset[index] for index in indices])
+        if self._fetch is None:  # Not earlier, because a library may replace it when a worker starts.
+            self._fetch = torch_compat.fetcher_of(
+                self.dataset, self._collate, batched=self._batched, drop_last=self._drop_last
+            )
+        return self._fetch(indices)
 
 
 def loading(reader: SampleReader, loader: DataLoader[Any], tasks: Any, **changed: Any) -> DataLoader[Any]:

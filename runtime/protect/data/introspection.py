@@ -275,8 +275,8 @@ def keeper_of(loader: Any) -> Any:
     # Accelerate's loaders have both methods, which work if the loader that they wrap has them.
     if has_state(getattr(loader, "base_dataloader", loader)):
         return loader
-    streams = is_plain_loader(loader) and loader.num_workers == 0 and has_state(loader.dataset)
-    return loader.dataset if streams else None
+    streams = is_plain_loader(loader) and not is_map_style(loader) and loader.num_workers == 0
+    return loader.dataset if streams and has_state(loader.dataset) else None
 
 
 def unsure(loader: Any, keeper: Any) -> DataDoubt:

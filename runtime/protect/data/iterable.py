@@ -8,6 +8,7 @@ other is read again from the start of the epoch, with the generator states that 
 from __future__ import annotations
 
 import copy
+import threading
 import time
 import weakref
 from collections.abc import Callable, Iterator
@@ -110,6 +111,7 @@ class Streamed:
 
     def __init__(self, loader: Any, path: PathState, device: torch.device, *, ahead: bool) -> None:
         self._path = path
+        self._thread = threading.current_thread()
         self._has_path = True  # Whether the loaded position has the attributes of the dataset and the samplers.
         self._loader, self._stream = loader, OwnPosition(loader, ahead=ahead)
         self._draws = type(loader) not in (list, tuple, range)
@@ -268,10 +270,17 @@ class Streamed:
         """See SeedPolicy."""
         if loader is self._inner:
             self._iterator = weakref.ref(iterator)
+            if self._indexed and self._keeper is None and not loader.num_workers:
+                torch_compat.observe_fetches(iterator, self._fetch)
         if not self._log.happened(self._number):
             self._log.pin(self._number)
             self._seeds = self._seeds | {signature(loader): iterator._base_seed}
             self._started = sorted({*self._started, signature(loader)})
+
+    def _fetch(self, fetch: Callable[[Any], Any], indices: Any) -> Any:
+        if threading.current_thread() is not self._thread:  # A prefetcher reads while the loop takes snapshots.
+            return fetch(indices)
+        return self._path.read(fetch, indices)
 
     def use(self, taken: int) -> None:
         """See BatchSource."""

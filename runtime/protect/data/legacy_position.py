@@ -103,7 +103,7 @@ class Reseeded:
 
     def _loaded(self, tasks: Iterator[Any]) -> Iterator[Any]:
         loader = self._loader
-        reader = _SeededReader(loader.dataset, loader.collate_fn, 0, batched=loader.batch_sampler is None)
+        reader = _SeededReader.of(loader)
         stand_in = loading(reader, loader, tasks, **pinned_as(loader))
         assert stand_in.generator is not None
         stand_in.generator.manual_seed(self._seeds[2])

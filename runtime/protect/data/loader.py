@@ -25,6 +25,7 @@ from ...base.data.generators import Generators
 from ...base.data.loaders import is_map_style, layers, name_of
 from ...base.data.rebatching import RestOfEpoch
 from ...base.data.stream import CPU, END
+from ...base.data.workers import unchanged
 from ...base.recovery.restorable import SavedProgress
 from ...base.recovery.settings import ResumeReport
 from ..state import differences
@@ -60,12 +61,13 @@ class BatchRead:
     """The digest of its indices by the sampler's name. Empty for a loader that does not show them."""
 
 
-def _path_of(loader: Any, logged: Generators) -> PathState:
+def _path_of(loader: Any, logged: Generators, device: torch.device) -> PathState:
     """A stream, or a loader with a state_dict(), has its own position, which its attributes must not contradict."""
     inner = layers(loader)[-1]
     if not is_map_style(inner) or keeper_of(loader) is not None:
-        return PathState(path_objects(None, None))
-    return PathState(path_objects(inner.dataset, inner.collate_fn, samplers_of(inner), list(logged.named.values())))
+        return PathState(path_objects(None, None), unchanged)
+    objects = path_objects(inner.dataset, inner.collate_fn, samplers_of(inner), list(logged.named.values()))
+    return PathState(objects, TaskReader.of(inner).read, device)
 
 
 class BatchSource(Protocol):
@@ -113,7 +115,8 @@ class Batches:
         self._device = device
         self._earlier: WeakSet[DataLoader[Any]] = WeakSet()  # The loaders of earlier epochs.
         self._generators = Generators(own_generators(loader))
-        self._path = _path_of(loader, self._generators)
+        self._path = _path_of(loader, self._generators, device)
+        self._path.on_doubt = lambda reason: self.on_doubt(reason)
         self._unrestored: list[str] = []  # Attributes that had changed before the loaded position, which lacks them.
         self._source: BatchSource
         if has_indices(loader):

@@ -55,6 +55,10 @@ class _Task(NamedTuple):
     """The states that the worker sets before reading."""
 
 
+_NO_TASK: Final = _Task(-1, None, 0, {})
+"""It aligns batches with their workers. A library's fetcher may look at the first item of any task."""
+
+
 class TaskReader(SampleReader):
     """The dataset that torch's DataLoader sees. It returns (batch, the worker's states that the read has changed)."""
 
@@ -64,31 +68,33 @@ class TaskReader(SampleReader):
     """The epoch in which this copy of the dataset was made or last used."""
     start: States | None = None
     """The attributes that the first worker's copy of the dataset had, where they differ from those of this copy."""
-    _path: PathState | None = None
+    path: PathState | None = None
+    """The state of the dataset and the collator. A worker creates its own."""
     _states: States | None = None
 
-    def __getitem__(self, task: _Task | None) -> tuple[Any, States]:  # type: ignore[override]
-        if task is None:
+    def __getitem__(self, task: _Task) -> tuple[Any, States]:  # type: ignore[override]
+        if task.number == _NO_TASK.number:
             return 0, {}
         if get_worker_info() is None:
+            assert self.path is not None
             with nullcontext() if self.around is None else self.around(task.number):
-                return self.read(task.indices), {}
+                return self.path.read(self.read, task.indices, has_looked=self.around is not None), {}
         generators = Generators(of_process(CPU))
-        if self._path is None:  # Not earlier, because worker_init_fn may change the dataset.
-            self._path = PathState(path_objects(self.dataset, self._collate), in_worker=True)
-            self._path.put(self.start or {})
+        if self.path is None:  # Not earlier, because worker_init_fn may change the dataset.
+            self.path = PathState(path_objects(self.dataset, self._collate), self.read, in_worker=True)
+            self.path.put(self.start or {})
         if task.states:
             Generators(generators.named | reading_generators(self.dataset, self._collate)).put(task.states)
-            self._path.put(task.states)
+            self.path.put(task.states)
             self.epoch = int(task.states.get(_EPOCH, self.epoch))
         before = generators.get() if self._states is None or task.states else self._states
         told = {}
         if self.epoch != task.epoch and hasattr(self.dataset, "set_epoch"):
             set_epoch(self.dataset, task.epoch)  # A persistent worker has a copy of the dataset from its first epoch.
             told[_EPOCH] = b"%d" % task.epoch
-        batch = self.read(task.indices)
+        batch = self.path.read(self.read, task.indices)
         self.epoch = task.epoch
-        self._states = generators.get() | self._path.get() | self._path.losses()
+        self._states = generators.get() | self.path.of_worker()
         return batch, changed(before, self._states) | told
 
 
@@ -140,12 +146,15 @@ class StandIn:
         """Start to load; `first` is the number of the first batch in its epoch."""
         loader, workers = self._loader, max(self._loader.num_workers, 1)
         tasks = (_Task(n, one, epoch, self._to_send.pop(n % workers, {})) for n, one in enumerate(indices, first))
-        self._tasks.left = chain([None] * (first % workers), tasks)  # Empty tasks align batches with their workers.
+        self._tasks.left = chain([_NO_TASK] * (first % workers), tasks)
         if self._copy is None:
-            reader = TaskReader(loader.dataset, loader.collate_fn, 0, batched=loader.batch_sampler is None)
-            reader.epoch, reader.around = epoch, None if loader.num_workers else self._around
+            reader = TaskReader.of(loader)
+            reader.epoch = epoch
             if loader.num_workers:
                 reader.start = self._path.for_workers()
+            else:
+                reader.path = self._path
+                reader.around = self._around
             if reader.start and loader.persistent_workers:
                 reader.epoch = -1
             settings = {"persistent_workers": loader.persistent_workers, **pinned_as(loader)}
@@ -160,8 +169,8 @@ class StandIn:
     def _received(self, loaded: Iterator[Any], first: int, workers: int) -> Iterator[Any]:
         for number, (batch, advanced) in enumerate(loaded, first):
             if advanced:
-                self._path.note_losses(advanced)
-                self.states = self.states | {number % workers: self.states.get(number % workers, {}) | advanced}
+                worker = number % workers
+                self.states = self.states | {worker: self._path.note_worker(self.states.get(worker, {}) | advanced)}
                 if self._peeked is not None:
                     differences.note("the loader's persistent workers were running before the loop, and start again")
             yield batch
@@ -178,12 +187,12 @@ class _Tasks:
     """The sampler that torch's DataLoader sees. Replacing `left` also affects an epoch that is under way."""
 
     def __init__(self) -> None:
-        self.left: Iterator[_Task | None] = iter(())
+        self.left: Iterator[_Task] = iter(())
 
     def __iter__(self) -> _Tasks:
         return self
 
-    def __next__(self) -> _Task | None:
+    def __next__(self) -> _Task:
         return next(self.left)
 
 

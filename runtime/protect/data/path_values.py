@@ -22,11 +22,18 @@ from holdfast.ckpt.memory import metadata
 from holdfast.proto.errors import ConfigError
 
 from ...base.data.generators import KINDS, Generators
-from ...base.data.stream import CPU
 from ...base.state.digest import host_bytes
 from ...base.state.inspection import all_items, is_of
 from ..state.values import Packer, Unpacker, is_storable
+from .shared_values import is_shared
 
+COST_MAX: Final = 1 << 25
+"""The largest value that is stored, as cost_of() measures it: 32 MiB of arrays, or half a million numbers in a list."""
+STEP_COST_MAX: Final = 1 << 19
+"""The largest value that is encoded in each step."""
+IN_PLACE: Final = b"="
+ASSIGNED: Final = b":"
+"""An attribute's *state* is its encoded value and one of these two. That of an absent attribute is empty."""
 SAMPLED: Final = 64
 """The number of a container's items that stand for all of them."""
 _SCALARS: Final = (type(None), bool, int, float, str, bytes)
@@ -47,7 +54,7 @@ def is_generator(value: object) -> bool:
     return is_of(value, KINDS) and not is_of(value, random.SystemRandom)
 
 
-def _sampled_items(value: object) -> tuple[int, list[object]]:
+def sampled_items(value: object) -> tuple[int, list[object]]:
     """The length of a container, and some of its items. A dictionary's keys are not among them."""
     kind: Any = next(kind for kind in _CONTAINERS if is_of(value, kind))
     length: int = kind.__len__(value)
@@ -59,36 +66,49 @@ def _sampled_items(value: object) -> tuple[int, list[object]]:
 def stamp_of(value: object) -> tuple[object, object]:
     """A cheap summary that shows most changes in place, and the objects whose addresses it needs to stay in use."""
     if is_of(value, _CONTAINERS):
-        length, items = _sampled_items(value)
+        length, items = sampled_items(value)
         return (length, *map(id, items)), items
-    if type(value) is np.ndarray:
+    if type(value) is np.ndarray and not is_shared(value):
         return (value.shape, value.flat[:: value.size // SAMPLED + 1].tobytes()), None
-    if type(value) is torch.Tensor and not value.is_inference() and not _is_shared(value):
+    if type(value) is torch.Tensor and not value.is_inference() and not is_shared(value):
         return value._version, None
     if is_generator(value):
         return Generators({"": value}).get(), None
     return None, None
 
 
-def _is_shared(tensor: torch.Tensor) -> bool:
-    """Other processes write to shared memory at any time, so it has no value that belongs to a step."""
-    return tensor.device == CPU and tensor.layout is torch.strided and tensor.is_shared()
+def array_bytes(array: Any) -> bytes:
+    """The contents of an array or a tensor."""
+    return bytes((host_bytes(array).numpy() if isinstance(array, torch.Tensor) else array).tobytes())
+
+
+def is_equal(left: Any, right: Any) -> bool:
+    """Whether two plain values are equal, and of the same types."""
+    if isinstance(left, dict) and isinstance(right, dict):
+        return list(left) == list(right) and all(map(is_equal, left.values(), right.values()))
+    if type(left) is not type(right):
+        return False
+    if isinstance(left, (list, tuple, deque)):
+        return len(left) == len(right) and all(map(is_equal, left, right))
+    if isinstance(left, (np.ndarray, torch.Tensor)):
+        return bool((left.shape, left.dtype, array_bytes(left)) == (right.shape, right.dtype, array_bytes(right)))
+    return repr(left) == repr(right) if isinstance(left, (float, np.floating)) else bool(left == right)
 
 
 def cost_of(value: object, depth: int = 0) -> float:
     """Estimate the work of encoding it, in bytes of an array that take as long. Infinite unless it is plain data."""
     if type(value) in _SCALARS or metadata.is_numpy_scalar(value):
         return _SCALAR_COST + (len(value) if isinstance(value, (str, bytes)) else 0)
-    if type(value) is np.ndarray and value.dtype.kind in "biufc":
+    if type(value) is np.ndarray and value.dtype.kind in "biufc" and not is_shared(value):
         return _OBJECT_COST + value.nbytes
-    if type(value) is torch.Tensor and is_storable(value) and not _is_shared(value):
+    if type(value) is torch.Tensor and is_storable(value) and not is_shared(value):
         return _OBJECT_COST + value.nbytes
     if is_generator(value) and not depth:
         return _OBJECT_COST
     is_container = type(value) in _CONTAINERS or (type(value) in _DICTS and not depth)
     if not is_container or depth == _DEPTH:
         return math.inf
-    length, items = _sampled_items(value)
+    length, items = sampled_items(value)
     if depth:
         items = items[:4]
     total = sum(cost_of(item, depth + 1) for item in items)
@@ -108,7 +128,7 @@ def encode(value: object) -> bytes | None:
     header = json.dumps([coded, layouts])
     if _OBJECT_TAGS.search(header):
         return None
-    contents = [host_bytes(tensor).numpy().tobytes() for _, tensor in tensors]
+    contents = [array_bytes(tensor) for _, tensor in tensors]
     return b"".join([header.encode(), b"\n", *contents])
 
 
@@ -120,6 +140,16 @@ def keeps_class(value: object, before: object) -> bool:
 def is_generator_state(data: bytes) -> bool:
     """Whether encode() was given a random generator."""
     return data[:1].isdigit()
+
+
+def is_container_state(data: bytes) -> bool:
+    """Whether encode() was given a container or an array."""
+    return data.startswith(b'[["t"')
+
+
+def value_of(state: bytes) -> Any:
+    """A new copy of the value in an attribute's state. None if it is absent."""
+    return decode(state[:-1], None, in_place=False) if state else None
 
 
 def decode(data: bytes, there: object, *, in_place: bool) -> object:
@@ -141,10 +171,22 @@ def decode(data: bytes, there: object, *, in_place: bool) -> object:
         host_bytes(tensor).numpy()[:] = np.frombuffer(contents, np.uint8, tensor.nbytes, start)
         start += tensor.nbytes
         tensors.append(tensor)
-    if not in_place and is_of(there, dict):
-        there = copy.copy(there)  # An Unpacker fills it, which keeps its class.
-    value = Unpacker().unpack(metadata.decode(coded, tensors), there)
+    packed = metadata.decode(coded, tensors)
+    if isinstance(there, dict):  # It is filled in any case, which keeps its class.
+        return _updated(there if in_place else copy.copy(there), Unpacker().unpack(packed))
+    value = Unpacker().unpack(packed, there)
     return _filled(there, value) if in_place else value
+
+
+def _updated(there: object, value: object) -> object:
+    """Fill nested dictionaries in place. An item that has not changed stays the object that it is."""
+    if not (isinstance(there, dict) and isinstance(value, dict)):
+        return there if is_equal(there, value) else value
+    items = {key: _updated(there.get(key), item) for key, item in value.items()}
+    there.clear()
+    for key, item in items.items():  # A Counter's update() would add.
+        there[key] = item
+    return there
 
 
 def _filled(there: object, value: object) -> object:

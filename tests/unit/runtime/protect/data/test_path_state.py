@@ -10,14 +10,16 @@ import numpy as np
 import pytest
 import torch
 from torch.utils.data import DataLoader
+from torch.utils.data._utils import fetch
 
 from holdfast.ckpt.memory import metadata
 from holdfast.proto.messages.fingerprint import INDICES, SAMPLES, likely_cause
 from holdfast.runtime.base.device.backend import device_of
 from holdfast.runtime.base.snapshot.fingerprints import sample_batch
 from holdfast.runtime.protect.data.epoch_loader import Epochs
-from holdfast.runtime.protect.data.loader import Batches
+from holdfast.runtime.protect.data.loader import END, Batches
 
+from support import dataset_habits as habits
 from support.data_paths import Cursor, Graph, Reshuffling, Rows
 
 
@@ -156,4 +158,105 @@ def test_an_attribute_that_is_lost_with_a_mapped_file_gets_a_warning_before_any_
 
     _, doubt = restarted(lambda: rows(mapped=None, level=1), change)
     assert doubt.startswith("no snapshot has Rows.level, which")
-    assert capfd.readouterr().err.count("a restart loses Rows.level, because it cannot restore Rows.mapped") == 1
+    assert capfd.readouterr().err.count("a restart will not restore Rows.level, Rows.mapped") == 1
+
+
+def stored_bytes(batches):
+    coded, tensors = metadata.encode(batches.state_dict()["path"], is_tensor=torch.is_tensor)
+    return len(repr(coded)) + sum(tensor.nbytes for _, tensor in tensors)
+
+
+@pytest.mark.parametrize("size", [100_000, 40_000_000])
+def test_lazily_loaded_data_is_loaded_again_and_the_cursor_beside_it_is_restored(size, capfd):
+    class Lazy(Cursor):
+        table = None
+
+        def __getitem__(self, index):
+            if self.table is None:
+                self.table = np.full(size, content, np.uint8)
+            return super().__getitem__(index), self.table[index]
+
+    content = 1
+    batches = Batches(DataLoader(Lazy()))
+    for _ in range(3):
+        next(batches)
+    assert stored_bytes(batches) < 2000
+    content = 2
+    again = Batches(DataLoader(Lazy()))
+    again.load_state_dict(batches.state_dict())
+    assert (list(map(int, next(again))), again.exact, capfd.readouterr().err) == ([403, 2], "", "")
+
+
+def test_a_cache_of_objects_is_neither_stored_nor_warned_of(capfd):
+    class Caching(Rows):
+        def __init__(self):
+            self.graphs = {}
+
+        def __getitem__(self, index):
+            return self.graphs.setdefault(index, Graph(index)).nodes
+
+    dataset, doubt = restarted(Caching, lambda dataset: None)
+    assert (list(dataset.graphs), doubt, capfd.readouterr().err) == ([2], "", "")
+
+
+def test_a_repeated_read_that_fills_an_attribute_differently_is_reported():
+    batches = Batches(DataLoader(habits.dataset_with([habits.LazyLoad], 1)))
+    next(batches)
+    again = Batches(DataLoader(habits.dataset_with([habits.LazyLoad], 2)))
+    doubts = []
+    again.on_doubt = doubts.append
+    again.load_state_dict(batches.state_dict())
+    next(again)
+    assert doubts == ["reading has filled Samples.rows with other values than before"]
+
+
+def test_a_new_loader_in_each_epoch_keeps_caches_and_settings_apart_from_progress():
+    kinds = [habits.LazyLoad, habits.Memo, habits.SharedSettings]
+    dataset = habits.dataset_with(kinds, 1)
+    batches = Batches(DataLoader(dataset))
+    while batches.within() is not END:
+        pass
+    dataset.after_epoch()
+    batches = batches.continued_by(DataLoader(dataset), 1)
+    batches.begin(1)
+    next(batches)
+    again = Batches(DataLoader(habits.dataset_with(kinds, 2), collate_fn=list))
+    again.load_state_dict(batches.state_dict())
+    expected = habits.dataset_with(kinds, 2)
+    expected.after_epoch()
+    assert next(again) == [expected[1]]
+
+
+def test_an_object_with_a_state_dict_gets_back_nothing_else():
+    make = partial(habits.dataset_with, [habits.Declared], 1)
+    dataset, doubt = restarted(make, lambda dataset: setattr(dataset, "is_connected", True))
+    assert (dataset.hidden(), hasattr(dataset, "is_connected"), doubt) == ([3], False, "")
+
+
+def test_a_state_dict_that_fails_does_not_reach_the_script():
+    class Abstract(Cursor):
+        def state_dict(self):
+            raise NotImplementedError
+
+        load_state_dict = state_dict
+
+    assert restarted(Abstract, lambda dataset: None)[0].reads == 3
+
+
+@pytest.mark.parametrize("workers", [0, pytest.param(2, marks=pytest.mark.job)])
+def test_a_fetcher_that_a_library_has_replaced_reads_the_batches(workers, monkeypatch):
+    class Nested(fetch._MapDatasetFetcher):
+        def fetch(self, indices):
+            read = super().fetch
+            return [read(pack) for pack in indices] if type(indices[0]) is list else read(indices)
+
+    monkeypatch.setattr(fetch, "_MapDatasetFetcher", Nested)
+    packs = [[[0, 1], [2]], [[3], [4, 5]], [[6], [7]]]
+    make = partial(DataLoader, "abcdefgh", batch_sampler=packs, collate_fn="".join, num_workers=workers)
+    batches = Batches(make())
+    first = next(batches)
+    again = Batches(make())
+    again.load_state_dict(batches.state_dict())
+    assert [first, next(again), next(again)] == list(make())
+    batches.close()
+    again.close()

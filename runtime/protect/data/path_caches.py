@@ -1,0 +1,109 @@
+"""Decides which of the changing attributes of a dataset or a collator are caches. It touches none of them.
+
+    how an attribute changes                          what it is    after a restart
+    outside of reads, or an item changes again        progress      it is restored
+    a few reads fill it                               either        those reads are repeated, which is right for both
+    many reads fill it with integers, or append       progress      it is restored
+    many reads fill it otherwise                      a cache       it is left alone
+
+Invariant: nothing that may describe a cache is restored without it. That is a switch, or a value that has changed only
+while the cache was filling.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from .path_changes import Change
+
+FILLS_MAX: Final = 8
+"""The most reads that a restart repeats for one attribute."""
+READS_MAX: Final = 32
+"""The same for all attributes."""
+
+
+@dataclass(frozen=True, slots=True)
+class Update:
+    """An attribute's new state, and how it differs from the last one."""
+
+    state: bytes
+    changes: set[Change]
+
+
+@dataclass(frozen=True, slots=True)
+class Read:
+    """The read of one batch."""
+
+    has_drawn: bool
+    """Whether it has advanced a random generator."""
+    describe: Callable[[], bytes | None]
+    """Returns all that is needed to repeat it, or None if that cannot be stored."""
+
+
+class Caches:
+    """The attributes that have only filled up so far, by name, and the reads that have filled them."""
+
+    def __init__(self) -> None:
+        self.reads: list[bytes] = []
+        self.refills: dict[str, dict[bytes, int]] = {}
+        """For each state of an attribute, the index of the read that has produced it."""
+        self.left: set[str] = set()
+        """The caches that a restart leaves alone."""
+        self.progress: set[str] = set()
+        self._changes: defaultdict[str, set[Change]] = defaultdict(set)
+        self._beside: dict[str, set[str]] = {}  # What was filling at each change of an attribute.
+
+    def note_progress(self, name: str) -> None:
+        """This attribute is no cache."""
+        self.progress.add(name)
+        self.refills.pop(name, None)
+        self.left.discard(name)
+
+    def note(self, updates: Mapping[str, Update], read: Read | None) -> None:
+        """Classify the attributes that one read has changed. `read` is None for changes between the reads."""
+        for name, update in updates.items():
+            is_scripts = read is None and name not in self.refills and name not in self.left
+            if is_scripts or Change.OVERWRITTEN in update.changes:
+                self.note_progress(name)
+        filling = updates.keys() - self.progress
+        for name in updates:
+            self._beside[name] = set() if read is None else self._beside.get(name, filling) & filling
+        for name in filling:
+            self._changes[name] |= updates[name].changes
+            may_differ = name not in self.left if read is None else read.has_drawn
+            if may_differ and Change.DATA in updates[name].changes:
+                self._changes[name].add(Change.MARK)
+        new = {name for name in filling - self.left if updates[name].state not in self.refills.get(name, ())}
+        repeated = self._log_read({name: updates[name].state for name in new}, read)
+        self._decide(new - repeated, filling & self.left)
+
+    def _log_read(self, states: Mapping[str, bytes], read: Read | None) -> set[str]:
+        """Return the attributes for which a restart will repeat this read."""
+        names = {name for name in states if len(self.refills.get(name, ())) < FILLS_MAX}
+        if not names or read is None or len(self.reads) == READS_MAX or (description := read.describe()) is None:
+            return set()
+        for name in names:
+            self.refills.setdefault(name, {})[states[name]] = len(self.reads)
+        self.reads.append(description)
+        return names
+
+    def _decide(self, names: set[str], caches: set[str]) -> None:
+        """What fills up together is treated alike, because one may be the index of another."""
+        are_counts = not caches and all(self._changes[name] <= {Change.COUNT} for name in names)
+        for name in names:
+            if are_counts:
+                self.note_progress(name)
+            else:
+                self.refills.pop(name, None)
+                self.left.add(name)
+
+    def unclear(self) -> set[str]:
+        """Those of the caches that may be progress instead."""
+        return {name for name in self.left if self._changes[name] != {Change.DATA}}
+
+    def companions(self) -> set[str]:
+        """The attributes that have changed only while a cache was filling, such as its size."""
+        return {name for name in self.progress if self._beside.get(name, set()) & self.left}

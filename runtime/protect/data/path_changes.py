@@ -1,0 +1,136 @@
+"""Pure functions that tell how a plain value has changed, and that repeat the change on another value."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict, deque
+from enum import Enum, auto
+from numbers import Integral, Number
+from typing import Any, Final
+
+import numpy as np
+import torch
+
+from .path_values import array_bytes, encode, is_equal
+
+_ARRAYS: Final = (np.ndarray, torch.Tensor)
+_LISTS: Final = (list, deque)
+
+
+class Change(Enum):
+    """What has happened to one item of a value. All but OVERWRITTEN fill a place for the first time."""
+
+    OVERWRITTEN = auto()
+    """It has changed again, or was removed, so it is progress."""
+    DATA = auto()
+    """It has received text, an array or a container, as in a cache."""
+    COUNT = auto()
+    """It has received an integer or was appended, as in a tally, a vocabulary or a buffer."""
+    MARK = auto()
+    """Anything else, such as a member of a set. Both caches and progress look like this."""
+
+
+def changes_in(first: Any, before: Any, after: Any) -> set[Change]:
+    """How the items of a value that began as `first` have changed. None stands for an absent value."""
+    if isinstance(before, dict) and isinstance(after, dict):
+        if before.keys() - after.keys():
+            return {Change.OVERWRITTEN}
+        firsts = first if isinstance(first, dict) else {}
+        return set().union(*(changes_in(firsts.get(key), before.get(key), item) for key, item in after.items()))
+    if is_equal(before, after):
+        return set()
+    if isinstance(before, set) and isinstance(after, set):
+        return {Change.MARK if before < after else Change.OVERWRITTEN}
+    if isinstance(before, _LISTS) and isinstance(after, _LISTS):
+        return _changes_in_list(first if isinstance(first, _LISTS) else [], before, after)
+    if _are_like_arrays(before, after):
+        return {_change_in_array(first, before, after)}
+    if before is None or is_equal(first, before):
+        return {filled_with(after)}
+    return {Change.OVERWRITTEN}
+
+
+def filled_with(item: object) -> Change:
+    """The change of an empty place that has received `item`."""
+    if isinstance(item, Integral) and not isinstance(item, bool):
+        return Change.COUNT
+    if item is None or isinstance(item, (Number, np.bool_)):
+        return Change.MARK
+    return Change.DATA
+
+
+def _changes_in_list(first: Any, before: Any, after: Any) -> set[Change]:
+    if len(after) < len(before):
+        return {Change.OVERWRITTEN}
+    firsts = [*first, *[None] * len(before)]
+    appended = {Change.MARK if isinstance(item, str) else Change.COUNT for item in list(after)[len(before) :]}
+    return appended.union(*map(changes_in, firsts, before, after))
+
+
+def _are_like_arrays(left: Any, right: Any) -> bool:
+    if not isinstance(left, _ARRAYS) or type(left) is not type(right):
+        return False
+    return bool(left.shape == right.shape and left.dtype == right.dtype)
+
+
+def _change_in_array(first: Any, before: Any, after: Any) -> Change:
+    def elements(array: Any) -> np.ndarray[Any, Any]:
+        return np.frombuffer(array_bytes(array), np.uint8).reshape(-1, array.itemsize)
+
+    blank = elements(first) if _are_like_arrays(first, before) else 0
+    was_filled = (elements(before) != blank).any(axis=1)
+    if (elements(before) != elements(after))[was_filled].any():
+        return Change.OVERWRITTEN
+    return Change.COUNT if after.ndim <= 1 and "int" in str(after.dtype) else Change.MARK
+
+
+def has_switched(first: Any, now: Any) -> bool:
+    """Whether the value, or an item of this dictionary, has become another boolean or string, or None."""
+    if isinstance(first, dict) and isinstance(now, dict):
+        return any(has_switched(first.get(key), item) for key, item in now.items())
+    return (now is None or isinstance(now, (bool, str))) and not is_equal(first, now)
+
+
+def merged(first: Any, saved: Any, own: Any, *, in_place: bool) -> Any:
+    """Return `own` with those leaves of `saved` that differ from `first`.
+
+    Args:
+        first: The value with which an earlier process began.
+        saved: What it had become.
+        own: The value with which this process begins, from its own settings and files.
+        in_place: Whether `saved` is still the same object. A list or array that has replaced another is one leaf.
+    """
+    if is_equal(first, saved):
+        return own
+    if is_equal(first, own) or not type(first) is type(saved) is type(own):
+        return saved
+    if isinstance(saved, dict):
+        return _merged_dict(first, saved, own, in_place=in_place)
+    if in_place and isinstance(saved, list) and len(first) == len(saved) == len(own):
+        return _merged_list(first, saved, own)
+    if in_place and _are_like_arrays(first, saved) and _are_like_arrays(first, own) and saved.ndim:
+        rows = _merged_list(first.tolist(), saved.tolist(), own.tolist())
+        return saved.new_tensor(rows) if isinstance(saved, torch.Tensor) else np.array(rows, saved.dtype)
+    return saved
+
+
+def _merged_dict(first: Any, saved: Any, own: Any, *, in_place: bool) -> dict[Any, Any]:
+    result = {}
+    for key, item in saved.items():
+        if key in first and key in own:
+            result[key] = merged(first[key], item, own[key], in_place=in_place)
+        elif not (isinstance(key, str) and key in first and is_equal(first[key], item)):  # Else a dropped setting.
+            result[key] = item
+    return result | {key: item for key, item in own.items() if key not in first and key not in saved}
+
+
+def _merged_list(first: list[Any], saved: list[Any], own: list[Any]) -> list[Any]:
+    first_keys = [encode(item) for item in first]
+    saved_keys = [encode(item) for item in saved]
+    if Counter(first_keys) == Counter(map(encode, own)):  # Each process has shuffled the same items.
+        return saved
+    if Counter(first_keys) != Counter(saved_keys):
+        return [merged(*items, in_place=True) for items in zip(first, saved, own, strict=True)]
+    replacements = defaultdict(list)
+    for key, item in zip(first_keys, own, strict=True):
+        replacements[key].append(item)
+    return [replacements[key].pop() for key in saved_keys]

@@ -1,0 +1,152 @@
+"""Carries the states of a loader's attributes into another process, without the data and settings among them.
+
+What a few reads have filled, such as lazily loaded data, is stored as a reference to those reads. The next process
+repeats them, with the indices, random numbers and attributes that they had, and so loads its own files. A container
+is stored with its first value, so that a later launch takes over only the leaves that have changed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final
+
+import torch
+
+from ...base.data.generators import Generators, States, changed, of_process
+from ...base.data.stream import CPU
+from ...base.repeat import launch
+from ...base.state.digest import hash_of
+from .declared_state import DECLARED
+from .introspection import SAMPLERS
+from .path_attributes import PathAttributes
+from .path_caches import Read
+from .path_changes import merged
+from .path_values import IN_PLACE, STEP_COST_MAX, decode, encode, is_container_state, value_of
+
+Fetch = Callable[[Any], Any]
+"""Reads and collates the samples with these indices."""
+_READ: Final = "read "
+_FIRST: Final = "first "
+_REFILL: Final = b"#"
+"""Begins a stored state that consists of the number of a read, and the digest of the value after it."""
+
+
+class PathReads:
+    """Attributes the changes to the reads that make them, and converts states to their stored form and back."""
+
+    def __init__(self, attributes: PathAttributes, fetch: Fetch, device: torch.device) -> None:
+        self._attributes = attributes
+        self._fetch = fetch
+        self._generators = Generators(of_process(CPU))
+        self._all_generators = Generators(of_process(device))
+        self._has_read = False
+        self._digests: dict[bytes, int] = {}
+        self.differing: set[str] = set()
+        """The attributes that repeated reads have not filled as they did the first time."""
+
+    def read(self, fetch: Fetch, indices: Any) -> Any:
+        """Return the batch. The caller has just looked at the attributes."""
+        attributes = self._attributes
+        before = dict(attributes.now)
+        generators = self._generators.get()
+        batch = fetch(indices)
+        updates = attributes.updates(is_due=not self._has_read, in_read=True)
+        self._has_read = True
+        if updates:
+            drawn = changed(self._generators.get(), generators)
+            own_drawn = any(attributes.is_generator(*item) for item in changed(before, attributes.now).items())
+            read = Read(bool(drawn) or own_drawn, lambda: self._describe(indices, drawn, before))
+            attributes.caches.note(updates, read)
+        return batch
+
+    def _describe(self, indices: Any, generators: States, before: States) -> bytes | None:
+        states = self.stored({name: state for name, state in before.items() if not name.startswith(SAMPLERS)})
+        if sum(map(len, states.values())) > STEP_COST_MAX:
+            return None
+        return encode([indices, generators, states])
+
+    def _reference(self, state: bytes, number: int) -> bytes:
+        if state not in self._digests:
+            known = {state for states in self._attributes.caches.refills.values() for state in states}
+            self._digests = {old: digest for old, digest in self._digests.items() if old in known}
+            self._digests[state] = hash_of([state[:-1]])
+        return b"%s%d %d" % (_REFILL, number, self._digests[state])
+
+    def stored(self, states: States) -> States:
+        """The states that come back, in their stored form."""
+        refills = self._attributes.caches.refills
+        stored = {}
+        for name in sorted(states.keys() - self._attributes.withheld()):
+            number = refills.get(name, {}).get(states[name])
+            stored[name] = states[name] if number is None else self._reference(states[name], number)
+        return stored
+
+    def sources(self) -> States:
+        """The reads and the first values that stored states depend on."""
+        attributes = self._attributes
+        caches = attributes.caches
+        count = max((max(numbers.values()) + 1 for numbers in caches.refills.values()), default=0)
+        sources = {f"{_READ}{number}": read for number, read in enumerate(caches.reads[:count])}
+        for name in sorted(attributes.now.keys() - caches.refills.keys() - attributes.withheld()):
+            first = attributes.initial(name)
+            if first and is_container_state(first) and not name.endswith(DECLARED):
+                sources[_FIRST + name] = first
+        return sources
+
+    def loaded(self, stored: list[States], sources: States) -> list[States]:
+        """Convert the results of stored() back. That repeats the reads that this process has not made."""
+        filled = {
+            (name, self._reference(state, number)): state
+            for name, numbers in self._attributes.caches.refills.items()
+            for state, number in numbers.items()
+        }
+        wanted = {item for states in stored for item in states.items() if self._is_reference(*item)} - filled.keys()
+        after: list[States] = []
+
+        def converted(states: States) -> States:
+            result = {}
+            for name, state in states.items():
+                if not self._is_reference(name, state):
+                    result[name] = self._merged(name, state, sources.get(_FIRST + name))
+                elif refilled := filled.get((name, state)) or after[_number_in(state)].get(name):
+                    result[name] = refilled
+            return result
+
+        for number in range(max((_number_in(reference) + 1 for _, reference in wanted), default=0)):
+            description: Any = decode(sources[f"{_READ}{number}"], None, in_place=False)
+            indices, generators, states = description
+            self._attributes.go_to(converted(states))
+            # A read that fails now is in the past, and leaves its attributes among the differing ones.
+            with self._all_generators.preserved(), suppress(Exception):
+                self._generators.put(generators)
+                self.read(self._fetch, indices)
+            after.append(dict(self._attributes.now))
+        for name, reference in wanted:
+            if self._reference(after[_number_in(reference)].get(name, b""), _number_in(reference)) != reference:
+                self.differing.add(name)
+        return [converted(states) for states in stored]
+
+    def _is_reference(self, name: str, state: bytes) -> bool:
+        return (
+            state.startswith(_REFILL)
+            and name.rpartition(".")[0] in self._attributes.objects.holders
+            and (not self._attributes.is_generator(name, state))
+        )
+
+    def _merged(self, name: str, state: bytes, first: bytes | None) -> bytes:
+        """A recovery continues the process that the user has started, whereas a later launch has its own inputs."""
+        own = self._attributes.initial(name)
+        if not (state and first and own) or first[:-1] == own[:-1] or is_recovery():
+            return state
+        data = encode(merged(value_of(first), value_of(state), value_of(own), in_place=state.endswith(IN_PLACE)))
+        return state if data is None else data + state[-1:]
+
+
+def is_recovery() -> bool:
+    """Whether the state that was loaded last is known to be from this launch."""
+    return bool(launch.origin()) and not launch.is_new()
+
+
+def _number_in(reference: bytes) -> int:
+    return int(reference.removeprefix(_REFILL).split()[0])

@@ -1,0 +1,77 @@
+"""Generated datasets give plain PyTorch's samples without a failure, after a kill, and in a launch with other inputs.
+
+Where a cache cannot be told from progress, the samples may differ, but only if the job has warned before the failure.
+"""
+
+from __future__ import annotations
+
+import itertools
+import random
+from dataclasses import replace
+from functools import partial
+from types import SimpleNamespace
+
+import pytest
+from torch.utils.data import RandomSampler
+
+from holdfast.runtime.protect.data import path_reads, path_state, worker_seeds
+
+from support import dataset_habits as kinds
+from support.data_loops import Process, unprotected
+from support.data_paths import Recipe
+from support.variants import sample_size
+
+pytestmark = [pytest.mark.job, pytest.mark.filterwarnings("ignore:This DataLoader will create")]
+HABITS = (*kinds.CLEAR, *kinds.CACHES, *kinds.UNCLEAR, kinds.Declared)
+LOOPS = (
+    *({"loop": "script"}, {"loop": "framework", "ahead": 1}, {"loop": "script over a wrapper"}) * 3,
+    {"workers": 2},
+    {"loop": "framework", "workers": 1, "persistent": True},
+)
+PAIRS = [
+    pair
+    for pair in itertools.combinations(HABITS, 2)
+    if pair[1] is not kinds.Declared or pair[0] not in kinds.UNDECLARED
+]
+COMBINATIONS = [(habit,) for habit in HABITS] + random.Random(0).sample(PAIRS, len(PAIRS))
+
+
+def case_of(seed):
+    """The habits, the recipe, and the steps after which the job is killed and requeued."""
+    draw = random.Random(seed)
+    habits = COMBINATIONS[seed % len(COMBINATIONS)]
+    sampler = partial(RandomSampler, range(kinds.LENGTH))
+    recipe = Recipe(sampler, partial(kinds.dataset_with, habits, 1), epochs=3, **draw.choice(LOOPS))
+    killed = draw.choice([1, 2, 5, 10, 12, 15])
+    return habits, recipe, (killed, killed + draw.choice([1, 4, 13]))
+
+
+def is_ambiguous(habits):
+    if kinds.Declared in habits:
+        return False
+    is_beside_cache = set(habits) & set(kinds.CACHES) and set(habits) & set(kinds.LIKE_A_CACHES_BOOKKEEPING)
+    return bool(is_beside_cache or set(habits) & set(kinds.UNCLEAR))
+
+
+@pytest.mark.parametrize("seed", range(sample_size(64, 5 * len(COMBINATIONS))))
+def test_the_samples_are_plain_pytorchs_or_the_job_has_warned_before_the_failure(seed, monkeypatch):
+    habits, recipe, (killed, requeued) = case_of(seed)
+    warnings = []
+    monkeypatch.setattr(worker_seeds, "_policies", [])
+    monkeypatch.setattr(path_state, "terminal", SimpleNamespace(warning=warnings.append))
+
+    def launch(recipe, start, ends, *, is_recovery):
+        monkeypatch.setattr(path_reads, "is_recovery", lambda: is_recovery)
+        process = Process(recipe, start, keeps=lambda process: len(process.samples) == ends).run()
+        first = start["step"] if start else 0
+        if process.samples[first:] != unprotected(recipe)[first:]:
+            assert is_ambiguous(habits), recipe
+            asked = start["data"]["path"]["asked"]
+            assert any(title in warning for title in asked for warning in warnings), recipe
+        return process.snapshots
+
+    (snapshot,) = launch(recipe, None, killed, is_recovery=False)
+    (snapshot,) = launch(recipe, snapshot, requeued, is_recovery=True)
+    launch(replace(recipe, dataset=partial(kinds.dataset_with, habits, 2)), snapshot, None, is_recovery=False)
+    if kinds.Declared in habits or set(habits) <= set(kinds.CLEAR) or habits == (kinds.Memo,):
+        assert warnings == [], recipe
