@@ -14,6 +14,9 @@ those turns, and torchrun's likewise. The emulated workload has idle cores, and 
 
 With `--allocator retained`, glibc returns no memory to the kernel on either side, like a GPU's caching allocator.
 Goals: at most 1.02 for `short`, and 1.01 for SmolLM2 with retained memory.
+
+`--start` instead measures the time from the launch to the end of the first step, whose goal is 1.2, and to that of the
+tenth, which includes the work that Holdfast postpones. The sides are launched in turn, each alone on the machine.
 """
 
 from __future__ import annotations
@@ -25,6 +28,7 @@ import random
 import signal
 import statistics
 import sys
+import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -35,7 +39,7 @@ from holdfast.benchmarks.harness.lockstep import Job, cpu_s
 from holdfast.benchmarks.harness.time_slices import run_sliced
 from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options
 
-RECOMMENDED = ("--protect", "--drill", "--snapshot-every", "auto", "--checkpoint-dir", "run", "--resume", "latest")
+RECOMMENDED = ("--protect", "--snapshot-every", "auto", "--checkpoint-dir", "runs/bench", "--resume", "latest")
 SIDES = {"holdfast": (*HOLDFAST_RUN, *RECOMMENDED), "torchrun": TORCHRUN, "again": TORCHRUN}
 WORKLOADS = {"short": (136, 5), "emulated": (136, 5), "ddp": (18, 1), "fsdp2": (18, 1)}
 """The steps that Holdfast's start-up checks take, and the steps of a round."""
@@ -79,20 +83,43 @@ def ratio(launches: Sequence[Sequence[Round]], side: str, baselines: Sequence[st
     }
 
 
+def start_job(settings: Settings, side: str, warm_steps: int) -> contextlib.closing[Job]:
+    """Launch a job, which waits after these steps."""
+    model = model_folder(MODEL) if settings.workload in LARGE else "none"
+    script = ["benchmarks.throughput.step_cost_rank", settings.workload, "--model", model, "--width", settings.width]
+    command = job_command(*script, "--warm-steps", warm_steps, ranks=RANKS, launcher=(*SIDES[side], "--standalone"))
+    return contextlib.closing(Job(command, RANKS, env=ALLOCATORS[settings.allocator]))
+
+
+def start_times(settings: Settings, side: str) -> dict[str, float]:
+    """The seconds from the launch to the end of the first step and of the tenth."""
+    with start_job(settings, side, 1) as job:
+        began_s = time.monotonic()
+        job.run(9)
+        return {"first": job.end_s(0) - began_s, "tenth": job.end_s(9) - began_s}
+
+
+def measure_start(settings: Settings) -> dict[str, Any]:
+    """Launch both sides in alternating order."""
+    orders = itertools.islice(itertools.cycle(itertools.permutations(["holdfast", "torchrun"])), settings.launches)
+    pairs = [{side: start_times(settings, side) for side in order} for order in orders]
+    result: dict[str, Any] = {}
+    for step in ("first", "tenth"):
+        ratios = [round(pair["holdfast"][step] / pair["torchrun"][step], 2) for pair in pairs]
+        result[f"{step}_step_s"] = round(statistics.median(pair["torchrun"][step] for pair in pairs), 1)
+        result[f"{step}_step_ratio"] = {"median": statistics.median(ratios), "min": min(ratios), "max": max(ratios)}
+    return result
+
+
 def launch(settings: Settings, sides: Sequence[str], chance: random.Random) -> tuple[list[Round], Round]:
     """Start these sides. Returns their rounds, and the page faults of each side's ranks in a step."""
     warm_steps, _ = WORKLOADS[settings.workload]
     steps = settings.steps
-    model = model_folder(MODEL) if settings.workload in LARGE else "none"
-    script = ["benchmarks.throughput.step_cost_rank", settings.workload, "--model", model, "--width", settings.width]
     with contextlib.ExitStack() as stack:
         jobs = {}
         for side in sides:
-            warm = ["--warm-steps", warm_steps if side == "holdfast" else warm_steps // 4]
-            command = job_command(*script, *warm, ranks=RANKS, launcher=(*SIDES[side], "--standalone"))
-            jobs[side] = stack.enter_context(
-                contextlib.closing(Job(command, RANKS, env=ALLOCATORS[settings.allocator]))
-            )
+            warm = warm_steps if side == "holdfast" else warm_steps // 4
+            jobs[side] = stack.enter_context(start_job(settings, side, warm))
             jobs[side].advance(1)
         before = {side: _faults(job) for side, job in jobs.items()}
         if settings.workload in LARGE:
@@ -155,6 +182,7 @@ def main() -> int:
     parser.add_argument("--allocator", nargs="+", choices=ALLOCATORS, default=list(ALLOCATORS))
     parser.add_argument("--launches", type=int, choices=range(1, 100), metavar="N", default=3)
     parser.add_argument("--rounds", type=int, choices=range(2, 10_000), metavar="N", default=100, help="in each launch")
+    parser.add_argument("--start", action="store_true", help="measure the time from the launch to the first steps")
     add_output_options(parser)
     arguments = parser.parse_args()
     require("transformers", "this benchmark")
@@ -164,7 +192,8 @@ def main() -> int:
         settings = Settings(
             workload=workload, allocator=allocator, launches=arguments.launches, rounds=arguments.rounds
         )
-        report.line({"benchmark": "step_cost", **vars(settings), **measure(settings)})
+        result = measure_start(settings) if arguments.start else measure(settings)
+        report.line({"benchmark": "step_cost", **vars(settings), **result})
     report.close()
     return 0
 

@@ -1,7 +1,7 @@
 #!/bin/bash
 # One allocation of several nodes. The node count, node ranks and first node's name come from srun's variables.
 #
-#     sbatch --nodes=8 allocation.sbatch train.py
+#     sbatch --job-name=baseline --nodes=8 allocation.sbatch train.py
 #
 # Each GPU gets one rank. No GPU is free for the ranks of a lost node, so add --min-ranks to continue without them.
 #
@@ -15,7 +15,7 @@
 #SBATCH --no-kill
 #SBATCH --signal=USR1@120
 gpus=${SLURM_GPUS_PER_NODE:-1} # N or TYPE:N
-run=${RUN:-$SLURM_SUBMIT_DIR/run}
+run=${RUN:-$SLURM_SUBMIT_DIR/runs/$SLURM_JOB_NAME}
 
 # Only processes with this secret can join the job. srun passes the variable to every node.
 HOLDFAST_TOKEN=$(od -An -N32 -tx1 /dev/urandom | tr -d ' \n')
@@ -23,5 +23,5 @@ export HOLDFAST_TOKEN
 
 # Without these three options srun kills all tasks when one node is lost.
 srun --no-kill --kill-on-bad-exit=0 --wait=0 \
-    holdfast run --require-auth --drill --snapshot-every auto --nproc-per-node "${gpus##*:}" \
+    holdfast run --require-auth --snapshot-every auto --nproc-per-node "${gpus##*:}" \
     --log-dir "$run" --checkpoint-dir "$run/checkpoints" --checkpoint-every 30m --resume latest "$@"

@@ -1,8 +1,8 @@
 #!/bin/bash
 # A job array of one-host tasks: HOSTS tasks train, other running tasks are spares, and queued ones replace lost hosts.
 #
-#     sbatch array.sbatch train.py --config llama.toml
-#     HOSTS=8 sbatch --array=0-15%9 --gpus-per-node=4 array.sbatch train.py
+#     sbatch --job-name=baseline array.sbatch train.py --config llama.toml
+#     HOSTS=8 sbatch --job-name=baseline --array=0-15%9 --gpus-per-node=4 array.sbatch train.py
 #
 #SBATCH --job-name=holdfast
 #SBATCH --array=0-7%3
@@ -14,7 +14,7 @@
 #SBATCH --requeue
 #SBATCH --open-mode=append
 set -u
-run=${RUN:-$SLURM_SUBMIT_DIR/run} # on a file system that all nodes share; a later array resumes from it
+run=${RUN:-$SLURM_SUBMIT_DIR/runs/$SLURM_JOB_NAME} # on a file system that all nodes share; a later array resumes from it
 task=${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID
 
 # Holdfast saves and stops --checkpoint-grace seconds before this time. Slurm 22.05 does not set the variable.
@@ -23,7 +23,7 @@ end=${SLURM_JOB_END_TIME:-$(SLURM_TIME_FORMAT=%s squeue --noheader --jobs "$task
 
 # Only hosts that can read the private file $run/.rendezvous.secret, which Holdfast creates, can join the job.
 holdfast run --nnodes "${HOSTS:-3}" --rdzv-file "$run/rendezvous" --lost-host wait --host-wait 3600 \
-    --require-auth --drill --snapshot-every auto --nproc-per-node "${SLURM_GPUS_ON_NODE:-1}" \
+    --require-auth --snapshot-every auto --nproc-per-node "${SLURM_GPUS_ON_NODE:-1}" \
     --log-dir "$run" --checkpoint-dir "$run/checkpoints" --checkpoint-every 30m --resume latest "$@" &
 agent=$!
 

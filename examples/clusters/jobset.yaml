@@ -45,7 +45,6 @@ spec:
                     - --rdzv-file=/shared/$(NAME)/rendezvous
                     - --rdzv-id=$(JOB_UID)
                     - --require-auth # the secret is a private file beside the rendezvous file
-                    - --drill
                     - --snapshot-every=auto
                     - --local-addr=$(POD_IP)
                     - --failure-domain=$(ZONE)

@@ -1,6 +1,6 @@
 """Train on three nodes of the Ray cluster at RAY_ADDRESS, each with GPUS GPUs and MEMORY_GB of memory.
 
-python on_ray.py /shared/run /shared/train.py --config llama.toml
+python on_ray.py /shared/runs/baseline /shared/train.py --config llama.toml
 """
 
 import os
@@ -14,7 +14,7 @@ memory_bytes = int(float(os.environ.get("MEMORY_GB", "512")) * 1e9)  # about thr
 ranks = gpus or 1
 resources = {"CPU": ranks, "GPU": gpus, "memory": memory_bytes}
 # The secret for --require-auth is a private file that Holdfast creates in `storage`.
-options = ["--require-auth", "--drill", "--snapshot-every", "auto", "--checkpoint-every", "30m"]
+options = ["--require-auth", "--snapshot-every", "auto", "--checkpoint-every", "30m"]
 sys.exit(
     holdfast.ray.launch(
         script, arguments, storage=storage, nnodes=3, nproc_per_node=ranks, resources=resources, options=options

@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from support.commands import assert_survives_a_kill, run, written
+from support import manual
+from support.commands import assert_survives_a_kill, is_quiet, run, written
 from support.stacks import kills
 
 pytestmark = [pytest.mark.usefixtures("lab"), pytest.mark.slow("fine-tunes SmolLM2 twice")]
@@ -66,7 +67,7 @@ def test_trl_leaves_torchruns_weights_and_files_under_the_readmes_command(tmp_pa
     settings = {"max_steps": 10, "save_steps": 3, "save_total_limit": 3, "nproc_per_node": 2}
     data = dataset(tmp_path, "prompt", "completion").parent
     command = ["trl", "sft", *options(**model, **settings, master_port=free_port(), dataset_name=data)]
-    holdfast = ["holdfast", "run", "--protect", "--drill", "--checkpoint-dir", "run", "--resume", "latest"]
+    holdfast = manual.recommended_command()[:-3]  # The program replaces the number of ranks and the script.
 
     def outputs(name: str) -> dict[Path, bytes | bool]:
         folder = tmp_path / name / "out"
@@ -76,7 +77,8 @@ def test_trl_leaves_torchruns_weights_and_files_under_the_readmes_command(tmp_pa
     assert outputs("original")[Path(ADAPTER)]
     for name, faults in (("undisturbed", ()), ("killed", kills(9))):
         output = run(tmp_path / name, [*holdfast, *faults, *command])
-        assert ("drill passed" in output, "recovered in" in output) == (True, bool(faults)), output
+        assert ("recovered in" in output) == bool(faults), output
+        assert faults or is_quiet(output), output
         assert outputs(name) == outputs("original"), output
 
 

@@ -24,7 +24,7 @@ from support.waiting import wait_for
 
 SCRIPT = SCRIPTS / "steered.py"
 STEPS = 200
-RECIPE = "--lost-host wait --require-auth --drill --snapshot-every auto --checkpoint-every 30m --resume latest"
+RECIPE = "--lost-host wait --require-auth --snapshot-every auto --checkpoint-every 30m --resume latest"
 SAVING = "--checkpoint-every 100"
 
 pytestmark = [

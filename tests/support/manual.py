@@ -45,3 +45,9 @@ def command_lines(page: str) -> list[list[str]]:
     written = re.sub(r"<!-- generated: .*?<!-- end -->", "", text_of(page), flags=re.DOTALL)
     lines = re.findall(r"^ *(?:\$ |sudo |\w+=\S+ )*holdfast ([^|&\n]+)", written, re.MULTILINE)
     return [shlex.split(line, comments=True) for line in lines]
+
+
+def recommended_command() -> list[str]:
+    """The README's command, which ends with `--nproc-per-node 2 finetune.py`."""
+    (command,) = [command for command, _ in session("README.md") if "--protect" in command]
+    return shlex.split(command)

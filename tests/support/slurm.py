@@ -76,7 +76,8 @@ class Slurm:
         """Run a Slurm command and return its output."""
         # Jobs inherit this environment, and each node needs its own registry of running jobs.
         return self._head.run(
-            ["env", "-C", str(self._shared), "XDG_RUNTIME_DIR=/dev/shm", *map(str, command)], env=self._env
+            ["env", "-C", str(self._shared), "XDG_RUNTIME_DIR=/dev/shm", f"RUN={self._shared}/run", *map(str, command)],
+            env=self._env,
         )
 
     def submit(self, *arguments: object) -> str:

@@ -153,7 +153,8 @@ class Spawner:
         self._replaced: tuple[Slot, float] | None = None  # the last replaced slot, and the refill's deadline
         self._environments: dict[int, tuple[Mapping[str, str], Mapping[str, str]]] = {}  # at start, and now
         self._modules: dict[str, None] = {}  # that the ranks have imported, in order
-        self._taught = 0  # how many of them the fork server has been sent
+        self._taught = 0  # how many of them the fork server has been or will be sent
+        self._lesson: Imported | None = None  # a list that has not been sent yet
         self.times_collectives = False
         """Whether new ranks record when their GPUs start each collective, which costs one more event for each."""
         self._asked: dict[int, float] = {}  # local rank -> deadline for its fork
@@ -200,6 +201,7 @@ class Spawner:
             warm = self.warm if self.alone else None
             if warm is not None and (handler := warm.promote(slot.local_rank, assignment, **logs)) is not None:
                 return Started(handler, "warm")
+            self._teach()
             patience_s = import_patience_s(self._started_at, self.first_hello)
             if (self.pool.learning or self.pool.starting) and self._may_wait(slot.local_rank, patience_s):
                 self.pool.refill(at_least=len(self._asked))
@@ -318,7 +320,19 @@ class Spawner:
         if self.pool is not None and len(self._environments) >= ranks and len(self._modules) > self._taught:
             self._taught = len(self._modules)
             argv, _ = self.programs[local_rank].python or ((), False)
-            self.pool.learn(Imported.of(list(self._modules), list(self._environments.values()), argv))
+            self._lesson = Imported.of(list(self._modules), list(self._environments.values()), argv)
+            if environment is None or len(os.sched_getaffinity(0)) > ranks:
+                self._teach()
+
+    def teach_if_due(self, slots: Collection[Slot]) -> None:
+        """On a host without a spare core, a script's imports are repeated only after its first step, or a failure."""
+        if self._lesson is not None and any(slot.page.lease.get(Word.COMMITS) for slot in slots):
+            self._teach()
+
+    def _teach(self) -> None:
+        if self.pool is not None and self._lesson is not None:
+            self.pool.learn(self._lesson)
+        self._lesson = None
 
     def prepare_warm_standbys(self, slots: Collection[Slot]) -> None:
         """Start the missing warm standbys, once the ranks are training and the fork server has all their modules."""

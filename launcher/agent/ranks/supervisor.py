@@ -392,6 +392,7 @@ class Supervisor:
             self.replacer.follow_checks()
             self.replacer.retry_pending()
             self.spawner.refill_if_due()
+            self.spawner.teach_if_due(self.watcher.slots.values())
             if self.replacer.policy.coordinated:
                 self.spawner.prepare_warm_standbys(self.watcher.slots.values())
         self._session.report(self.watcher.beat)

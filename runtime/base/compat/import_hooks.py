@@ -8,6 +8,8 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
 
+from holdfast.ckpt.util.gc_pause import uncollected
+
 Hook = Callable[[ModuleType], None]
 Observer = Callable[[str, Sequence[str] | None], None]
 _observers: set[Observer] = set()
@@ -91,6 +93,7 @@ class _HookLoader:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._loader, name)
 
+    @uncollected()  # A library's import creates many lasting objects, and hardly any garbage.
     def exec_module(self, module: ModuleType) -> None:
         module.__loader__ = self._spec.loader = self._loader
         self._loader.exec_module(module)
