@@ -118,13 +118,8 @@ def make_trainer(arguments: argparse.Namespace, cfg: DecoderConfig, tokens: torc
 
 def train(trainer: Trainer, arguments: argparse.Namespace) -> None:
     """Run the training loop. Surviving ranks wait inside `run()` while a failed rank is replaced."""
-    tokens, seconds, joined = 0, 0.0, False
     for step in trainer.steps(until=arguments.steps):
-        if not joined and step.number > 1 and trainer.rank == 0:
-            print(f"joined  from the state after step {step.number - 1}", flush=True)
-        joined = True
         result = step.run()
-        tokens, seconds = tokens + result.tokens, seconds + result.seconds
         if trainer.rank != 0:
             continue
         if arguments.step_log is not None:
@@ -134,8 +129,7 @@ def train(trainer: Trainer, arguments: argparse.Namespace) -> None:
             print(f"recovered  {recovery}", flush=True)
         last = step.number == arguments.steps
         if step.every(arguments.log_every) or last or result.validation_loss is not None:
-            print(progress_line(result, tokens / seconds), flush=True)
-            tokens, seconds = 0, 0.0
+            print(progress_line(result, result.tokens / result.seconds), flush=True)
 
 
 def progress_line(result: StepResult, tokens_per_s: float) -> str:

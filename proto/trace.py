@@ -6,6 +6,7 @@ The format is private to one version of Holdfast, and traces are not kept.
 from __future__ import annotations
 
 import json
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final, Literal, NamedTuple
 
@@ -34,6 +35,15 @@ MEMORY_NAME: Final = "memory"
 """The prefix of names in `TraceRecord.state` that are in run.memory or trainer.memory."""
 GENERATORS_NAME: Final = "rng"
 """The prefix of the process-wide random generators."""
+UNREAD: Final = "#unread"
+"""The digest of a value that a search has not read. It shows neither a change nor the absence of one."""
+IN_LIBRARY: Final = " [library]"
+"""The end of the name of a value that an installed package keeps. The user cannot protect it, so no warning has it."""
+
+
+def users_names(names: Iterable[str]) -> list[str]:
+    """The names on which the user can act."""
+    return [name for name in names if not name.endswith(IN_LIBRARY)]
 
 
 def variable_name(key: str) -> str:
@@ -57,6 +67,11 @@ class Variable(NamedTuple):
     magnitude: float = 0.0
     """The number of its tensors, and the sum of the absolute values of their sampled elements."""
     is_module: bool = False
+    in_library: bool = False
+    """Whether an installed package assigns it, even one that defines the program's trainer or model."""
+    is_unrelated: bool = False
+    has_run: bool = False
+    """For a scheduler: whether its optimizer trains nothing that is protected, and whether it has made steps."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

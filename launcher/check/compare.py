@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from dataclasses import dataclass
 from typing import Any, Final
 
-from holdfast.proto.trace import GENERATORS_NAME, MEMORY_NAME, TraceRecord, Variable, VariableKind
+from holdfast.proto.trace import GENERATORS_NAME, MEMORY_NAME, UNREAD, TraceRecord, Variable, VariableKind
 
 Trace = Sequence[TraceRecord]
 Digests = Callable[[TraceRecord], Mapping[str, Any]]
@@ -203,7 +203,7 @@ def _lost_at(resume: TraceRecord, pairs: Pairs, reference: Trace, volatile: Coll
         return
     for key, was in expected.variables.items():
         now = resume.variables.get(key)
-        if key in volatile or (now is not None and now.digest == was.digest):
+        if key in volatile or was.digest == UNREAD or (now is not None and now.digest in (was.digest, UNREAD)):
             continue
         if now is None and not _is_missing_attribute(key, was, resume.variables):
             continue  # a variable that is assigned in the loop body

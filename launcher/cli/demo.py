@@ -141,7 +141,7 @@ def verdict(broken: RunModel, unbroken: RunModel, state: tuple[bool, str]) -> di
     faulty, clean = (summarize(model, time.time()) for model in (broken, unbroken))
     total = faulty.spans_s.get("total", {})
     times = f"median {duration(total.get('p50'))}, worst {duration(total.get('worst'))} to the next step"
-    recovery = f"{times}; a step takes {duration(clean.step_s)}" + ("" if faulty.exact else f"; {faulty.exactness}")
+    recovery = f"{times}; a step takes {duration(clean.step_s)}; {faulty.exactness}"
     losses = f"{number(faulty.loss, '.8f')} with faults, {number(clean.loss, '.8f')} without"
     return {
         "faults": survived(broken),

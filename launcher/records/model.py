@@ -331,6 +331,9 @@ class RunModel:
             case "inexact":
                 self.inexact.setdefault(trainer, int(event["since"]))
                 self._differs(time, event)
+            case "values_lost":
+                self.outcomes.add("restored")
+                self._lost_values(time, event)
             case "doubts_cleared":
                 self._cleared(time, trainer, event)
             case "drill":
@@ -403,6 +406,7 @@ class RunModel:
         if [cause["reason"] for cause in causes] != ["drill"]:  # The drill makes its own comparison.
             self.outcomes.add(outage.outcome)
         self._differs(time, event)
+        self._lost_values(time, event)
         if not outage.exact:
             only_found = "differs" in event and "inexact" not in event
             self.inexact.setdefault(trainer, int(event["differs"]["step"]) if only_found else outage.resume_step + 1)
@@ -412,6 +416,11 @@ class RunModel:
         if is_verified or not (event["outcome"] == "skipped" or event.get("starts_over")):
             self.outcomes.add("verified" if is_verified else "restored")
         self.log.append(LogLine(time, "drill", str(event["outcome"])))
+        self._lost_values(time, event)
+
+    def _lost_values(self, time: float, event: Fields) -> None:
+        if names := event.get("lost"):
+            self.log.append(LogLine(time, "not restored", "; ".join(map(str, names))))
 
     def _cleared(self, time: float, trainer: int, event: Fields) -> None:
         self.inexact.pop(trainer, None)

@@ -56,14 +56,14 @@ class DrillReport:
     """The step that the drill returns to."""
     last_step: int = 0
     outcome: Literal["repeat", "passed", "failed", "skipped"]
-    """ "repeat" asks for another pass, by new processes. "skipped" means that training has ended too early."""
+    """ "repeat" asks for another pass, by new processes. "skipped" means that the steps cannot be repeated."""
     api: Api = "loop"
     is_intact: bool = False
     """Whether nothing is known to be lost, not even inside a library's objects."""
     starts_alike: bool = True
     """Whether this process could have begun with the weights that the launch began with."""
     difference: str = ""
-    """What differs from the first pass, if the drill has failed."""
+    """What differs from the first pass, if the drill has failed. Why it is skipped, unless training has ended."""
     lost: tuple[str, ...] = ()
     """What the new process has not got back, most likely cause first."""
     equal: tuple[str, ...] = ()

@@ -11,6 +11,7 @@ lets them stay. Scripts use the facade in api.py; the frameworks use frameworks/
 
 from __future__ import annotations
 
+import logging
 import math
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -70,11 +71,11 @@ from .uneven_inputs import JoinWatch
 Batch = TypeVar("Batch")
 AnyBatches = TypeVar("AnyBatches", bound=Batches)
 NOT_GIVEN: Final = Advice(
-    unprotected="protect() was not given {}: this state resets after a failure, which changes the results",
+    unprotected="protect() was not given {}: this state resets after a failure, which can change the results",
     values="keep it in run.memory",
 )
 NOT_FOUND: Final = Advice(
-    unprotected="no snapshot has {}: this state resets after a failure, which changes the results. Keep it in an "
+    unprotected="no snapshot has {}: this state resets after a failure, which can change the results. Keep it in an "
     "attribute of a callback or of the model, as plain values or as an object with state_dict() and load_state_dict()",
     values="keep it as plain values in an attribute of a callback or of the model",
 )
@@ -469,7 +470,7 @@ class ProtectedLoop:
             self.restorer.rejoin()
             if epoch is not None and epoch != self.epoch:
                 self.keeper.give_up("would have to go back to an earlier epoch")
-            self.restorer.report_unprotected([*self._state.outside.names, *self._state.set_attributes()])
+            self.restorer.report_outside(self._state.set_attributes())
         self._first = True
         self._updated = not self.copy_hooks
         self._began = time.monotonic()
@@ -604,7 +605,7 @@ class ProtectedLoop:
                 ConfigError("call protect() after DistributedDataParallel(model), and pass it the wrapped model")
             )
 
-    def notify(self, text: str) -> None:
+    def notify(self, text: str, level: int = logging.WARNING) -> None:
         """Print a message for the user, on rank 0 only."""
         if not self._session.identity.rank:
-            terminal.warning(text)
+            terminal.log(level, text)

@@ -118,7 +118,7 @@ class Restorer:
                 # Setup code, such as a data split, must draw the same numbers as in the first run.
                 rng.restore(found, self._device.devices)
             attributes = [] if self._loop.announces_start or self._loop.position else self._state.set_attributes()
-            self.report_unprotected([*self._state.outside.names, *attributes])
+            self.report_outside(attributes)
             self._state.mark()
             hide_shape_inference(self._state, self._device.devices)
 
@@ -262,8 +262,8 @@ class Restorer:
             self._watch_rates()
             self._session.lease.renew(Phase.SCRIPT)
         self._state.gather()
-        self.report_unprotected([*self._state.set_attributes(), *self._state.objects.unrestored()])
-        self._session.lost_values(self.step, self._state.objects.lost())
+        self.report_unprotected(self._state.objects.unrestored())
+        self.report_lost([*self._state.set_attributes(), *self._state.objects.lost()])
         for note in filter(None, (state.note for state in self._state.objects.implicit())):
             self._notify(note)
         if self.step:  # The script may have created its schedule after protect().
@@ -305,7 +305,16 @@ class Restorer:
             self._notify(text)
         self._checkpoints.report = ResumeReport()
 
+    def report_outside(self, attributes: list[str]) -> None:
+        """Report the state that searches have found, and these attributes of modules."""
+        self.report_unprotected(self._state.outside.essential)
+        self.report_lost([*self._state.outside.variables, *attributes])
+
+    def report_lost(self, names: list[str]) -> None:
+        """Report values that were not restored, and that may only feed a log."""
+        self._session.lost_values(self.step, names)
+
     def report_unprotected(self, names: list[str]) -> None:
-        """Report any state, given by its `names`, that was not restored."""
+        """Report state that was not restored, and without which the recovery is not exact."""
         if names:
             self._session.doubt_state(self.step, names)

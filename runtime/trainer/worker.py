@@ -66,7 +66,7 @@ from .weight_sync import recall, refresh_weights, spread, sync_initial_weights
 
 log = logging.getLogger(__name__)
 UNPROTECTED: Final = Advice(
-    unprotected="{}: changed by training but not snapshotted, so a recovery would not be exact. In a layer, use a "
+    unprotected="{}: changed by training but not snapshotted, so a recovery may not be exact. In a layer, use a "
     "persistent buffer or get_extra_state(); in an optimizer, its state[parameter]; elsewhere, use state= or "
     "trainer.memory",
     values="keep it in trainer.memory",
@@ -417,7 +417,7 @@ class Worker:
         compares = self._losses.resume(
             comparable=not starts_over and NOT_FINITE not in session.reason, replays=formed.replays
         )
-        lost = tuple(engine.outside.begin(self._protection))
+        lost = (*engine.outside.begin(self._protection), *engine.outside.variables)
         return replace(restored, note=note, inexact_since=engine.lossy.since, compares=compares, lost=lost)
 
     def _restore(self, formed: Form, group: Group | None) -> Restored:

@@ -77,7 +77,9 @@ def test_the_wheel_of_an_sdist_holds_every_source_file(wheel: Path, commit: str)
 def test_the_demo_and_the_doctor_run_after_an_installation_from_git(commit: str, tmp_path: Path) -> None:
     programs = install(tmp_path, f"git+{ROOT.as_uri()}@{commit}")
     (empty := tmp_path / "empty").mkdir()
-    assert "BIT-IDENTICAL" in run(empty, programs / "python", "-m", "holdfast", "demo")
+    shown = run(empty, programs / "python", "-m", "holdfast", "demo")
+    assert "BIT-IDENTICAL" in shown
+    assert "; exact" in " ".join(shown.split())
     assert (empty / "demo-out/report.html").is_file()
     assert " 0 failed" in run(empty, programs / "python", "-m", "holdfast", "doctor")
 

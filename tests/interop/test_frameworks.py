@@ -71,7 +71,7 @@ def test_a_rank_killed_twice_leaves_every_loss_and_the_last_state_as_they_were(
     faults = f"rank=1,step=5,at=commit,kind=kill;rank=0,step={2 * steps // 3 + 1},at=commit,kind=kill"
     broken, recoveries = run(tmp_path / "broken", example, "--faults", faults)
     assert broken == unbroken
-    assert len(recoveries) == 2
+    assert [event["outcome"] for event in recoveries] == ["verified"] * 2, recoveries
     assert all(event["exact"] and event["step_before"] - event["resume_step"] <= 2 for event in recoveries)
 
 

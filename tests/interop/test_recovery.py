@@ -6,6 +6,7 @@ test_stacks.py has the variants, which are long tests.
 from __future__ import annotations
 
 import importlib.util
+import re
 from pathlib import Path
 
 import pytest
@@ -35,6 +36,24 @@ def test_a_job_that_loses_a_rank_ends_as_under_torchrun(stack: Stack, tmp_path: 
     assert killed.of("recovery")[0]["resume_step"] > 0, "a job that restarts from its first step would be equal too"
     assert "resets after a failure" not in killed.output
     assert killed.files == original.files != {}, killed.output
+
+
+@pytest.mark.slow("a job that imports the framework")
+@pytest.mark.parametrize(
+    "stack",
+    [
+        Stack("lightning", "", "lightning_fit.py", LIGHTNING),
+        pytest.param(Stack("trl", "", "trl_trainers.py", TRANSFORMERS), marks=pytest.mark.long),
+    ],
+    ids=lambda stack: stack.name,
+)
+def test_a_healthy_job_gets_at_most_five_lines_and_no_warning(stack: Stack, tmp_path: Path) -> None:
+    options = ("--snapshot-every", "auto", "--checkpoint-dir", "runs/first", "--resume", "latest")
+    lines = re.findall(r"(?:\[holdfast\]|holdfast:) (.*)", output := stacks.protected(stack, tmp_path, *options).output)
+    expected = r"--resume latest: no checkpoint|protecting |step \d+ saved|report: .*, exact\)|a failure will "
+    assert [line for line in lines if not re.match(expected, line)] == []
+    assert 3 <= len(lines) <= 5
+    assert "resets after a failure" not in output
 
 
 @pytest.mark.long

@@ -45,5 +45,6 @@ def test_a_killed_script_ends_as_its_original(
 @pytest.mark.slow("a job")
 def test_a_recovery_names_the_epoch_values_of_lightning_that_it_cannot_restore(tmp_path: Path) -> None:
     killed = stacks.protected(stack_of("lightning_metrics.py", LIGHTNING, "--large"), tmp_path, *kills(5))
-    assert [one["exact"] for one in killed.of("recovery")] == [False]
-    assert "not included in any snapshot: the metric seen" in killed.output
+    (recovery,) = killed.of("recovery")
+    assert recovery["outcome"] == "restored"
+    assert "the metric seen" in recovery["lost"]

@@ -31,6 +31,7 @@ def test_a_pretrained_model_is_fine_tuned_through_two_kills_as_by_one_rank_and_b
     assert losses(killed) == losses(alone) == pytest.approx(losses(plain), abs=1e-5, rel=0)
     assert list(losses(killed)) == list(range(1, 9))
     assert killed.started() == {0: 1, 1: 2, 2: 2, 3: 1}
+    assert [event["outcome"] for event in killed.events if event["event"] == "recovery"] == ["exact"] * 2
     found, expected = (AutoModelForCausalLM.from_pretrained(one.folder / "out").state_dict() for one in (killed, alone))
     torch.testing.assert_close(found, expected, rtol=0, atol=0)
     assert {tensor.dtype for tensor in found.values()} == {torch.float32}

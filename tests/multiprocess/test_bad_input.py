@@ -39,8 +39,6 @@ def refused(run: jobs.Ended, *words: str) -> None:
     assert run.code == 2, run.err
     # torch's own agent logs a warning when it terminates the processes.
     lines = [line for line in run.err.strip().splitlines() if "torch/distributed/elastic" not in line]
-    if memory := [line for line in lines if line.startswith("holdfast: protection needs ")]:
-        lines.remove(memory[0])  # printed once by every job that starts
     assert len(lines) == 1, run.err
     assert lines[0].startswith("holdfast: error: ")
     for word in words:

@@ -248,3 +248,6 @@ def test_an_example_that_recovers_exactly_passes(check, script, arguments):
     checked = check("--json", "--", "--nproc-per-node", 2, EXAMPLES / script, *arguments)
     steps = 21 if script in ("protect_lightning.py", "protect_transformers.py") else 24  # three epochs end sooner
     assert (checked.code, checked.result["steps"], len(checked.result["kills"])) == (0, steps, 4), checked.out
+    recoveries = checked.events("recovery")
+    assert [event.get("lost") for event in recoveries] == [None] * len(recoveries)
+    assert recoveries[-1]["outcome"] in ("exact", "verified")

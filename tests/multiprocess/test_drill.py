@@ -112,7 +112,10 @@ def test_logging_habits_pass_with_plain_pytorchs_results_and_a_requeue_has_no_se
 
     requeued = jobs.job(tmp_path, 1, HABITS, "30", options=options, faults=["rank=0,step=22"])
     assert (requeued.code, requeued.started()) == (0, {0: 2}), requeued.err
-    assert [event["lost"] for event in requeued.events if event["event"] == "recovery"] == [lost]
+    (recovery,) = [event for event in requeued.events if event["event"] == "recovery"]
+    found = ["the object saved_meter (SavedMeter)", "the random generator sampler", "the tensor confusion"]
+    generators = [f"the random generator generators[{index}]" for index in range(4)]
+    assert recovery["lost"] == [*lost, *found, *generators]
 
 
 def test_a_resumed_job_starts_over_from_its_checkpoint(tmp_path, torchruns_weights):
@@ -139,6 +142,33 @@ def test_such_a_script_is_stopped_if_it_loses_a_variable_and_its_first_weights_a
     ended = jobs.job(tmp_path, 1, script, options=("--drill", "--checkpoint-dir", "saved"))
     assert (ended.code, list(tmp_path.glob("saved/*"))) == (2, []), ended.err
     assert "other initial weights" in ended.errors[0]
+
+
+EDIT = "print('# edited', file=open(__file__, 'a'), flush=True)"
+OBSTACLES = {
+    "rows.db, which it cannot undo": "__import__('sqlite3').connect('rows.db').execute(f'create table t{step}(loss)')",
+    "code has changed on disk": EDIT,
+}
+
+
+@pytest.mark.parametrize("reason", in_ci(OBSTACLES, "rows.db, which it cannot undo"))
+def test_the_first_process_trains_on_if_a_new_one_would_change_the_job(tmp_path, reason):
+    script = tmp_path / "train.py"
+    script.write_text(COMPILED.replace("loss_of(batch)", f"{OBSTACLES[reason]}\n    model(batch).sum()"))
+    ended = jobs.job(tmp_path / "job", 1, script, options=("--drill",))
+    assert (ended.code, ended.started(), verdict(ended)["outcome"]) == (0, {0: 1}, "skipped"), ended.err
+    assert reason in verdict(ended)["reason"]
+    assert ended.out == jobs.reference(tmp_path / "plain", script).out
+
+
+@pytest.mark.long
+def test_a_job_does_not_start_over_with_code_that_was_edited_during_the_drill(tmp_path):
+    script = tmp_path / "train.py"
+    edit = "os.environ['HOLDFAST_INCARNATION'] == '1' and os.system(f'echo >> {__file__}')"
+    script.write_text(COMPILED.replace('== "0"', '!= ""').replace("loss_of(batch)", f"{edit}\n    model(batch).sum()"))
+    ended = jobs.job(tmp_path / "job", 1, script, options=("--drill",))
+    assert (ended.code, ended.out) == (2, ""), ended.err
+    assert "train.py was edited during the drill" in ended.errors[0]
 
 
 def test_data_that_a_setup_draws_differently_once_it_has_its_cache_is_named(tmp_path):
@@ -199,7 +229,7 @@ def test_a_drill_survives_real_failures_and_changes_no_bit(tmp_path, torchruns_w
     assert len(re.findall(r"drill passed: a recovery took [\d.]+ s", ended.err)) == 1
     assert [event["exact"] for event in ended.events if event["event"] == "recovery"] == [True, True]
     assert [event["outcome"] for event in ended.events if event["event"] == "recovery"][-1] == "restored"
-    assert re.search(r"restored: .*, but a restart loses printed_loss in main\(\)", ended.err)
+    assert len(re.findall(r"restored: .*, but a restart loses .*printed_loss in main\(\)", ended.err)) == 1
 
 
 def test_a_kill_just_after_the_verdict_repeats_the_drills_steps_without_a_false_alarm(tmp_path, torchruns_weights):

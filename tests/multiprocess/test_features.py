@@ -134,6 +134,7 @@ def test_tied_bf16_checkpointed_interleaved_chunks_end_as_one_process_does(tmp_p
     out = ("--out", str(folder / "out"), "--interleave", "2")
     run = jobs.job(folder, 2, PRETRAIN, *arguments, *out, faults=faults)
     assert_survived(run, faults)
+    assert [event["outcome"] for event in run.events if event["event"] == "recovery"] == ["exact"] * 2, run.err
     assert_equal(run, reference)
 
 

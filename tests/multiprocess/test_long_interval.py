@@ -48,7 +48,7 @@ def test_kills_a_bad_batch_moved_weights_and_a_break_lose_no_step(tmp_path, extr
     expected = under_torchrun(tmp_path / "plain", 2, *arguments)
     assert_same(ended, expected)
     assert [event["resume_step"] for event in ended.of("recovery") if "SIGKILL" in str(event)] == [25, 55], ended.output
-    assert ended.output.count("replicas save the last step just in time if a rank is lost") == 1, ended.output
+    assert "since the last snapshot, because" not in ended.output, ended.output
     assert list(committed_steps(tmp_path / "saved")) == [70], ended.output
     assert any(weight.equal(expected.states[0][0]["2.bias"]) for weight in load(tmp_path / "saved").values())
 

@@ -140,4 +140,5 @@ def test_state_outside_of_state_dicts_is_restored_or_reported_as_not_exact(tmp_p
     assert different(unbroken.states, idioms("resumed", *disk).states) == []
     unkept = idioms("unkept", *faults, arguments=("--unkept",))
     assert [event["exact"] for event in unkept.of("recovery")] == [False, False]
-    assert "not included in any snapshot: StepLR; plain: calls (Sequential)" in unkept.output
+    assert "not included in any snapshot: StepLR" in unkept.output
+    assert "plain: calls (Sequential)" in unkept.of("recovery")[0]["lost"]

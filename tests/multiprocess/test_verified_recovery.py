@@ -96,7 +96,8 @@ def test_a_trainer_reports_a_repeated_step_with_another_loss(tmp_path):
 )
 def test_state_that_the_script_restores_itself_is_cleared_by_the_comparison(tmp_path, every, outcome):
     recovery, output = recover_with_own_state(tmp_path, every, "protect", "data", "schedule")
-    assert "not included in any snapshot: StepLR; the position of the iterator batches" in output
+    assert "not included in any snapshot: StepLR\n" in output
+    assert output.count("the position of the iterator batches") == 1
     assert recovery["outcome"] == outcome, output
     assert "NOT exact" not in output
 

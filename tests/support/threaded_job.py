@@ -188,6 +188,7 @@ class FakeSession:
         raise JobFailed(reason)
 
     unprotected = Session.unprotected
+    lost_values = Session.lost_values
 
     def inexact(self, step: int, note: str) -> None: ...
 

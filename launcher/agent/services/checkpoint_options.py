@@ -185,7 +185,7 @@ def _start(asked: str, there: dict[int, Place], given_step: str = "") -> tuple[P
         return None, NO_STEP
     if asked == LATEST:
         if not there:
-            job_log.warning("--resume latest: no checkpoint found; starting from step 0")
+            job_log.info("--resume latest: no checkpoint found; starting from step 0")
             return None, NO_STEP
         path = there[max(there)]
     else:

@@ -20,6 +20,7 @@ from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages.agent import Announce, RankExited, StopJob
 from holdfast.proto.messages.drill import GUIDE, WARM_UP_UPDATES, DrillPhase, DrillReport, DrillState, listed
 from holdfast.proto.messages.rank import DrillOrder
+from holdfast.proto.trace import users_names
 
 from ..state.actions import Action, Record
 from ..state.membership import Membership
@@ -85,7 +86,8 @@ class Drill:
         if state.phase is DrillPhase.WANTED and recorded is not None:
             self._set(recorded)
             line = "no drill is needed: an earlier launch passed it with the same code, libraries and layout"
-            return [Announce(f"{line}; a restart loses {listed(recorded.lost)}" if recorded.lost else line)]
+            own = users_names(recorded.lost)
+            return [Announce(f"{line}; a restart loses {listed(own)}" if own else line)]
         if state.phase is DrillPhase.WANTED:
             self._set(DrillState(phase=DrillPhase.RECORDING, number=1))
         elif state.phase is DrillPhase.REPEATING:
@@ -131,7 +133,7 @@ class Drill:
         if "skipped" in outcomes:
             is_rehearsed = self.state.phase is not DrillPhase.RECORDING
             self._set(DrillState(phase=DrillPhase.STARTING_OVER if is_rehearsed else DrillPhase.DONE))
-            return _skipped()
+            return _skipped(max(report.difference for report in reports.values()))
         if self._missed >= ATTEMPTS:
             return self._fail("the job cannot resume from its newest snapshot; see the warnings above")
         if "repeat" in outcomes:
@@ -189,9 +191,9 @@ class Drill:
         event: dict[str, object] = {"event": "drill", "outcome": "passed", "steps": steps, "equal": equal}
         event |= {"unrepeatable": unrepeatable, "lost": lost, "recovery_ms": round(self._recovery_s * 1e3, 3)}
         actions: list[Action] = [Record(event | {"starts_over": again}), Announce(f"drill passed: {'; '.join(parts)}")]
-        if lost:
+        if own := users_names(lost):
             effect = "If training depends on any of that, a failure will change the result"
-            actions.append(Announce(f"warning: a restart loses {listed(lost)}. {effect}. {REMEDIES[reports[0].api]}"))
+            actions.append(Announce(f"warning: a restart loses {listed(own)}. {effect}. {REMEDIES[reports[0].api]}"))
         return actions
 
 
@@ -215,9 +217,10 @@ def failure(reports: Mapping[int, DrillReport]) -> str:
     return f"a restart of rank {rank} lost {listed(lost)}{effect}. {REMEDIES[report.api]}"
 
 
-def _skipped() -> list[Action]:
-    why = f"the drill did not run: training ended too early, and needs more than {WARM_UP_UPDATES + 3} updates"
-    return [Record({"event": "drill", "outcome": "skipped"}), Announce(why)]
+def _skipped(reason: str = "") -> list[Action]:
+    reason = reason or f"training ended too early, and needs more than {WARM_UP_UPDATES + 3} updates"
+    event: dict[str, object] = {"event": "drill", "outcome": "skipped", "reason": reason}
+    return [Record(event), Announce(f"the drill did not run: {reason}")]
 
 
 def _united(lists: Iterable[Sequence[str]]) -> list[str]:

@@ -15,6 +15,7 @@ from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages.drill import listed
 from holdfast.proto.messages.rank import Restored
 from holdfast.proto.recovery.resume_step import Resume
+from holdfast.proto.trace import users_names
 
 from ..placement.repartition import Division
 from ..script.evidence import LOADER, Evidence
@@ -62,6 +63,8 @@ class Recovery:
     """Why all ranks restarted in spite of --keep-ranks."""
     lost: tuple[str, ...] = ()
     """The values that a new process lacks, as the drill or the ranks have seen."""
+    named_before: frozenset[str] = frozenset()
+    """Those that the line of an earlier recovery has listed."""
 
     @property
     def outcome(self) -> str:
@@ -80,8 +83,16 @@ class Recovery:
         earlier = f"an earlier recovery of this script differed in step {self.differed_at}" if self.differed_at else ""
         return "; ".join(filter(None, (self.inexact.description, str(self.difference or earlier))))
 
+    def _loss(self) -> str:
+        own = users_names(self.lost)
+        if new := [name for name in own if name not in self.named_before]:
+            return f"a restart loses {listed(new)}"
+        if own:
+            return "a restart loses the values that were named before"
+        return "a library's own values start over (see the report)" if self.lost else ""
+
     def _verdict(self) -> str:
-        loss = f"a restart loses {listed(self.lost)}" if self.lost else ""
+        loss = self._loss()
         if self.why_not_exact:
             return "; ".join(filter(None, (f"NOT exact: {self.why_not_exact}", loss)))
         if self.outcome == "exact":

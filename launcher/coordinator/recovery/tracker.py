@@ -14,6 +14,7 @@ from holdfast.proto.messages.fingerprint import BATCH, Compared, Fingerprint
 from holdfast.proto.messages.rank import Committed, Holds, Join, Keep, NonFinite, PlannedEnd, Restored
 from holdfast.proto.recovery.fallback import stages
 from holdfast.proto.recovery.resume_step import Reachable, Resume, decide_before
+from holdfast.proto.trace import users_names
 
 from ..placement.repartition import Division
 from ..script.evidence import LOADER, difference_in
@@ -48,6 +49,8 @@ class RecoveryTracker:
         self._verifier = Verifier()
         self._retention: Retention | None = None
         self._keep: Keep | None = None  # the last one of this generation
+        self._lost_before: dict[str, int] = {}  # name -> the first step of the last recovery that has lost it
+        self._named: set[str] = set()  # by the lines of recoveries
         self._announced: set[str] = set()
         self._every = 0  # the chosen interval between snapshots, which restarted ranks do not know
 
@@ -147,7 +150,7 @@ class RecoveryTracker:
         else:
             self.exactness.carried(restored.inexact_since)
         recovery = self._unreported
-        lines = []
+        lines: list[Action] = []
         if restored.generation == self._membership.generation and recovery is not None:
             recovery.record(rank, restored)
         else:
@@ -159,11 +162,14 @@ class RecoveryTracker:
         events = [Record({"event": "inexact", "since": since})] if since != before else []
         return [*events, *lines]
 
-    def _announce_lost(self, names: Sequence[str]) -> list[Announce]:
+    def _announce_lost(self, names: Sequence[str]) -> list[Action]:
         """Name once what a new launch lacks, because no recovery's line does."""
         new = [name for name in names if name not in self._announced and name not in self._membership.drill.lost]
         self._announced.update(new)
-        return [Announce(f"warning: the checkpoint lacks {listed(new)}, which training had changed")] if new else []
+        actions: list[Action] = [Record({"event": "values_lost", "lost": new})] if new else []
+        if own := users_names(new):
+            actions.append(Announce(f"warning: the checkpoint lacks {listed(own)}, which training had changed"))
+        return actions
 
     def on_resumed(self, step: int | None, committed_ns: int) -> list[Action]:
         """End the recovery in progress. `step` is its first committed step, or None if no step was left."""
@@ -281,6 +287,7 @@ class RecoveryTracker:
             event["verify_ms"] = span_ms(resumed.committed_ns, now_ns)
         if is_drills:  # It has its own line.
             return [Record(event), *cleared]
+        self._named.update(recovery.lost)
         return [Record(event), Announce(line), *cleared]
 
     def _weigh(self, recovery: Recovery) -> list[Action]:
@@ -301,6 +308,10 @@ class RecoveryTracker:
             settled.add(LOADER)
         # An earlier recovery from the same step has lost the same state, so agreeing with it shows nothing.
         settled -= {subject for subject, since in exactness.doubts.items() if since == first}
+        settled -= {name for name, since in self._lost_before.items() if since == first}
+        recovery.lost = tuple(name for name in recovery.lost if name not in settled)
+        recovery.named_before = frozenset(self._named)
+        self._lost_before |= dict.fromkeys(recovery.lost, first)
         upheld = recovery.uphold_doubts(settled)
         exactness.doubt(upheld, first)
         for subject in upheld & evidence.refuted():

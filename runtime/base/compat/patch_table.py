@@ -229,9 +229,15 @@ _TORCH: Final = (
         "multiprocess/test_drill.py",
     ),
     Patch(
+        "runtime/base/repeat/files/first_reads.py",
+        "builtins.open",
+        "Under --drill, give the new processes the files of settings that the first one has read.",
+        "unit/runtime/base/drill/test_starting_over.py",
+    ),
+    Patch(
         "runtime/base/drill/file_watch.py",
         "builtins.open os.open os.remove os.unlink os.rmdir os.mkdir os.rename os.replace os.link os.symlink "
-        "safetensors.serialize_file Tokenizer.save",
+        "safetensors.serialize_file Tokenizer.save sqlite3.connect",
         "See which files the steps of --drill change, so that the job can start over without them.",
         "unit/runtime/base/drill/test_file_watch.py",
     ),

@@ -19,7 +19,16 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from holdfast.proto.messages.drill import REPEATED_UPDATES, DrillReport
-from holdfast.proto.trace import GENERATORS_NAME, KIND_NAMES, MEMORY_NAME, TraceRecord, Variable, variable_name
+from holdfast.proto.trace import (
+    GENERATORS_NAME,
+    IN_LIBRARY,
+    KIND_NAMES,
+    MEMORY_NAME,
+    UNREAD,
+    TraceRecord,
+    Variable,
+    variable_name,
+)
 
 BATCH: Final = "batch"
 LOSS: Final = "loss"
@@ -105,7 +114,7 @@ def judge(passes: Sequence[Pass], *, deterministic: bool, by_script: bool) -> Dr
     observed = [part for part, read in _PARTS.items() if any(read(first.steps))]
     return DrillReport(
         outcome="passed",
-        lost=_by_holder([variable.key for variable in lost if variable.own and variable.lasting]),
+        lost=_marked([variable.key for variable in lost if variable.own and variable.lasting], first.base.variables),
         is_intact=not rebuilt and not any(variable.lasting for variable in lost),
         equal=("the restored state", *(part for part in observed if part not in differing)),
         unrepeatable=tuple(differing),
@@ -243,8 +252,9 @@ def _lost(first: Pass, second: Pass, *, exact: bool, by_script: bool) -> list[_L
     inside: tuple[str, ...] = ()
     for key, history in _histories(first, second):
         base = history.base
-        if by_script and base.kind == "scheduler" and base.own and not base.covered and not history.is_trained:
-            found.append(_Lost(key, _described(key, history), own=True, lasting=True, matters=True))
+        is_forgotten = base.kind == "scheduler" and base.own and not (base.covered or base.is_unrelated)
+        if by_script and is_forgotten and not history.is_trained:  # One that the setup has run may be finished.
+            found.append(_Lost(key, _described(key, history), own=True, lasting=True, matters=not base.has_run))
         is_summary = base.covered and base.kind in ("stateful", "iterator")  # Its parts are compared one by one.
         if key.startswith(inside) or is_summary or not history.is_lost:
             continue
@@ -274,7 +284,9 @@ def _histories(first: Pass, second: Pass) -> Iterator[tuple[str, _History]]:
     for key, base in first.base.variables.items():
         later = [(before.get(key), after.get(key)) for before, after in updates]
         initial = first.start.variables.get(key)
-        yield key, _History(initial=initial, base=base, resumed=second.start.variables.get(key), later=later)
+        resumed = second.start.variables.get(key)
+        if UNREAD not in map(_digest, (initial, base, resumed)):
+            yield key, _History(initial=initial, base=base, resumed=resumed, later=later)
 
 
 def _is_trained_object(key: str, history: _History, outer: Collection[str]) -> bool:
@@ -288,6 +300,12 @@ def _is_trained_object(key: str, history: _History, outer: Collection[str]) -> b
 def _holder(key: str) -> str:
     """The key of the object or container that a variable is in."""
     return key.rpartition("[" if key.endswith("]") else ".")[0]
+
+
+def _marked(keys: Sequence[str], variables: Mapping[str, Variable]) -> tuple[str, ...]:
+    """The names of the user's variables, and then those of libraries."""
+    own = _by_holder([key for key in keys if not variables[key].in_library])
+    return (*own, *(variable_name(key) + IN_LIBRARY for key in keys if variables[key].in_library))
 
 
 def _by_holder(keys: Sequence[str]) -> tuple[str, ...]:

@@ -10,6 +10,7 @@ import builtins
 import contextlib
 import functools
 import os
+import stat
 import sys
 import traceback
 import weakref
@@ -20,6 +21,8 @@ from holdfast.proto import env
 from holdfast.proto.log import terminal
 
 from ..compat.own_code import is_own
+from ..inventory.parts import package_of
+from ..inventory.walk import Place
 from ..repeat import atomic_save, patches
 from ..repeat.files import edits
 from ..repeat.files.open_logs import written_by
@@ -35,6 +38,7 @@ WRITERS: Final = (
     *("huggingface_hub.repocard", "huggingface_hub.serialization", __name__, atomic_save.__name__, patches.__name__),
 )
 """Like the standard library, these write on behalf of their caller."""
+DATABASES: Final = ("sqlite3", "sqlalchemy", "peewee", "duckdb", "_duckdb", "shelve", "h5py", "tables")
 
 
 def _is_in(module: str, packages: tuple[str, ...]) -> bool:
@@ -59,6 +63,7 @@ class FileWatch:
         self._files = files
         self._logs = weakref.WeakSet[Any]()
         self._created = created
+        self._connected: set[str] = set()
         self._began = file_time()
         for stream in logs:
             self._watch_rows(stream)
@@ -75,6 +80,10 @@ class FileWatch:
             import safetensors
 
             observers[safetensors.serialize_file] = lambda tensors, filename, *_, **__: self._open(filename, "w")
+        with contextlib.suppress(ImportError):
+            import sqlite3
+
+            observers[sqlite3.connect] = lambda database, *_, **__: self._connected.add(resolved(database))
         self._calls.add({call: functools.partial(self._observed, observe) for call, observe in observers.items()})
         self._calls.add({builtins.open: self._open_stream})
         if (tokenizers := sys.modules.get("tokenizers")) is not None:
@@ -115,6 +124,21 @@ class FileWatch:
         own = ["/dev", *map(os.path.realpath, filter(None, named))]
         paths = [path for path in set(opened.values()) - known if os.path.isfile(path) and not is_below(path, own)]
         return sorted(path for path in paths if os.path.getmtime(path) > self._began)
+
+    def databases(self, search: Callable[[], Iterable[Place]]) -> list[str]:
+        """The script's own databases that have changed. They may refuse a row twice, and other jobs may share them.
+
+        A tracker's store accepts repeated steps. It differs in that none of the script's variables is connected to it.
+        """
+        paths = set(self._connected)
+        unseen = self.unseen()
+        if unseen and any(place.own and package_of(place.value) in DATABASES for place in search()):
+            for descriptor, path in written_by("self"):
+                with contextlib.suppress(OSError):  # Unlike a database, a log is not open for reading.
+                    if path in unseen and os.lstat(f"/proc/self/fd/{descriptor}").st_mode & stat.S_IRUSR:
+                        paths.add(path)
+        paths = {path for path in paths if os.path.isfile(path) and not path.endswith("-shm")}  # Readers write that.
+        return sorted(path for path in paths if os.path.getsize(path) and os.path.getmtime(path) > self._began)
 
     def accept(self) -> None:
         """Never undo the changes so far."""

@@ -19,7 +19,7 @@ import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import torch
 
@@ -34,10 +34,10 @@ from holdfast.proto.trace import TraceRecord
 from ..compat.own_code import is_own
 from ..device.determinism import is_repeatable
 from ..inventory.coverage import Protection
-from ..inventory.places import Inventory
+from ..inventory.places import Inventory, contained
 from ..inventory.walk import Place
 from ..rank.session import Session
-from ..repeat import setup
+from ..repeat import code, setup
 from ..repeat.files.rehearsed import RehearsedFiles
 from ..snapshot.writer import Snapshots
 from ..state.model_inputs import ModelInputs
@@ -49,6 +49,16 @@ from .file_watch import FileWatch
 from .launch_start import REMEDY, LaunchStart
 from .pass_record import read_pass, write_pass
 from .step_watch import StepWatch
+
+_CODE: Final = "code before the drill"
+EDITED: Final = (
+    "{} was edited during the drill, so the job would train with other code than it was started with. Start it again, "
+    "and edit its code only after the drill"
+)
+DATABASE: Final = (
+    "its steps have written to {}, which it cannot undo. Training continues; run `holdfast check` with a scratch "
+    "database instead"
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -120,6 +130,8 @@ class Rehearsal:
 
     def restored(self) -> None:
         """Call when the state is complete."""
+        if (self._passed is not None or self._number > 1) and not self._has_stepped:
+            self._check_code()
         if self._passed is not None and not self._has_stepped:
             self._loop.outside().values_on_trial = True
             with contextlib.suppress(FileNotFoundError):  # The rank may have moved to another host.
@@ -243,8 +255,10 @@ class Rehearsal:
         return replace(self._record(), variables=script_variables(self._loop.protection()))
 
     def _search(self) -> list[Place]:
-        places = Inventory(replace(self._loop.protection(), variables=True, is_alone=True)).places()
-        return [place for place in places if place.same_as is None]
+        with contained():
+            places = Inventory(replace(self._loop.protection(), variables=True, is_alone=True)).places()
+            return [place for place in places if place.same_as is None]
+        return []
 
     def _record(self) -> TraceRecord:
         identity = self._session.identity
@@ -294,6 +308,8 @@ class Rehearsal:
         passes = [*self._earlier, current]
         report = judge(passes, deterministic=is_repeatable(loop.device), by_script=loop.protection().by_script)
         self._write(self._number, current.encode())
+        if not self._earlier and (obstacle := self._obstacle()):
+            report = DrillReport(outcome="skipped", difference=obstacle)
         if report.difference and session.withheld_doubt:
             report = replace(report, difference=f"{report.difference} ({session.withheld_doubt})")
         lost = (*(session.withheld_notes or ()), *report.lost)
@@ -301,6 +317,22 @@ class Rehearsal:
         self._report(replace(report, base_step=current.base.step, last_step=passes[0].steps[-1].step))
         if not session.fenced and current.steps and current.steps[-1].tensors:
             loop.snapshot()
+
+    def _obstacle(self) -> str:
+        """Why replacing the first process would change the job; empty if no reason is known."""
+        if self._files is not None and (paths := self._files.databases(self._search)):
+            return DATABASE.format(listed(paths))
+        if code.is_outdated(loaded := code.files()):
+            return "the script's code has changed on disk, and new processes would run that. Training continues"
+        setup.remember(_CODE, loaded)
+        return ""
+
+    def _check_code(self) -> None:
+        """Stop if the code has been edited since the first process was replaced."""
+        first = setup.recalled(_CODE) or {}
+        now = code.files(also_new=True)
+        if edited := [code.shown(name) for name, digest in first.items() if now.get(name, digest) != digest]:
+            self._session.refuse(ConfigError(EDITED.format(listed(edited))))
 
     def _report(self, report: DrillReport) -> None:
         """Returns only if this process is not replaced."""

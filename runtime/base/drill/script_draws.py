@@ -10,8 +10,11 @@ from typing import Any
 import numpy as np
 import torch
 
-from ..inventory.digests import combined, generator_digest, simple_digest
+from ..inventory.budget import Budget, ValueReader
+from ..inventory.digests import combined, generator_digest
+from ..inventory.mapped import MappedFiles
 from ..inventory.parts import ITEMS_MAX, container_items
+from ..inventory.places import contained
 from ..inventory.walk import Place
 
 
@@ -31,11 +34,16 @@ def set_generators(variables: Iterable[Place], states: Mapping[str, Any]) -> Non
 def data_digests(variables: Iterable[Place]) -> dict[str, str]:
     """A digest of each tensor, array and sequence of numbers, such as the indices of a split."""
     digests = {}
-    for place in variables:
+    budget = Budget()
+    files = MappedFiles()
+    for place in filter(budget.allows, variables):
         _, items = container_items(place.value, ITEMS_MAX) or (0, [])
         numbers = [item for _, item in items if type(item) is int]
         if parts := place.tensors or numbers:
-            digests[place.name] = combined(simple_digest(part, sampled=True) or "" for part in parts)
+            reader = ValueReader(files)
+            with contained():
+                digests[place.name] = combined(reader.digest(part) or "" for part in parts)
+            budget.spend(place, reader.spent_bytes)
     return digests
 
 

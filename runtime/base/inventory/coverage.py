@@ -20,7 +20,7 @@ from ..state.inspection import WIDE, all_items, attributes_of, is_of
 from ..state.owner import Entry
 from .digests import plain_tensor
 from .ownership import Program, names_of_framework
-from .parts import has_method, own_tensors, submodules
+from .parts import has_method, optimized_by, own_tensors, submodules
 from .walk import SCALARS, reachable
 
 DEPTH: Final = 4
@@ -91,6 +91,10 @@ class Coverage:
     def is_given(self, value: object) -> bool:
         """Whether this is one of the protected objects themselves."""
         return id(value) in self._given
+
+    def is_trained_by(self, optimizer: object) -> bool:
+        """Whether this optimizer or one of its parameters is covered."""
+        return self.has(optimizer) or any(map(self.has, optimized_by(optimizer)))
 
     def is_entry(self, tensor: object) -> bool:
         """Whether the tensor is a view of a protected weight, buffer or optimizer state."""

@@ -15,6 +15,7 @@ from datetime import date, datetime, timedelta
 from decimal import Decimal
 from enum import Enum
 from fractions import Fraction
+from itertools import islice
 from pathlib import PosixPath, PurePosixPath
 from types import BuiltinFunctionType, FunctionType
 from typing import Any, Final
@@ -28,6 +29,8 @@ from ..state.inspection import attributes_of, is_of
 from .parts import ITEMS_MAX, NESTING_MAX, container_items
 
 SAMPLE_ELEMENTS: Final = 4096
+BUFFERS: Final = (bytearray, typed_array)
+_MEMBER_ITEMS: Final = 32
 _NUMBERS: Final = (type(None), bool, int, float, complex)
 _PRINTABLE: Final = (PosixPath, PurePosixPath, date, datetime, timedelta, Decimal, Fraction, range, torch.dtype)
 """The text of such a value is all that it holds."""
@@ -55,31 +58,55 @@ def plain_tensor(value: Any) -> torch.Tensor | None:
 
 def tensor_digest(tensor: torch.Tensor, *, sampled: bool = False) -> str:
     """Digest of the type, the shape and all bytes; with `sampled`, of some elements of a large tensor."""
+    if sampled:
+        return samples_digest(tensor, SAMPLE_ELEMENTS)
     header = f"{tensor.dtype}{tuple(tensor.shape)}"
-    if sampled and tensor.numel() > 3 * SAMPLE_ELEMENTS:
-        tensor = torch.cat([part.cpu() for part in sample_with_ends(tensor.detach().reshape(-1), SAMPLE_ELEMENTS)])
-    return combined([header, host_bytes(tensor).numpy()] if tensor.numel() else [header])
+    return combined([header, _bytes_of(tensor)] if tensor.numel() else [header])
 
 
-def magnitude(array: Any) -> float:
+def _bytes_of(tensor: torch.Tensor) -> Any:
+    """After Tensor.numpy(), the script could never resize that tensor again."""
+    flat = host_bytes(tensor)
+    return (flat.clone() if flat.data_ptr() == tensor.data_ptr() else flat).numpy()
+
+
+def samples_digest(value: Any, count: int) -> str:
+    """Digest of the first, evenly spaced and last `count` elements of a string, an array or a dense tensor."""
+    if type(value) in (str, bytes):
+        return combined([str(len(value)), *sample_with_ends(value, count)] if len(value) > 3 * count else [value])
+    if is_of(value, np.ndarray):
+        return _array_digest(value, count)
+    size = value.numel()
+    if size <= 3 * count:
+        return tensor_digest(value)
+    tensor = value.detach()
+    if tensor.is_contiguous():
+        samples = torch.cat([part.cpu() for part in sample_with_ends(tensor.view(-1), count)])
+    else:  # Flattening would copy it, and overlapping windows can be far larger than the memory.
+        parts = [np.arange(part.start, part.stop, part.step) for part in sample_with_ends(range(size), count)]
+        samples = tensor[tuple(map(torch.from_numpy, np.unravel_index(np.concatenate(parts), tuple(tensor.shape))))]
+    return combined([f"{tensor.dtype}{tuple(tensor.shape)}", _bytes_of(samples)])
+
+
+def magnitude(array: Any, count: int = SAMPLE_ELEMENTS) -> float:
     """The sum of the absolute values of some elements of a tensor or array; 0 if that is not a finite number."""
     total = 0.0
     if (tensor := plain_tensor(array)) is None:
         if array.dtype.kind == "f":
-            total = sum(np.abs(array.flat[:: array.size // SAMPLE_ELEMENTS + 1]).tolist())
+            total = sum(np.abs(array.flat[:: array.size // count + 1]).tolist())
     elif tensor.is_floating_point():
         with contextlib.suppress(RuntimeError):  # torch cannot convert every dtype.
-            total = sample_by_index(tensor, SAMPLE_ELEMENTS).cpu().double().abs().sum().item()
+            total = sample_by_index(tensor, count).cpu().double().abs().sum().item()
     return total if math.isfinite(total) else 0.0
 
 
-def _array_digest(value: Any) -> str:
+def _array_digest(value: Any, count: int = SAMPLE_ELEMENTS) -> str:
     array = np.ndarray.view(value, np.ndarray)
     header = f"{array.dtype}{array.shape}"
     if array.dtype.hasobject:
         return combined([header])
-    if array.size > 3 * SAMPLE_ELEMENTS:
-        array = np.concatenate(sample_with_ends(array.flat, SAMPLE_ELEMENTS))
+    if array.size > 3 * count:
+        array = np.concatenate(sample_with_ends(array.flat, count))
     return combined([header, array.tobytes()])
 
 
@@ -91,10 +118,10 @@ def simple_digest(value: Any, *, sampled: bool = False) -> str | None:
     if kind in _NUMBERS:
         return repr(value)
     if kind in (str, bytes):
-        return combined([value])
+        return samples_digest(value, SAMPLE_ELEMENTS) if sampled else combined([value])
     if kind in _PRINTABLE:
         return combined([str(value)])
-    if kind in (bytearray, typed_array):
+    if kind in BUFFERS:
         return _array_digest(np.frombuffer(value, np.uint8))
     if issubclass(kind, Enum):
         return combined([str(attributes_of(value).get("_name_"))])
@@ -133,11 +160,28 @@ def identity_digest(value: Any) -> str:
     return combined([type.__getattribute__(value if is_of(value, type) else type(value), "__qualname__")])
 
 
-def plain_digests(value: object, skips: Callable[[Any], bool], nesting: int = NESTING_MAX) -> Iterator[str]:
+def _item_digest(value: object) -> str | None:
+    return simple_digest(value, sampled=True) or generator_digest(value)
+
+
+def _member_digest(value: object) -> str | None:
+    """All members of a set get equally small samples, whatever their order."""
+    if type(value) in (str, bytes):
+        return samples_digest(value, _MEMBER_ITEMS)
+    return identity_digest(value) if is_of(value, torch.Tensor) else _item_digest(value)
+
+
+def plain_digests(
+    value: object,
+    skips: Callable[[Any], bool],
+    nesting: int = NESTING_MAX,
+    *,
+    read: Callable[[Any], str | None] = _item_digest,
+) -> Iterator[str]:
     """Digests of a value and of the containers in it, in order. What it `skips` has none."""
     if skips(value):
         return
-    if (digest := simple_digest(value, sampled=True) or generator_digest(value)) is not None:
+    if (digest := read(value)) is not None:
         yield digest
         return
     if (listed := container_items(value, ITEMS_MAX if nesting == NESTING_MAX else ITEMS_MAX // 8)) is None:
@@ -148,9 +192,10 @@ def plain_digests(value: object, skips: Callable[[Any], bool], nesting: int = NE
     if not nesting:
         return
     if is_of(value, (set, frozenset)):  # The order of strings differs between processes.
-        yield from sorted("".join(plain_digests(member, skips, nesting - 1)) for _, member in items)
+        members = (plain_digests(member, skips, nesting - 1, read=_member_digest) for _, member in items)
+        yield from sorted("".join(islice(digests, _MEMBER_ITEMS)) for digests in members)
         return
     for key, item in items:
         if is_of(value, dict) and not is_of(key, torch.Tensor):
-            yield from plain_digests(key, skips, nesting - 1)
-        yield from plain_digests(item, skips, nesting - 1)
+            yield from plain_digests(key, skips, nesting - 1, read=read)
+        yield from plain_digests(item, skips, nesting - 1, read=read)

@@ -23,7 +23,8 @@ def position_of(iterator: object, coverage: Coverage) -> list[str]:
     sources = list(reachable([iterator], _inner_iterators, depth=WRAPPERS_MAX))
     if any(_is_protected(source, coverage) for source in sources):
         return []
-    return [simple_digest(part) or "" for source in sources for part in _parts(source) if type(part) in (int, str)]
+    counters = [part for source in sources for part in _parts(source) if type(part) in (int, str)]
+    return [simple_digest(counter, sampled=True) or "" for counter in counters]
 
 
 def _inner_iterators(iterator: object) -> list[Any]:

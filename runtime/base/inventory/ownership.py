@@ -18,10 +18,13 @@ from typing import Any, Final
 
 from torch import nn
 
+from holdfast.proto.trace import IN_LIBRARY
+
 from ..compat.library import methods_of
 from ..compat.own_code import is_own
 from ..state.inspection import attributes_of, is_of, set_attribute
 from .parts import MODULE_INTERNALS, is_plain, transient_buffers
+from .walk import Place
 
 NAMESPACES: Final = (SimpleNamespace, Namespace)
 """Their attributes count as those of the object that holds them."""
@@ -104,6 +107,44 @@ def names_of_framework(kind: type) -> frozenset[str]:
 def names_of_class(kind: type) -> frozenset[str]:
     """The attributes that a class assigns or defines. Any other one has been added from outside."""
     return assigned_by([kind]).union(*map(vars, kind.__mro__))
+
+
+def _is_librarys(holder: object, key: str) -> bool:
+    """Whether an installed package keeps this attribute, so that the user cannot change how it is stored."""
+    if is_of(holder, (type, FunctionType)):
+        return not is_own(holder.__module__)
+    bases = type(holder).__mro__
+    own = [base for base in bases if is_own(base.__module__)]
+    installed = [base for base in bases if not is_own(base.__module__) and not _is_neutral(base)]
+    if not installed or any(key in _assigned_without_bases(base) for base in own):
+        return False
+    if not own and (key.startswith("_") or key in transient_buffers(attributes_of(holder))):
+        return True
+    return any(key in names_of_class(base) for base in installed)
+
+
+@lru_cache(4096)
+def _assigned_without_bases(kind: type) -> frozenset[str]:
+    methods = set(methods_of(kind)).difference(*map(methods_of, kind.__bases__))
+    return frozenset[str]().union(*map(_assigned_in, methods))
+
+
+def _is_neutral(kind: type) -> bool:
+    """These classes only hold what their user assigns."""
+    module = str(kind.__module__)
+    return module.startswith(("torch.nn.modules.", "holdfast.")) or module.partition(".")[0] in sys.stdlib_module_names
+
+
+def owner_mark(holder: object, *keys: str) -> str:
+    """What follows the name of these attributes in a list of lost values."""
+    return IN_LIBRARY if all(_is_librarys(holder, key) for key in keys) else ""
+
+
+def place_mark(place: Place) -> str:
+    """Like owner_mark(). The attributes of a namespace count as the attribute that holds it."""
+    while type(place.holder) in NAMESPACES and place.parent is not None:
+        place = place.parent
+    return "" if is_own(type(place.value).__module__) else owner_mark(place.holder, place.key)
 
 
 def own_attributes(thing: object) -> dict[str, Any]:

@@ -126,6 +126,12 @@ def own_tensors(module: object) -> list[Any]:
     return [tensor for name, tensor in pairs if name not in transient]
 
 
+def optimized_by(optimizer: object) -> list[Any]:
+    """The parameters of an optimizer."""
+    groups = [dict(all_items(group)) for _, group in all_items(attributes_of(optimizer).get("param_groups"))]
+    return [parameter for group in groups for _, parameter in all_items(group.get("params"))]
+
+
 def is_plain(value: object) -> bool:
     """Whether it is None, a number, a string or bytes."""
     return type(type(value)) is type and type(value) in _PLAIN  # A metaclass may make a class unhashable.

@@ -6,13 +6,16 @@ so it can miss state. A place's name is "scope:path". Only digest() reads the va
 
 from __future__ import annotations
 
+import contextlib
 import inspect
 import io
 import itertools
 import logging
+import math
 import random
 import sys
 import types
+import weakref
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
@@ -23,13 +26,16 @@ import numpy as np
 import torch
 from torch.optim.lr_scheduler import LRScheduler
 
-from holdfast.proto.trace import VariableKind
+from holdfast.proto.errors import HoldfastError
+from holdfast.proto.trace import UNREAD, VariableKind
 
 from ..compat.own_code import is_own
 from ..state.inspection import all_items, attributes_of, is_of, locals_of, script_frames
+from .budget import ITEM_BYTES, Budget, ValueReader
 from .coverage import Coverage, Protection
-from .digests import combined, generator_digest, plain_digests, plain_tensor, simple_digest
+from .digests import BUFFERS, combined, plain_digests, plain_tensor, simple_digest
 from .iterators import position_of
+from .mapped import MappedFiles
 from .ownership import NAMESPACES, names_of_class, names_of_framework
 from .parts import (
     CONTAINERS,
@@ -66,6 +72,17 @@ def root(name: str, value: object) -> Place:
     return Place(name, value, DEPTH, key=name.partition(":")[2])
 
 
+@contextlib.contextmanager
+def contained() -> Iterator[None]:
+    """End a search at its error. It meets objects of any class, which other threads may be changing."""
+    try:
+        yield
+    except HoldfastError:
+        raise
+    except Exception:
+        log.debug("the search for state has failed", exc_info=True)
+
+
 class Inventory:
     """One search. It is valid only while the script does not run."""
 
@@ -75,8 +92,14 @@ class Inventory:
         self._modules = modules or {}
         self.coverage = Coverage(replace(protection, objects=[*self._modules.values(), *protection.objects]))
         self._program = protection.program
-        self._walk = Walk(self._below)
+        inventory = weakref.proxy(self)  # A cycle would keep the script's values alive until a collection.
+        self._walk = Walk(lambda place: inventory._below(place))
         self._classes: set[int] = set()
+        self._listing = Budget()
+        self._reading_data = Budget()
+        self._reading_state = Budget()
+        self._files = MappedFiles()
+        self._read: dict[Place, tuple[str, ValueReader]] = {}
 
     def places(self, first: Iterable[str] = ()) -> list[Place]:
         """Search everything. An object is named after the first root that leads to it, and those in `first` lead."""
@@ -92,7 +115,7 @@ class Inventory:
         for place in roots:
             if len(found) < PLACES_MAX:
                 found += self._walk.through([place], per_root)
-        return found
+        return [place for place in found if not place.is_unread or is_of(place.value, CONTAINERS)]
 
     def roots(self) -> list[Place]:
         """The script's variables, outermost first, so that an object has the same name anywhere in the loop."""
@@ -135,7 +158,8 @@ class Inventory:
             children = self._classify(place)
         except Exception as error:  # The object can be of any class, and must not crash the script.
             log.debug("cannot inspect %s: %r", place.name, error)
-            place.kind = "object"
+            place.kind = "value"
+            place.is_unread = True
             return []
         return children if place.depth > 0 and place.kind != "scheduler" else []
 
@@ -150,11 +174,14 @@ class Inventory:
             place.kind = "tensor" if any(map(_may_be_state, place.tensors)) else "value"
         elif is_of(value, _GENERATORS):
             place.kind = "generator"
+        elif _length(value) > OBJECTS_MAX and not self._listing.allows(place):
+            place.is_unread = True
         elif (listed := container_items(value, ITEMS_MAX)) is not None:
+            self._listing.spend(place, ITEM_BYTES // 2 * len(listed[1]))
             children = self._items(place, *listed)
         elif is_metric(value) or package_of(value) == "holdfast":
             place.kind = "object"
-        elif simple_digest(value) is None:
+        elif type(value) not in BUFFERS and simple_digest(value) is None:
             children = self._attributes(place)
             place.kind = self._kind_of_object(place, has_parts=bool(children))
         if place.tensors and all(map(coverage.has, place.tensors)):
@@ -247,33 +274,45 @@ class Inventory:
 
     def digest(self, place: Place) -> str:
         """A digest that changes with the value. That of an ordinary object does not: its parts have their own."""
-        try:
-            simple = simple_digest(place.value, sampled=True) or generator_digest(place.value)
-            return simple or combined(itertools.islice(self._digests(place), 2 * ITEMS_MAX))
-        except Exception as error:  # For example, another thread is changing it.
-            log.debug("cannot read %s: %r", place.name, error)
-            return combined(())
+        if place in self._read:
+            return self._read[place][0]
+        budget = self._reading_data if _may_be_data(place) else self._reading_state
+        if place.is_unread or not (_is_small(place.value) or budget.allows(place)):
+            return UNREAD
+        reader = ValueReader(self._files)
+        digest = UNREAD
+        parts: list[str] = []
+        with contained():
+            if (simple := reader.digest(place.value)) is None:
+                parts += itertools.islice(self._digests(place, reader), 2 * ITEMS_MAX)
+            digest = simple or combined(parts)
+        budget.spend(place, max(reader.spent_bytes, ITEM_BYTES * len(parts)))
+        self._read[place] = digest, reader
+        return digest
 
-    def _digests(self, place: Place) -> Iterable[str]:
+    def magnitude(self, place: Place) -> float:
+        """The sum of the absolute values of samples of its tensors."""
+        return self._read[place][1].magnitude() if place.tensors and self.digest(place) != UNREAD else 0.0
+
+    def _digests(self, place: Place, reader: ValueReader) -> Iterable[str]:
         if place.tensors:
-            return (simple_digest(tensor, sampled=True) or "" for tensor in place.tensors)
+            return (reader.digest(tensor) or "" for tensor in place.tensors)
         match place.kind:
             case "value":
-                return plain_digests(place.value, self._is_entry)
+                return plain_digests(place.value, self._is_entry, read=reader.digest)
             case "container":
-                length, _ = container_items(place.value, 0) or (0, [])
-                return [str(length)]
+                return [str(_length(place.value))]
             case "scheduler" | "stateful":
-                return self._summary(place)
+                return self._summary(place, reader)
             case "iterator":
                 return position_of(place.value, self.coverage)
         return ()
 
-    def _summary(self, place: Place) -> Iterator[str]:
+    def _summary(self, place: Place, reader: ValueReader) -> Iterator[str]:
         """Digests of an object's attributes, and of those of the program's objects in them."""
         held = parts_of(place.value) if place.kind == "scheduler" else attributes_of(place.value)
         for value in reachable([held[name] for name in sorted(held)], self._own_parts, depth=2):
-            yield from plain_digests(value, self._is_entry, 2)
+            yield from plain_digests(value, self._is_entry, 2, read=reader.digest)
 
     def _own_parts(self, value: Any) -> Iterable[Any]:
         if is_of(value, CONTAINERS):
@@ -320,6 +359,25 @@ def variable_names(*, libraries: bool) -> set[str]:
     """The names of the script's globals and locals as they are now, without a search."""
     near, _ = _scopes(libraries=libraries, all_modules=False)
     return {place.name for place in _variables(near)}
+
+
+def _length(value: object) -> int:
+    length, _ = container_items(value, 0) or (0, [])
+    return length
+
+
+def _may_be_data(place: Place) -> bool:
+    """Long values have their own budget, so that they cannot use up that of modules and statistics."""
+    if place.kind not in ("value", "tensor"):
+        return False
+    if is_of(place.value, CONTAINERS):
+        return _length(place.value) > OBJECTS_MAX
+    return not place.tensors or math.prod(_shape(place.value)) > OBJECTS_MAX
+
+
+def _is_small(value: Any) -> bool:
+    """Counters, flags and names are read without a budget. The number of places limits them."""
+    return len(value) <= ITEM_BYTES if type(value) in (str, bytes) else is_of(value, (*SCALARS, Enum))
 
 
 def _is_object(value: object) -> bool:

@@ -39,6 +39,16 @@ class Place:
     """The tensors and arrays that it consists of, without the protected weights and optimizer state."""
     same_as: Place | None = None
     """The place at which the walk has already found this object."""
+    is_unread: bool = False
+    """Whether the search has not listed its parts, because of an error or for lack of budget."""
+
+    @property
+    def root(self) -> Place:
+        """The place from which the walk has come here."""
+        place = self
+        while place.parent is not None:
+            place = place.parent
+        return place
 
 
 class Walk:

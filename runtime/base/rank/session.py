@@ -46,6 +46,7 @@ from holdfast.proto.messages.rank import (
 from holdfast.proto.recovery.durability import Durability
 from holdfast.proto.recovery.fallback import MODES, Mode
 from holdfast.proto.recovery.interval import AUTO, MTBF_S
+from holdfast.proto.trace import users_names
 
 from ..repeat import code, launch, setup
 from . import excepthook, ownership
@@ -447,8 +448,8 @@ class Session:
             return
         if self._member is not None:
             self._member.restored(Restored(self.generation, step, lost=tuple(names)))
-        elif not self.identity.rank:
-            log.warning("a restart loses %s", listed(names))
+        elif not self.identity.rank and (own := users_names(names)):
+            log.warning("a restart loses %s", listed(own))
 
     def done(self, over: bool = True) -> None:
         """Report that all steps are done, so the script may now take any time. `over=False` means more follow."""

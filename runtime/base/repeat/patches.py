@@ -15,7 +15,7 @@ from typing import Any, Final
 NAMES: Final = frozenset(
     {"mkdir", "remove", "unlink", "rmdir", "rename", "replace", "truncate", "open", "link", "symlink", "copyfile"}
     | {"stat", "lstat", "chmod", "utime", "access", "listdir", "scandir"}
-    | {"save", "serialize_file", "interleave_datasets"}
+    | {"save", "serialize_file", "connect", "interleave_datasets"}
 )
 """The names of the functions that Holdfast replaces."""
 _unrelated: Final[set[str]] = set()  # the modules that have none of them

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import sys
 import sysconfig
 import time
 import traceback
@@ -24,6 +25,7 @@ from ..compat.import_hooks import after_import
 from . import atomic_save, frameworks, launch
 from .choices import Choices
 from .csv_logs import continue_csv_logs
+from .files.first_reads import FirstReads
 from .files.guard import FileGuard, FolderRecorder
 from .files.ownership import Repetition, is_below
 from .files.real_paths import real_path
@@ -67,6 +69,8 @@ class SetupRun:
         self._in_setup = True
         self._guard = self._new_guard(since)
         self.watch = SetupWatch() if self._guard is not None and os.environ.get(env.DRILL) == "1" else None
+        is_drilled = self.watch is not None or (self._guard is not None and starts_over())
+        self._reads = FirstReads(os.environ, repeats=self._repeats) if is_drilled else None
 
     def _new_guard(self, since: float | None) -> FileGuard | FolderRecorder | None:
         if os.environ.get(env.FILE_GUARD) == "off":
@@ -98,10 +102,18 @@ class SetupRun:
         while self.at_joining:
             self.at_joining.pop(0)()
         self._make_saves_atomic()
+        is_reseeded = self._reads is not None and self._has_new_seed()
         if isinstance(self._guard, FileGuard):
+            if is_reseeded and starts_over():
+                self._guard.supersede()
             self._guard.joining()
         self.choices.save()
         self._journal.save()
+
+    def _has_new_seed(self) -> bool:
+        """If so, a job that starts over does not get the first process's weights and random numbers."""
+        torch = sys.modules.get("torch")
+        return torch is not None and self.choices.first_value("seed", torch.initial_seed) != torch.initial_seed()
 
     def checkpoints_to(self, folder: str) -> None:
         """See checkpoints_to()."""
@@ -114,6 +126,8 @@ class SetupRun:
         """See resumed()."""
         if self._in_setup:
             self._in_setup = False
+            if self._reads is not None:
+                self._reads.close()
             if self.watch is not None:
                 self.watch.setup_ends()
             if self._guard is not None:

@@ -152,7 +152,7 @@ class Arenas:
             if self._deferred:
                 self._session.lease.renew(Phase.WAITING)  # the manager's deadlines bound it
                 if line := client.admit(parity=parity, report=True):
-                    terminal.info(line)
+                    terminal.debug(line)
             # A smaller buffer from another plan holds the state to resume from. It grows when it is overwritten.
             smaller = {b.index for b in client.list() if b.slot == self._slot and b.whole and b.nbytes < nbytes}
             missing = sorted(self.table.main.keys() - self._buffers.keys() - smaller)

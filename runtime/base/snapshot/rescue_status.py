@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections import deque
 from collections.abc import Callable, Collection
 from typing import Final
@@ -36,12 +37,17 @@ class RescueStatus:
         self.is_protected = True
         self.covers_hosts = covers_hosts
         lost = "a rank or a host" if covers_hosts else "a rank"
-        self._announce(f"replicas save the last step just in time if {lost} is lost")
+        self._announce(f"replicas save the last step just in time if {lost} is lost", is_expected=True)
 
     def unprotected(self, reason: str) -> None:
         """Note why none can."""
         self.is_protected = False
         self._announce(_WITHOUT.format(reason))
+
+    def unreplicated(self) -> None:
+        """Note that the job's layout has no replicas."""
+        self.is_protected = False
+        self._announce(_WITHOUT.format("no other rank has the same weights and optimizer state"), is_expected=True)
 
     def recorded(self, own: Label, replicas: Collection[int], labels: Callable[[], list[Label]]) -> None:
         """Note this rank's newest record, and at intervals compare it with the `labels` that its host has."""
@@ -68,8 +74,10 @@ class RescueStatus:
         if self._countdown == -CHECK_STEPS:
             self.unprotected(f"its records cannot be stored: {error}")
 
-    def _announce(self, line: str) -> None:
+    def _announce(self, line: str, *, is_expected: bool = False) -> None:
+        """A first answer that follows from the job's layout is no news."""
+        level = logging.DEBUG if is_expected and not self._announced else logging.INFO
         is_known = line in self._announced or (self._is_restart and not self._announced)
         self._announced.add(line)
         if self._announces and not is_known:
-            terminal.info(line)
+            terminal.log(level, line)

@@ -230,7 +230,7 @@ class Snapshots:
         if held is None:
             status.unprotected(TOO_LARGE)
         elif len(held.replicas) == 1:
-            status.unprotected("no other rank has the same weights and optimizer state")
+            status.unreplicated()
         elif not recorded:
             status.protected(covers_hosts=len(set(map(self._session.hosts.get, held.replicas))) > 1)
         self._session.lease.on_hold = self._stopped

@@ -9,6 +9,7 @@ from weakref import WeakKeyDictionary
 import torch
 
 from ..inventory.coverage import Coverage
+from ..inventory.places import contained
 from ..inventory.walk import Place
 from ..state.inspection import few_items, instances_in
 from ..state.model_inputs import ModelInputs
@@ -47,8 +48,9 @@ class CarriedTensors:
         self._inputs = None
 
     def _on_inputs(self, inputs: Any) -> None:
-        storages = [tensor.untyped_storage() for tensor in _tensors(inputs)]
-        self._carried.update(self._variables[storage] for storage in storages if storage in self._variables)
+        with contained():
+            storages = [tensor.untyped_storage() for tensor in _tensors(inputs)]
+            self._carried.update(self._variables[storage] for storage in storages if storage in self._variables)
 
 
 def _tensors(value: Any) -> Iterator[torch.Tensor]:

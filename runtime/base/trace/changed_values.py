@@ -22,9 +22,10 @@ from typing import Final
 import numpy as np
 import torch
 
-from holdfast.proto.trace import variable_name
+from holdfast.proto.trace import UNREAD, variable_name
 
 from ..inventory.digests import combined, identity_digest, simple_digest
+from ..inventory.ownership import place_mark
 from ..inventory.parts import CONTAINERS, contents, parts_of
 from ..inventory.places import ARRAYS, Inventory
 from ..inventory.walk import SCALARS, Place
@@ -48,11 +49,13 @@ class Change:
     first: str
     last: str
     """Its digests before training and at the last search."""
+    mark: str = ""
+    """See owner_mark()."""
 
     @property
     def name(self) -> str:
         """How messages call it."""
-        return variable_name(self.place)
+        return variable_name(self.place) + self.mark
 
     def encode(self) -> str:
         """The text for a snapshot."""
@@ -73,7 +76,7 @@ def is_lost(change: Change, now: str, *, is_per_epoch: bool, remembered: Collect
         is_per_epoch: Whether the loop over epochs creates the variable.
         remembered: The digests of the values in run.memory.
     """
-    if now == change.first:
+    if now in (change.first, UNREAD):
         return True
     is_derived = is_per_epoch or _INTEGER.fullmatch(now) is not None  # as the number of the epoch or the step is
     return not (is_derived or now == change.last or now in remembered)
@@ -165,7 +168,7 @@ class ChangedValues:
     def _watched(self, places: Iterable[Place]) -> Iterator[Place]:
         for place in places:
             is_candidate = place.own or is_of(place.holder, torch.nn.Module)
-            if not is_candidate or _root_of(place).name not in self.roots:
+            if not is_candidate or place.root.name not in self.roots:
                 continue
             # The attributes of a covered module or callback are not covered, so one may be added or deleted.
             if not place.covered or place.kind in ("object", "stateful"):
@@ -183,6 +186,10 @@ class ChangedValues:
                 return
             followed.first = followed.last = ABSENT
         digest = _digest(inventory, place)
+        if digest == UNREAD:
+            return
+        if followed.last == UNREAD:
+            followed.first = followed.last = digest
         has_changed = digest != followed.last and not self._is_clock_reading(place.value)
         followed.last = digest
         if has_changed and is_lost_place(place) and not self._is_inside_change(place):
@@ -216,7 +223,7 @@ class _Restoration:
         self._sharing: dict[int, dict[tuple[int, str], Place]] = defaultdict(dict)
         """For each mutable value, the attributes and variables that have it."""
         for place in places if inventory.protection.attributes else ():
-            if _is_slot(place):
+            if _is_slot(place) and not place.is_unread:
                 for mutable in _mutables(place.value):
                     self._sharing[id(mutable)][id(place.holder), place.key] = place
 
@@ -251,7 +258,7 @@ class _Restoration:
 
 
 def _change(place: Place, first: str, last: str) -> Change:
-    return Change(place.name, _root_of(place).name, first, last)
+    return Change(place.name, place.root.name, first, last, place_mark(place))
 
 
 def _is_plain(value: object) -> bool:
@@ -309,16 +316,10 @@ def _is_activation(value: object) -> bool:
 
 def _remembered(inventory: Inventory) -> set[str]:
     values = inventory.protection.memory.values()
-    return {digest for value in values if is_of(value, SCALARS) and (digest := simple_digest(value))}
+    return {digest for value in values if is_of(value, SCALARS) and (digest := simple_digest(value, sampled=True))}
 
 
 def _with_parents(place: Place | None) -> Iterator[Place]:
     while place is not None:
         yield place
         place = place.parent
-
-
-def _root_of(place: Place) -> Place:
-    while place.parent is not None:
-        place = place.parent
-    return place

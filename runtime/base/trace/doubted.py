@@ -21,6 +21,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from ..inventory.digests import generator_digest, plain_tensor, simple_digest
 from ..inventory.ownership import Program
 from ..inventory.parts import container_items, parts_of
+from ..inventory.places import contained
 from ..inventory.walk import Place, reachable
 from ..state.digest import digest
 from ..state.inspection import is_of
@@ -53,22 +54,23 @@ class DoubtedState:
         return {name: found for name, readers in self._readers.items() if (found := self._digest(readers)) is not None}
 
     def _digest(self, readers: Sequence[Callable[[], Any]]) -> int | None:
-        try:
+        with contained():
             values = list(itertools.islice(reachable([read() for read in readers], self._parts), VALUES_MAX))
             texts = [self._text(value) for value in values]
-        except RuntimeError:  # Another thread is changing it.
-            return None
-        return None if None in texts or len(texts) == VALUES_MAX else digest(texts)
+            return None if None in texts or len(texts) == VALUES_MAX else digest(texts)
+        return None
 
     def _parts(self, value: object) -> list[Any]:
         return list(itertools.chain.from_iterable(self._items(value) or ()))
 
-    def _text(self, value: object) -> str | None:
+    def _text(self, value: Any) -> str | None:
         """Describe one value without its parts. None means that it cannot be read cheaply and completely."""
         if id(value) in self.protected:
             return ""
         if is_of(value, (torch.Tensor, np.ndarray)):
             return simple_digest(value) if _is_small_on_host(value) else None
+        if type(value) in (str, bytes) and len(value) > ELEMENTS_MAX:
+            return None
         if simple := simple_digest(value) or generator_digest(value):
             return simple
         if type(value) is itertools.count:

@@ -2,10 +2,12 @@
 
     before the first step, after updates 1 to 4, then at growing intervals    search ──▶ compare with the last search
 
-A module, tensor, generator or iterator that has changed often enough in a row is reported once, and puts recoveries in
-doubt. Any other change is mostly a statistic, so it is only named (changed_values.py). Changes are found from samples
-of the values, because torch does not count writes through `.data`. Invariant: between two searches, none of the
-script's values is kept alive.
+A module, tensor, generator or iterator that has changed often enough in a row is reported once. A module, an optimizer
+or a scheduler is *essential*, and puts recoveries in doubt. Anything else may only feed a log, so a recovery just names
+it, like the values of changed_values.py. What a library keeps gets no warning.
+
+Changes are found from samples of the values, because torch does not count writes through `.data`. Invariants: between
+two searches, none of the script's values is kept alive, and no error of a search reaches the script.
 """
 
 from __future__ import annotations
@@ -13,6 +15,7 @@ from __future__ import annotations
 import contextlib
 import gc
 import itertools
+import math
 import os
 import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -24,7 +27,6 @@ import torch
 from torch import nn
 from torch.amp import GradScaler
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import dataloader
 
 from holdfast.ckpt.util.gc_pause import uncollected
@@ -32,16 +34,19 @@ from holdfast.proto import env
 from holdfast.proto.lease import Word
 from holdfast.proto.log import terminal
 from holdfast.proto.messages.drill import listed
+from holdfast.proto.trace import IN_LIBRARY, UNREAD, users_names
 
-from ..inventory.coverage import Coverage, Protection
-from ..inventory.parts import declares_state, parts_of
-from ..inventory.places import Inventory, root, variable_names
+from ..inventory.coverage import Protection
+from ..inventory.ownership import place_mark
+from ..inventory.parts import declares_state, parts_of, transient_buffers
+from ..inventory.places import Inventory, contained, root, variable_names
 from ..inventory.walk import Place
 from ..rank.session import Session
 from ..state.inspection import attributes_of, is_of, living
 from .carried import CARRIED, CarriedTensors
 from .changed_values import Change, ChangedValues
 from .doubted import DoubtedState, may_yield_data
+from .not_given import NotGiven
 
 FIRST_UPDATES: Final = 4
 STATISTIC_ELEMENTS: Final = 8
@@ -49,6 +54,8 @@ STATISTIC_ELEMENTS: Final = 8
 CHANGED: Final = "training has changed {}, which a restart loses. If later steps depend on that, {}"
 _HEAP: Final = "heap"
 _ANY_LOADER: Final = "the position of a DataLoader (use run.batches)"
+_UNSEARCHED: Final = f"any state that a failed search has missed{IN_LIBRARY}"
+_VARIABLE: Final = "a variable: "
 _CLEARED: Final = "cleared: "
 _CHANGED: Final = "changed: "
 _JUDGED: Final = "judged: "
@@ -109,6 +116,8 @@ class UnprotectedState:
         """The values whose first change the last search has seen, if that came after the first updates."""
         self._modules = {f"layer {key}" if isinstance(key, int) else key: module for key, module in modules.items()}
         self._cleared: set[str] = set()
+        self._variables: set[str] = set()
+        self._not_given = NotGiven()
         self._seen: dict[str, _Seen] = {}
         self._values = ChangedValues()
         self._stored_values: list[str] = []
@@ -122,13 +131,27 @@ class UnprotectedState:
         self._carried = CarriedTensors()
         self._searches_heap = True  # That is too slow to repeat in every recovery.
 
+    @property
+    def essential(self) -> list[str]:
+        """Those of `names` without which a recovery is not exact."""
+        return [name for name in self.names if name not in self._variables]
+
+    @property
+    def variables(self) -> list[str]:
+        """The other `names`."""
+        return [name for name in self.names if name in self._variables]
+
     def stored(self) -> list[str]:
         """The findings, for a snapshot."""
-        return [*self.names, *(_CLEARED + name for name in sorted(self._cleared)), *self._stored_values]
+        names = [_VARIABLE + name if name in self._variables else name for name in self.names]
+        return [*names, *(_CLEARED + name for name in sorted(self._cleared)), *self._stored_values]
 
     def load(self, stored: Iterable[str]) -> None:
         """Add the result of stored()."""
-        for text in stored:
+        for entry in stored:
+            text = entry.removeprefix(_VARIABLE)
+            if text != entry:
+                self._variables.add(text)
             if text.startswith(_CHANGED):
                 change = Change.decode(text.removeprefix(_CHANGED))
                 self._values.changes.setdefault(change.place, change)
@@ -171,9 +194,19 @@ class UnprotectedState:
         if self._has_begun:
             return []
         self._is_announced = True
-        inventory = Inventory(protection(), self._modules)
-        self._begin(inventory, inventory.places())
+        with self._searching():
+            inventory = Inventory(protection(), self._modules)
+            self._begin(inventory, inventory.places())
         return self.take_lost()
+
+    @contextlib.contextmanager
+    def _searching(self) -> Iterator[None]:
+        """After an error, no recovery is called verified until another search has finished."""
+        with contained():
+            yield
+            self.names = [name for name in self.names if name != _UNSEARCHED]
+            return
+        self.load([_VARIABLE + _UNSEARCHED])
 
     def _begin(self, inventory: Inventory, places: Sequence[Place]) -> None:
         self._has_begun = True
@@ -200,12 +233,14 @@ class UnprotectedState:
     @uncollected()  # Its many objects would survive into the oldest generation, and bring on a full collection.
     def _look_now(self, protection: Callable[[], Protection], step: int) -> list[str]:
         self._next_search = next_search(step)
-        inventory = Inventory(protection(), self._modules)
-        places = self._places(inventory)
-        known = {*self.names, *self._cleared}
-        new = [name for name in dict.fromkeys(self._search(inventory, places)) if name not in known]
-        self.load(new)
-        self._follow_values(inventory, places)
+        new: list[str] = []
+        with self._searching():
+            inventory = Inventory(protection(), self._modules)
+            places = self._places(inventory)
+            known = {*self.names, *self._cleared}
+            new = [name for name in dict.fromkeys(self._search(inventory, places)) if name not in known]
+            self.load(new)
+            self._follow_values(inventory, places)
         self._follows_epoch = False
         return [] if self.on_trial else new
 
@@ -231,22 +266,41 @@ class UnprotectedState:
             # State that changes in every step has also changed before a recovery, even if no process had found it.
             has_recovered = session.identity.incarnation and self.updates <= FIRST_UPDATES
             resumed_from = step - self.updates if has_recovered else 0
-            session.unprotected(advice.unprotected.format(", ".join(found)), resumed_from=resumed_from)
-        if self.late_values and not (session.identity.own_loop and session.identity.rank):
-            terminal.warning(CHANGED.format(listed(self.late_values), advice.values))
+            essential = [name for name in found if name not in self._variables]
+            variables = [name for name in found if name in self._variables]
+            if names := [*essential, *self._shown(session, variables)]:
+                line = advice.unprotected.format(", ".join(names))
+                session.unprotected(line, resumed_from=resumed_from if essential else 0)
+            session.lost_values(resumed_from, variables)
+        if names := self._shown(session, self.late_values):
+            terminal.warning(CHANGED.format(listed(names), advice.values))
         if self._lost:
             session.lost_values(step - 1, self.take_lost())
-        if self.names:
+        if users_names(self.names):
             session.lease.page.set(Word.UNPROTECTED, 1)
+
+    def _shown(self, session: Session, names: Sequence[str]) -> list[str]:
+        """Those of which this rank warns. All ranks run one script, but those of a Trainer have their own layers."""
+        if not session.identity.rank:
+            return users_names(names)
+        if session.identity.own_loop:
+            return []
+        return [name for name in users_names(names) if name.startswith(tuple(self._modules))]
 
     def locate(self, protection: Protection) -> DoubtedState:
         """Find the state in `names` among the variables of this process."""
+        with contained():
+            return self._locate(protection)
+        return DoubtedState()
+
+    def _locate(self, protection: Protection) -> DoubtedState:
         inventory = Inventory(protection, self._modules)
         located: dict[str, list[Place]] = {name: [] for name in self.names}
         for place in self._places(inventory):
-            name = self._described(place)
-            if name in located and not place.covered and place.same_as is None:
-                located[name].append(place)
+            described = self._described(place)
+            for name in (described, described + IN_LIBRARY):
+                if name in located and not place.covered and place.same_as is None:
+                    located[name].append(place)
         sources = [name for name in located if name.endswith(CARRIED)]
         iterators = [name for name in located if name == _ANY_LOADER or any(map(may_yield_data, located[name]))]
         # Beside another source of data, an iterator may have had no part in the compared step.
@@ -284,19 +338,19 @@ class UnprotectedState:
     def _is_among(self, place: Place, names: Collection[str]) -> bool:
         if not names:
             return False
-        return self._described(place) in names or f"the variable {place.name.partition(':')[2]}{CARRIED}" in names
+        described = self._described(place)
+        carried = f"the variable {place.name.partition(':')[2]}{CARRIED}"
+        return described in names or described + IN_LIBRARY in names or carried in names
 
     def _search(self, inventory: Inventory, places: Sequence[Place]) -> Iterator[str]:
         protection = inventory.protection
-        coverage = inventory.coverage
         before = self._seen
         self._seen = {}
         places = [place for place in places if place.same_as is None]
         if protection.by_script and self._searches_heap and self.updates <= 2:
             places += inventory.below(_loader_iterators(protection))
         if protection.by_script:
-            yield from _not_given(coverage, protection.steps) if self.updates == 1 and self._searches_heap else ()
-            yield from self._carried.look(self.updates, places, coverage, self._modules.values())
+            yield from self._search_own_loop(inventory, places)
         reported: tuple[str, ...] = ()
         for place in places:
             if place.name.startswith(reported) or not (needed := self._changes_needed(place, inventory)):
@@ -306,7 +360,21 @@ class UnprotectedState:
             if seen.changes >= (1 if self.on_trial else needed) and not inventory.is_frameworks(place):
                 reported += (f"{place.name}.", f"{place.name}[")
                 reported += (f"{_HEAP}:",) if place.kind == "iterator" else ()  # It probably reads that loader.
-                yield self._described(place)
+                name = self._described(place)
+                yield name if _is_essential(place, places) else self._as_variable(name + place_mark(place))
+
+    def _search_own_loop(self, inventory: Inventory, places: Sequence[Place]) -> Iterator[str]:
+        yield from self._not_given.active_again(inventory)
+        if self.updates == 1 and self._searches_heap:
+            yield from self._not_given.search_heap(inventory)
+            if (steps := inventory.protection.steps) is not None and _is_enumerated(steps):
+                yield self._as_variable("the count of enumerate() (use run.batch)")
+        carried = self._carried.look(self.updates, places, inventory.coverage, self._modules.values())
+        yield from map(self._as_variable, carried)
+
+    def _as_variable(self, name: str) -> str:
+        self._variables.add(name)
+        return name
 
     def _changes_needed(self, place: Place, inventory: Inventory) -> int:
         """How many searches in a row must see a change before this is reported; 0 if it never is."""
@@ -333,7 +401,7 @@ class UnprotectedState:
         if is_attribute and type(place.value) in (int, float, torch.Tensor):
             return FIRST_UPDATES - 1  # A cache may grow in the first steps.
         if place.kind == "tensor" and place.own:
-            is_small = sum(tensor.reshape(-1).shape[0] for tensor in place.tensors) <= STATISTIC_ELEMENTS
+            is_small = sum(math.prod(tensor.shape) for tensor in place.tensors) <= STATISTIC_ELEMENTS
             return 0 if is_small and place.holder is None else 2
         return 0
 
@@ -374,16 +442,15 @@ def _tensors_of_optimizers(protection: Protection) -> list[Place]:
     return [place for place in places if place.kind in ("tensor", "weights")]
 
 
-def _not_given(coverage: Coverage, steps: Any) -> list[str]:
-    """State that need not be in a variable, and may not change until an epoch ends."""
-    gc.collect()  # Schedulers and optimizers form reference cycles, so discarded ones may still be alive.
-    found = [
-        thing for kind in (Optimizer, LRScheduler, GradScaler) for thing in living(kind) if not coverage.has(thing)
-    ]
-    names = sorted(type(thing).__name__ for thing in found if not isinstance(thing, GradScaler) or thing.is_enabled())
-    if steps is not None and _is_enumerated(steps):
-        names.append("the count of enumerate() (use run.batch)")
-    return names
+def _is_essential(place: Place, places: Sequence[Place]) -> bool:
+    """Whether it is a module, an optimizer or a scheduler, a part of one, or an object that does the job of one."""
+    if place.kind in ("weights", "optimizer", "scheduler") or is_of(place.holder, Optimizer):
+        return True
+    if place.kind != "stateful":
+        return place.key in transient_buffers(attributes_of(place.holder)) and not place_mark(place)
+    if any(is_of(part, Optimizer) for part in parts_of(place.value).values()):
+        return True
+    return any(part.parent is place and part.kind == "weights" and not part.covered for part in places)
 
 
 def _is_enumerated(steps: Any) -> bool:
@@ -419,7 +486,7 @@ def _identities(place: Place) -> tuple[Any, ...]:
 
 
 def _compared(before: _Seen | None, digest: str, identities: tuple[Any, ...]) -> _Seen:
-    if before is None or before.digest == digest:
+    if before is None or before.digest == digest or UNREAD in (before.digest, digest):
         return _Seen(digest, identities)
     persists = any(_is_same(old, new) for old in before.identities for new in identities)
     return _Seen(digest, identities, before.changes + 1 if persists else 0)

@@ -9,30 +9,45 @@ import torch
 from holdfast.proto.trace import Variable
 
 from ..inventory.coverage import Protection
-from ..inventory.digests import magnitude
-from ..inventory.places import Inventory
+from ..inventory.ownership import place_mark
+from ..inventory.places import Inventory, contained
 from ..inventory.walk import Place
-from ..state.inspection import is_of
+from ..state.inspection import attributes_of, is_of
 
 
 def script_variables(protection: Protection) -> dict[str, Variable]:
     """The variables of the calling script, keyed by "scope:path"."""
-    inventory = Inventory(replace(protection, variables=True, is_alone=True))
-    places = [place for place in inventory.places() if place.same_as is None]
-    parents = {id(place.parent) for place in places}
-    return {
-        place.name: Variable(
-            inventory.digest(place),
-            place.kind,
-            own=inventory.is_users(place),
-            covered=(place.covered and not _is_alias(place)) or inventory.is_frameworks(place),
-            tensors=len(place.tensors),
-            magnitude=sum(map(magnitude, place.tensors)),
-            is_module=is_of(place.value, torch.nn.Module),
-        )
-        for place in places
-        if place.kind != "object" or id(place) in parents
-    }
+    variables = {}
+    with contained():
+        inventory = Inventory(replace(protection, variables=True, is_alone=True))
+        places = [place for place in inventory.places() if place.same_as is None]
+        parents = {id(place.parent) for place in places}
+        for place in places:
+            if place.kind != "object" or id(place) in parents:
+                variables[place.name] = _variable(inventory, place)
+    return variables
+
+
+def _variable(inventory: Inventory, place: Place) -> Variable:
+    is_users = inventory.is_users(place)
+    variable = Variable(
+        inventory.digest(place),
+        place.kind,
+        own=is_users,
+        covered=(place.covered and not _is_alias(place)) or inventory.is_frameworks(place),
+        tensors=len(place.tensors),
+        magnitude=inventory.magnitude(place),
+        is_module=is_of(place.value, torch.nn.Module),
+        in_library=is_users and bool(place_mark(place)),
+    )
+    if place.kind != "scheduler":
+        return variable
+    held = attributes_of(place.value)
+    position = held.get("last_epoch")
+    return variable._replace(
+        is_unrelated=not inventory.coverage.is_trained_by(held.get("optimizer")),
+        has_run=type(position) is int and position > 1,
+    )
 
 
 def _is_alias(place: Place) -> bool:

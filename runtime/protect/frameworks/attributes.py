@@ -15,7 +15,7 @@ from __future__ import annotations
 import json
 import weakref
 from collections import deque
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final
@@ -24,13 +24,13 @@ import numpy as np
 import torch
 
 from ...base.inventory.coverage import Protection
-from ...base.inventory.ownership import assign, of_framework
+from ...base.inventory.ownership import assign, of_framework, owner_mark
 from ...base.repeat import launch
 from ...base.state.inspection import is_of, slots_of
 from ..state.adapters import Implicit, trained_bytes
 from .flags import ProgramFlags, Training
 from .plain_values import CannotRebuild, PlainValue, rebuilt
-from .program_objects import Holder, ProgramObjects
+from .program_objects import Holder, ProgramObjects, mark_of
 from .save_hooks import HookVariables
 
 GROWTH_BYTES: Final = 512 << 10
@@ -95,6 +95,11 @@ class ProgramAttributes(Implicit):
         self._stopper = training.stopper if training else str
         self._of_setup: dict[tuple[str, str], float] = {}  # The floats that hooks have set before the first step.
         self._loaded: set[tuple[str, str]] = set()
+        self._harmful_flags: list[str] = []
+
+    def essential(self) -> Sequence[str]:
+        """See Implicit. Only a flag's block has been seen to change the model or its optimizer."""
+        return self._harmful_flags
 
     def first_step_begins(self) -> None:
         """Note what the hooks have set so far."""
@@ -232,6 +237,7 @@ class ProgramAttributes(Implicit):
         }
         self.left_alone |= {(id(holders[name].thing), key) for name, key in state.get("reset", ()) if name in holders}
         self.missing = flags.missing
+        self._harmful_flags = flags.missing
         self.lost = flags.lost
         done: set[str] = set()
         while waiting := {name: holder for name, holder in holders.items() if name not in done}:
@@ -239,7 +245,8 @@ class ProgramAttributes(Implicit):
             done.update(waiting)
             holders = self._objects.search()  # A defaultdict may have created further objects.
         absent = [name for name in stored if name not in done and name not in state.get("layers", ())]
-        self.missing = [*self.missing, *(name for name in absent if any(map(_is_data, stored[name].values())))]
+        absent = [name for name in absent if any(map(_is_data, stored[name].values()))]
+        self.missing = [*self.missing, *(name + mark_of(name, holders) for name in absent)]
 
     def _note_loaded(self, stored: Mapping[str, Any]) -> None:
         records = {(name, key): record for name in stored for key, record in stored[name].items()}
@@ -280,13 +287,14 @@ class ProgramAttributes(Implicit):
             if holders[name].in_model and all(key.startswith("_") for key in records):
                 continue  # A layer's private cache starts empty, as it did in the first process.
             if name in broken or any(record.get("outline", [-1])[0] >= 0 for record in lost.values()):
-                self.missing = [*self.missing, f"{', '.join(records)} of {name}"]
+                mark = owner_mark(holders[name].thing, *records)
+                self.missing = [*self.missing, f"{', '.join(records)} of {name}{mark}"]
             else:
-                self.lost = [*self.lost, *(f"{name}.{key}" for key in lost)]
+                self.lost = [*self.lost, *_named(name, holders[name], lost)]
         withheld = connected(broken, {name: holder.parts for name, holder in holders.items()})
         for name, holder in holders.items():
             if name in withheld:
-                self.lost = [*self.lost, *(f"{name}.{key}" for key in values[name] if name not in broken)]
+                self.lost = [*self.lost, *_named(name, holder, () if name in broken else values[name])]
                 continue
             left = [key for key in holder.values if f"{name} {key}" in untouched]
             self._undo(name, holder, [*stored.get(name, {}), *left])
@@ -332,6 +340,10 @@ def connected(names: Collection[str], parts: Mapping[str, Collection[str]]) -> s
     while more := set[str]().union(*(group for group in groups if group & found)) - found:
         found |= more
     return found
+
+
+def _named(name: str, holder: Holder, keys: Collection[str]) -> list[str]:
+    return [f"{name}.{key}{owner_mark(holder.thing, key)}" for key in keys]
 
 
 def _saves_itself(thing: Any) -> bool:

@@ -12,6 +12,7 @@ Invariant: a step is committed before anything of the next one is fetched or dra
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Callable, Collection, Mapping
 from contextlib import ExitStack
@@ -104,7 +105,7 @@ class Driver:
         if restarts_because:
             run.keeper.refuse(restarts_because)
         if self._settings.announces and run.is_first_process:
-            run.notify(_announcement(self._trainer, parts))
+            run.notify(_announcement(self._trainer, parts), logging.INFO)
         if parts.follow is not None:
             self._epochs = run.track_position(parts.follow, parts.batches_per_step)
         self._committed = self._integration.completed_steps()
@@ -129,7 +130,7 @@ class Driver:
         """The part of resume() that precedes the loader's first read. An Epochs object calls it."""
         self._run.restore_rng()
         if self._parts.roster is not None:
-            self._run.restorer.report_unprotected(self._parts.roster.apply())
+            self._run.restorer.report_lost(self._parts.roster.apply())
         self._integration.resumed()
         at_stop = self.generators_at_stop
         if at_stop is not None and launch.is_new() and not self._has_stepped:

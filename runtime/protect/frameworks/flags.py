@@ -19,7 +19,7 @@ from .flag_blocks import Block
 from .flag_effects import Place, Surroundings, Survey, compare
 from .flag_watch import FlagWatch, WatchedFlag, flags_of
 from .plain_values import SCALARS
-from .program_objects import Holder, ProgramObjects
+from .program_objects import Holder, ProgramObjects, mark_of
 
 _NEEDS_MAX: Final = 256
 
@@ -140,11 +140,13 @@ class ProgramFlags:
         unset = ((unset | left) & self._needs.keys()) - done
         mixed = [name for name, guard in guards.items() if guard.outside and name not in left]
         harms = {name: guard.harm for name, guard in guards.items() if name in unset and guard.harm}
+        of_libraries = {name for name in (*unset, *mixed) if mark_of(name, holders)}
+        lost = (unset - self._guards.keys()) | of_libraries.intersection(mixed)
         return Decision(
             skipped=self._with_handles(unset | done),
             untouched=self._with_handles(done),
-            lost=sorted(map(_shown, unset - self._guards.keys())),
-            note=_note(unset.difference(harms), mixed),
+            lost=sorted(_shown(name) + mark_of(name, holders) for name in lost),
+            note=_note(unset.difference(harms, of_libraries), set(mixed) - of_libraries),
             missing=[f"the flag {_shown(name)}, whose code must run again but {why}" for name, why in harms.items()],
         )
 
@@ -161,7 +163,7 @@ class Decision:
     untouched: set[str]
     """These are not reset either, because this process has run their blocks."""
     lost: list[str]
-    """The skipped flags that no observed block will set again."""
+    """The skipped flags that no observed block will set again, and a library's whose block is partly lost."""
     note: str
     missing: list[str]
 

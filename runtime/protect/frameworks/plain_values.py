@@ -20,6 +20,7 @@ import torch
 from holdfast.ckpt.memory.history import LONG_ITEMS, expanded
 from holdfast.ckpt.memory.metadata import is_numpy_scalar
 
+from ...base.inventory.mapped import Backing, MappedFiles
 from ...base.state.digest import digest, sample_by_index
 from ...base.state.inspection import all_items, is_of
 from ...base.state.tensor_views import flat_bytes
@@ -31,6 +32,7 @@ ITEMS_MAX: Final = 4096
 FLOATS_MAX: Final = 32768
 """A list of floats may be longer, because it is encoded at once."""
 _DEPTH_MAX: Final = 8
+_CORPUS_BYTES: Final = 1 << 20
 _SAMPLES: Final = 256
 _TYPES: Final[dict[str, Any]] = {kind.__name__: kind for kind in (*CONTAINERS, OrderedDict, Counter, int, float)}
 
@@ -118,12 +120,20 @@ class PlainValue:
 
     def sampled(self) -> int:
         """A digest of samples of the arrays. It waits for their device."""
-        views = [flat_bytes(sample_by_index(tensor, _SAMPLES).clone()) for tensor in self.tensors() if tensor.numel()]
+        files = MappedFiles()
+        pairs = zip(self.arrays, self.tensors(), strict=True)
+        tensors = [tensor for item, tensor in pairs if tensor.numel() and not _is_corpus(item, files)]
+        views = [flat_bytes(sample_by_index(tensor, _SAMPLES).clone()) for tensor in tensors]
         return digest(torch.cat([view.to(views[0].device) for view in views])) if views else 0
 
     def outline(self) -> list[Any]:
         """What is compared in place of a value that is too large to store: its length or -1, and samples."""
         return [len(self.value) if is_of(self.value, CONTAINERS) else -1, self.sampled()]
+
+
+def _is_corpus(item: Any, files: MappedFiles) -> bool:
+    """Whether sampling it would read much of a data file. torch still counts the writes to it."""
+    return type(item) is torch.Tensor and item.nbytes > _CORPUS_BYTES and files.backing(item) is Backing.DATA_FILE
 
 
 def _is_array(value: Any) -> bool:

@@ -5,6 +5,7 @@ Invariant: checkpoints store the holders' names, which follow from the depth-fir
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
@@ -14,7 +15,7 @@ import torch
 from torch import nn
 from torch.utils.data import Dataset
 
-from ...base.inventory.ownership import Program, of_framework, own_attributes, packages_of, settings_of
+from ...base.inventory.ownership import Program, of_framework, own_attributes, owner_mark, packages_of, settings_of
 from ...base.inventory.walk import Place, Walk
 from ...base.state.inspection import WIDE, is_of, slots_of
 from ..state.values import GENERATORS, defines_state
@@ -39,6 +40,15 @@ class Holder:
     """The names of the holders that it refers to, other than the trainer, the model and the callbacks."""
     leads_on: bool = False
     """Whether the search has found another holder or a stateful object through it."""
+
+
+def mark_of(name: str, holders: Mapping[str, Holder]) -> str:
+    """The owner_mark() of the attribute of one of the `holders` that has this name, or that leads to it."""
+    owner = max((owner for owner in holders if name.startswith(f"{owner} ")), key=len, default=None)
+    if owner is None:
+        return ""
+    key = re.split(r"\W", name.removeprefix(f"{owner} "))[0]
+    return owner_mark(holders[owner].thing, key)
 
 
 def is_stateful(thing: Any) -> bool:

@@ -40,6 +40,10 @@ class Implicit:
     note: str = ""
     """A line for the user about such choices."""
 
+    def essential(self) -> Sequence[str]:
+        """Those of `missing` without which a recovery is not exact. The others are only named."""
+        return self.missing
+
     def growth_bytes(self) -> int:
         """An estimate of the tensors that state_dict() will gain in training. Parity needs room for them in advance."""
         return 0

@@ -14,6 +14,7 @@ from typing import Any, Final
 import numpy as np
 import torch
 
+from ...base.inventory.ownership import owner_mark
 from ...base.inventory.parts import ZERO_COUNTERS
 from ...base.state.dtensor import like, local_of
 from ...base.state.extra_state import is_derived_flag
@@ -105,7 +106,8 @@ class Attributes:
                 setattr(module, key, kept.get(name, first))
         now = self.capture()
         names = [name for name, (module, key, _) in self._first.items() if (id(module), key) not in left_alone]
-        return [name for name in names if repr(now.get(name)) != repr(kept.get(name))]
+        differing = [name for name in names if repr(now.get(name)) != repr(kept.get(name))]
+        return [name + owner_mark(*self._first[name][:2]) for name in differing]
 
 
 def is_restored(module: torch.nn.Module, value: Any) -> bool:

@@ -52,11 +52,12 @@ class ScriptObjects:
 
     def unrestored(self) -> list[str]:
         """Return the names of snapshotted state that had no object in this process to be restored into."""
-        return [name for value in self.implicit() for name in value.missing]
+        return [name for value in self.implicit() for name in value.essential()]
 
     def lost(self) -> list[str]:
         """Return the names of the attributes that a restore has left out without putting the recovery in doubt."""
-        return [name for value in self.implicit() for name in value.lost]
+        essential = self.unrestored()
+        return [name for value in self.implicit() for name in (*value.missing, *value.lost) if name not in essential]
 
     def state_of(self, name: str) -> Any:
         """The state of one of the other objects, with histories in place of its long lists."""

@@ -78,6 +78,8 @@ model = torch.nn.Linear(4, 2)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 if os.path.exists("own/latest.pt"):
     model.load_state_dict(torch.load("own/latest.pt"))
+finished = torch.optim.lr_scheduler.StepLR(torch.optim.SGD([torch.ones(1, requires_grad=True)]), 1)
+finished.optimizer.step()
 os.environ["TOKENS"] = "0"  # No search of the variables finds this one.
 
 running_loss, tokens_since_log, smoothed, best, seconds = 0.0, 0, None, float("inf"), 0.0

@@ -88,6 +88,14 @@ class FileGuard:
             }
         )
 
+    def supersede(self) -> None:
+        """Call before joining() to keep what this setup has written instead of the first one's, such as its seed."""
+        self._renewals.supersedes = True
+        self._logs.flush()
+        with self._calls.suspended(), contextlib.suppress(OSError):
+            for path in self._renewals.logs_with_news():
+                self._aside.note(Note.RENEWED, path, os.lstat(path))
+
     def joining(self) -> None:
         """Prepare for the restore, which reads Holdfast's own files, and after which any rank may put files back."""
         self._logs.flush()  # These writes are still the setup's, and must be recorded.
@@ -418,6 +426,7 @@ class FileGuard:
             return
         with self._calls.suspended(), self._aside.locked():
             if not self._repetition.alone:
+                self._renewals.editing(path, os.fstat(descriptor).st_size)
                 self._aside.add_edit(path, descriptor, data, length)
             elif os.fstat(descriptor).st_nlink:  # A private file has no name.
                 self._protection.protect(path)

@@ -133,6 +133,12 @@ class RehearsedFiles:
                     entries = [(other, earlier) for other, earlier in entries if other != process]
         return [entry for _, entry in entries]
 
+    def has_changed(self, path: str) -> bool:
+        """Whether the drill's steps have changed this resolved path, and that has not been undone yet."""
+        with contextlib.suppress(OSError):
+            return any(entry[0] == path for entry in self._entries())
+        return False
+
     def undo(self) -> None:
         """Return the paths to what they were. The first rank of the host does that, and the others wait."""
         with contextlib.suppress(FileNotFoundError), self._locked():

@@ -35,6 +35,10 @@ class EpochMetrics(Implicit):
         """See Implicit."""
         return METRIC_BYTES if self._metrics else 0
 
+    def essential(self) -> list[str]:
+        """See Implicit. Metrics mostly feed logs."""
+        return []
+
     def state_dict(self) -> dict[str, Any]:
         """The values that have been updated since their last reset. None stands for one that cannot be stored."""
         connector = self._trainer._logger_connector

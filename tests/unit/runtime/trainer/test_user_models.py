@@ -503,7 +503,8 @@ def test_a_recovery_is_not_reported_as_exact_if_a_layer_has_untracked_state(
     assert [record.message.partition(": changed by training")[0] for record in caplog.records] == [named] * bool(named)
     ranks.train(9, ["rank=0,step=7,at=backward"])
     ranks.recover()
-    assert [engine.lossy.since for engine in ranks.engines] == ([7, 7] if named else [0, 0])
+    assert [engine.lossy.since for engine in ranks.engines] == ([7, 7] if "buffer" in where else [0, 0])
+    assert (named in ranks.restored[0].lost) == (where == "attribute")
     assert ranks.engines[0].outside.names == ([named] if named else [])
 
 

@@ -174,6 +174,39 @@ def test_a_lost_value_is_named_beside_the_comparison_and_once_after_a_launch():
     assert job.line.endswith("restored: step 6 was recomputed with the same result, but a restart loses best")
 
 
+def recover_without(job, step, name, **compared):
+    job.restart(step)
+    generation = job.coordinator.membership.generation
+    job.send(0, Restored(generation, step, lost=(name,), compares=True))
+    job.step(step + 1)
+    job.send(0, Compared(generation, step + 1, **compared))
+    return job.events()[-1]["outcome"]
+
+
+def test_a_variable_is_named_by_one_recovery_and_is_lost_until_another_step_shows_it_back():
+    job = Script(passive=True)
+    job.train(4, 5, 6)
+    assert recover_without(job, 5, "it", **OTHER) == "restored"
+    assert job.line.endswith("a restart loses it")
+    assert recover_without(job, 5, "it", **SAME) == "restored"
+    assert job.line.endswith("a restart loses the values that were named before")
+    job.train(7, 8)
+    assert recover_without(job, 7, "it", **SAME) == "verified"
+
+
+def test_a_librarys_names_are_in_the_report_and_in_no_line():
+    name = "trainer._timer [library]"
+    job = Script(passive=True)
+    job.send(0, Restored(job.coordinator.membership.generation, 3, lost=(name,)))
+    job.train(4, 5, 6)
+    assert recover_without(job, 5, name) == "restored"
+    assert not [action for action in job.actions if isinstance(action, Announce) and "_timer" in action.line]
+    model = RunModel()
+    for event in (*job.events("values_lost"), *job.events()):
+        model.add_event({"time": 1.0, **event})
+    assert [line.text for line in model.log if line.topic == "not restored"] == [name] * 2
+
+
 def test_a_step_that_a_survivor_finds_non_finite_after_the_failure_is_not_compared():
     job = Script()
     job.train(4, 5, 6)

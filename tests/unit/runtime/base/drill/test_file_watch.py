@@ -13,6 +13,7 @@ import torch
 
 from holdfast.proto import env
 from holdfast.runtime.base.drill.file_watch import FileWatch
+from holdfast.runtime.base.inventory.places import root
 from holdfast.runtime.base.repeat.atomic_save import atomic
 from holdfast.runtime.base.repeat.files.rehearsed import RehearsedFiles
 
@@ -90,6 +91,21 @@ def test_a_database_is_named_because_its_rows_stay(environment):
         rows.execute("create table losses(loss)")
         print("row", file=log, flush=True)
         assert [path for path in watch.unseen() if Path(path).parent == Path.cwd()] == [os.path.abspath("rows.db")]
+
+
+def test_only_a_database_that_the_script_itself_writes_to_prevents_a_drill(environment):
+    def names(*variables):
+        paths = watch.databases(lambda: [root(":variable", value) for value in variables])
+        return [Path(path).name for path in paths if Path(path).parent == Path.cwd()]
+
+    with contextlib.closing(sqlite3.connect("open.db")) as held, process(environment) as watch:
+        tick()
+        assert names(held) == []
+        held.execute("create table losses(loss)")
+        assert (names(), names(held)) == ([], ["open.db"])
+        with contextlib.closing(sqlite3.connect("brief.db")) as brief:
+            brief.execute("create table losses(loss)")
+        assert names() == ["brief.db"]
 
 
 def test_changes_are_undone_once_and_not_after_they_were_accepted(environment):

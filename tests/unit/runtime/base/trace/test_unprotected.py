@@ -1,11 +1,16 @@
 """State that training changes and no snapshot includes is reported once, by name, and nothing else is."""
 
 import itertools
+import re
 import sys
 import types
+from pathlib import Path
+from unittest import mock
 
 import pytest
+import torch
 
+from holdfast.runtime.base.inventory import budget, digests, places
 from holdfast.runtime.base.trace import unprotected
 from holdfast.runtime.base.trace.unprotected import UnprotectedState, next_search
 
@@ -55,8 +60,10 @@ SCHEDULES += "scheduler = SequentialLR(optimizer, [ConstantLR(optimizer), StepLR
 SCHEDULES += "unused = torch.amp.GradScaler('cpu', enabled=False)\n"
 RECURRENT = "hidden = model(data[:1], hx=hidden).detach()"
 POSITION = "the position of the iterator batches"
+FINDER = "trial = StepLR(torch.optim.SGD([torch.ones((), requires_grad=True)]), 1); trial.optimizer.step()"
 
 FORGOTTEN = [
+    (FINDER, "trial.optimizer.param_groups[0]['params'][0].data += step == 20", "SGD, StepLR"),
     (AVERAGE, AVERAGES, "the module ema.shadow (GRUCell)"),
     (
         "ema = copy.deepcopy(dict(model.state_dict()))",
@@ -89,6 +96,7 @@ FORGOTTEN = [
     (SCHEDULES + "given = [optimizer, scheduler]", "pass", "GradScaler"),
 ]
 HARMLESS = [
+    (FINDER, "pass"),
     (AVERAGE + "; given = [ema.shadow]", AVERAGES),
     (AVERAGE + "; given = [ema]", AVERAGES),
     (AVERAGE + "; memory['ema'] = ema.shadow.state_dict()", AVERAGES),
@@ -118,7 +126,7 @@ def train(monkeypatch):
         vars(main).clear()
         vars(main)["__name__"] = "__main__"
         exec(PRELUDE, vars(main))
-        kinds = (unprotected.Optimizer, unprotected.LRScheduler, unprotected.GradScaler)
+        kinds = (torch.optim.Optimizer, torch.optim.lr_scheduler.LRScheduler, torch.amp.GradScaler)
         main.memory["of other tests"] = holder = main.Holder()
         vars(holder).update({str(id(thing)): thing for kind in kinds for thing in unprotected.living(kind)})
         exec(setup + LOOP.format(body=body, updates=updates), vars(main))
@@ -213,3 +221,115 @@ def test_a_postponed_search_precedes_the_next_snapshot_even_if_none_is_due(train
     search.catch_up(session, 65, script.protection, advice)
     assert search.late_values == ["scale"]
     assert search.stored() != []
+
+
+@pytest.mark.parametrize(
+    ("setup", "body", "is_essential"),
+    [
+        (AVERAGE, AVERAGES, True),
+        ("ema = Saved(shadow=copy.deepcopy(list(model.parameters())))", "ema.shadow[0].data += 1", True),
+        ("given = [torch.optim.SGD(model.parameters())]; warm = Saved(of=given[0], at=0)", "warm.at += 1", True),
+        (SCHEDULES + "given = [scheduler, scaler]", "pass", True),
+        ("meter = Saved(total=0)", "meter.total += 1", False),
+        ("model.calls = 0", "model.calls += 1", False),
+        ("noise = random.Random(0)", "noise.random()", False),
+    ],
+)
+def test_only_modules_optimizers_and_schedulers_make_a_later_process_inexact(train, setup, body, is_essential):
+    script = train(setup, body, updates=4)
+    (name,) = script.found
+    later = UnprotectedState({})
+    later.load(script.search.stored())
+    assert (later.essential, later.variables) == (([name], []) if is_essential else ([], [name]))
+
+
+INSTALLED = """
+class Installed(nn.Module):
+    __module__ = "installed.layers"
+    def __init__(self): super().__init__(); self._calls = 0; self.longest = 0
+class Derived(Installed):
+    def __init__(self): super().__init__(); self._own = 0
+model.part = Derived()
+"""
+
+
+def test_a_librarys_attributes_are_listed_but_only_the_users_get_a_warning(train):
+    script = train(INSTALLED, "pass", updates=0)
+    session = mock.Mock(identity=types.SimpleNamespace(own_loop=True, rank=0, incarnation=0))
+    for step in range(1, 5):
+        vars(script.model.part).update(_calls=step, longest=step, _own=step)
+        script.search.report(session, step, script.protection, unprotected.Advice(unprotected="{}", values=""))
+    own = "model: _own of part (Derived)"
+    session.unprotected.assert_called_once_with(own, resumed_from=0)
+    theirs = [f"model: {key} of part (Derived) [library]" for key in ("_calls", "longest")]
+    assert script.search.variables == [*theirs, own]
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        "'x' * (64 << 20)",
+        "[b'x' * (1 << 20)] * 2000",
+        "[torch.zeros(20_000)] * 2000",
+        "[Holder(ids=np.zeros(20_000), mask=np.zeros(20_000)) for _ in range(256)]",
+        "np.zeros(4000, 'S20000')",
+        "torch.zeros(1 << 21).unfold(0, 1 << 20, 1)",
+    ],
+)
+def test_a_search_reads_a_bounded_part_of_any_data_and_still_finds_the_state_beside_it(train, monkeypatch, data):
+    read = []
+    hash_of = digests.hash_of
+
+    def counted(buffers):
+        buffers = list(buffers)
+        read.extend(memoryview(buffer).nbytes for buffer in buffers)
+        return hash_of(buffers)
+
+    monkeypatch.setattr(digests, "hash_of", counted)
+    script = train(f"job = Holder(corpus={data}, ema=copy.deepcopy(model))", "job.ema.bias_hh.data += 1", updates=3)
+    assert script.search.stored() == ["the module job.ema (GRUCell)"]
+    assert 0 < sum(read) / 4 < budget.SEARCH_BYTES
+
+
+def resident_kib(path):
+    """What the kernel has mapped of a file into this process."""
+    sizes = re.findall(rf"{re.escape(str(path))}\n.*?Rss: +(\d+)", Path("/proc/self/smaps").read_text(), re.DOTALL)
+    assert sizes
+    return sum(map(int, sizes))
+
+
+@pytest.mark.parametrize(
+    "mapped",
+    [
+        "np.memmap(path, np.uint16, 'r')",
+        "np.split(np.asarray(np.memmap(path, np.float32)), 64)",
+        "Holder(tokens=torch.from_file(path, size=1 << 20, dtype=torch.uint8))",
+    ],
+)
+def test_a_search_touches_no_page_of_a_mapped_corpus(train, tmp_path, mapped):
+    (path := tmp_path / "shard").write_bytes(bytes(1 << 20))
+    script = train(f"path = {str(path)!r}; corpus = {mapped}", "pass", updates=2)
+    assert (resident_kib(path), script.search.stored()) == (0, [])
+
+
+def test_a_change_to_weights_that_were_loaded_from_a_mapped_file_is_found(train, tmp_path):
+    torch.save(torch.zeros(9, 9), path := tmp_path / "weights")
+    assert train(f"mean = torch.load({str(path)!r}, mmap=True)", "mean += 1", updates=4).found == ["the tensor mean"]
+
+
+def test_a_tensor_that_a_search_has_read_can_still_grow(train):
+    assert len(train("scratch = torch.zeros(1)", "scratch.resize_(step + 2)", updates=2).scratch) == 3
+
+
+def test_an_object_that_cannot_be_inspected_hides_no_other(train):
+    unhashable = "odd = type('Meta', (type,), {'__hash__': None})('Odd', (), {})()"
+    assert train(f"{unhashable}; {AVERAGE}", AVERAGES, updates=4).search.names == ["the module ema.shadow (GRUCell)"]
+
+
+def test_a_failed_search_lets_training_continue_and_is_listed_until_one_succeeds(train, monkeypatch):
+    with monkeypatch.context() as broken:
+        broken.setattr(places.Inventory, "roots", mock.Mock(side_effect=RuntimeError))
+        script = train("pass", "pass", updates=2)
+    assert script.search.variables == ["any state that a failed search has missed [library]"]
+    script.search.look(script.protection)
+    assert script.search.variables == []

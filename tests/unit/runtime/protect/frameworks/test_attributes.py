@@ -321,3 +321,12 @@ def test_a_long_dict_is_restored_in_place():
     there = {7: inner}
     assert Unpacker().unpack(Packer(histories=Histories()).pack(saved), there) is there
     assert (there, inner) == (saved, {"count": 7})
+
+
+def test_what_an_installed_trainer_loses_is_marked_as_the_librarys_and_leaves_no_doubt():
+    installed = type("Trainer", (), {"__module__": "installed.trainer"})
+    trainers = installed(), installed()
+    old, new = (protected(trainer=trainer) for trainer in trainers)
+    vars(trainers[0]).update(_calls=3, _queue=queue.Queue())
+    assert restart(old, new) == ["_calls, _queue of trainer [library]"]
+    assert new[ATTRIBUTES].essential() == []
