@@ -34,7 +34,7 @@ from holdfast.proto.trace import TraceRecord
 from ..compat.own_code import is_own
 from ..device.determinism import is_repeatable
 from ..inventory.coverage import Protection
-from ..inventory.places import Inventory, contained
+from ..inventory.places import Contained, Inventory
 from ..inventory.walk import Place
 from ..rank.session import Session
 from ..repeat import code, setup
@@ -255,7 +255,7 @@ class Rehearsal:
         return replace(self._record(), variables=script_variables(self._loop.protection()))
 
     def _search(self) -> list[Place]:
-        with contained():
+        with Contained():
             places = Inventory(replace(self._loop.protection(), variables=True, is_alone=True)).places()
             return [place for place in places if place.same_as is None]
         return []

@@ -14,7 +14,7 @@ from ..inventory.budget import Budget, ValueReader
 from ..inventory.digests import combined, generator_digest
 from ..inventory.mapped import MappedFiles
 from ..inventory.parts import ITEMS_MAX, container_items
-from ..inventory.places import contained
+from ..inventory.places import Contained
 from ..inventory.walk import Place
 
 
@@ -41,7 +41,7 @@ def data_digests(variables: Iterable[Place]) -> dict[str, str]:
         numbers = [item for _, item in items if type(item) is int]
         if parts := place.tensors or numbers:
             reader = ValueReader(files)
-            with contained():
+            with Contained():
                 digests[place.name] = combined(reader.digest(part) or "" for part in parts)
             budget.spend(place, reader.spent_bytes)
     return digests

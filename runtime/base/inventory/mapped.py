@@ -55,7 +55,7 @@ class MappedFiles:
 def _borrowed_address(array: Any) -> int:
     """The address of the first element; 0 if torch or numpy has allocated it."""
     if is_of(array, torch.Tensor):
-        return int(array.data_ptr()) if array.is_cpu and not array.untyped_storage().resizable() else 0
+        return int(array.data_ptr()) if array.device.type == "cpu" and not array.untyped_storage().resizable() else 0
     base = array
     while type(base) is np.ndarray:
         base = base.base

@@ -6,7 +6,6 @@ so it can miss state. A place's name is "scope:path". Only digest() reads the va
 
 from __future__ import annotations
 
-import contextlib
 import inspect
 import io
 import itertools
@@ -72,15 +71,17 @@ def root(name: str, value: object) -> Place:
     return Place(name, value, DEPTH, key=name.partition(":")[2])
 
 
-@contextlib.contextmanager
-def contained() -> Iterator[None]:
-    """End a search at its error. It meets objects of any class, which other threads may be changing."""
-    try:
-        yield
-    except HoldfastError:
-        raise
-    except Exception:
-        log.debug("the search for state has failed", exc_info=True)
+class Contained:
+    """Ends a search at its error. It meets objects of any class, which other threads may be changing."""
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
+        if not isinstance(error, Exception) or isinstance(error, HoldfastError):
+            return False
+        log.debug("the search for state has failed", exc_info=error)
+        return True
 
 
 class Inventory:
@@ -282,7 +283,7 @@ class Inventory:
         reader = ValueReader(self._files)
         digest = UNREAD
         parts: list[str] = []
-        with contained():
+        with Contained():
             if (simple := reader.digest(place.value)) is None:
                 parts += itertools.islice(self._digests(place, reader), 2 * ITEMS_MAX)
             digest = simple or combined(parts)

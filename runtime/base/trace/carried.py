@@ -9,7 +9,7 @@ from weakref import WeakKeyDictionary
 import torch
 
 from ..inventory.coverage import Coverage
-from ..inventory.places import contained
+from ..inventory.places import Contained
 from ..inventory.walk import Place
 from ..state.inspection import few_items, instances_in
 from ..state.model_inputs import ModelInputs
@@ -48,7 +48,7 @@ class CarriedTensors:
         self._inputs = None
 
     def _on_inputs(self, inputs: Any) -> None:
-        with contained():
+        with Contained():
             storages = [tensor.untyped_storage() for tensor in _tensors(inputs)]
             self._carried.update(self._variables[storage] for storage in storages if storage in self._variables)
 

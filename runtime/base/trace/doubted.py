@@ -21,7 +21,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from ..inventory.digests import generator_digest, plain_tensor, simple_digest
 from ..inventory.ownership import Program
 from ..inventory.parts import container_items, parts_of
-from ..inventory.places import contained
+from ..inventory.places import Contained
 from ..inventory.walk import Place, reachable
 from ..state.digest import digest
 from ..state.inspection import is_of
@@ -54,7 +54,7 @@ class DoubtedState:
         return {name: found for name, readers in self._readers.items() if (found := self._digest(readers)) is not None}
 
     def _digest(self, readers: Sequence[Callable[[], Any]]) -> int | None:
-        with contained():
+        with Contained():
             values = list(itertools.islice(reachable([read() for read in readers], self._parts), VALUES_MAX))
             texts = [self._text(value) for value in values]
             return None if None in texts or len(texts) == VALUES_MAX else digest(texts)

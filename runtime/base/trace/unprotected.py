@@ -39,7 +39,7 @@ from holdfast.proto.trace import IN_LIBRARY, UNREAD, users_names
 from ..inventory.coverage import Protection
 from ..inventory.ownership import place_mark
 from ..inventory.parts import declares_state, parts_of, transient_buffers
-from ..inventory.places import Inventory, contained, root, variable_names
+from ..inventory.places import Contained, Inventory, root, variable_names
 from ..inventory.walk import Place
 from ..rank.session import Session
 from ..state.inspection import attributes_of, is_of, living
@@ -202,7 +202,7 @@ class UnprotectedState:
     @contextlib.contextmanager
     def _searching(self) -> Iterator[None]:
         """After an error, no recovery is called verified until another search has finished."""
-        with contained():
+        with Contained():
             yield
             self.names = [name for name in self.names if name != _UNSEARCHED]
             return
@@ -289,7 +289,7 @@ class UnprotectedState:
 
     def locate(self, protection: Protection) -> DoubtedState:
         """Find the state in `names` among the variables of this process."""
-        with contained():
+        with Contained():
             return self._locate(protection)
         return DoubtedState()
 

@@ -10,7 +10,7 @@ from holdfast.proto.trace import Variable
 
 from ..inventory.coverage import Protection
 from ..inventory.ownership import place_mark
-from ..inventory.places import Inventory, contained
+from ..inventory.places import Contained, Inventory
 from ..inventory.walk import Place
 from ..state.inspection import attributes_of, is_of
 
@@ -18,7 +18,7 @@ from ..state.inspection import attributes_of, is_of
 def script_variables(protection: Protection) -> dict[str, Variable]:
     """The variables of the calling script, keyed by "scope:path"."""
     variables = {}
-    with contained():
+    with Contained():
         inventory = Inventory(replace(protection, variables=True, is_alone=True))
         places = [place for place in inventory.places() if place.same_as is None]
         parents = {id(place.parent) for place in places}
