@@ -66,6 +66,52 @@ def test_a_recovery_names_an_edited_file_and_all_ranks_run_its_new_version(tmp_p
     assert "the code has changed during the job: objective.py" in ended.err
 
 
+@pytest.mark.long
+def test_warm_standbys_do_not_block_a_trainer_that_has_its_own_process_group(tmp_path):
+    (tmp_path / "train.py").write_text(f"import torch\ntorch.distributed.init_process_group('gloo')\n{EDITED}")
+    (tmp_path / "objective.py").write_text(OBJECTIVE)
+    (tmp_path / "edited").touch()
+    ended = jobs.job(
+        tmp_path, 2, tmp_path / "train.py", "trainer", options=("--warm-standbys",), faults=["rank=1,step=5"]
+    )
+    assert (ended.code, ended.started()) == (0, {0: 1, 1: 2}), ended.err
+    assert ended.err.count("ignoring --warm-standbys") == 1
+
+
+STAGES = """
+import sys, torch, holdfast
+
+def train(rate, steps):
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters(), rate)
+    run = holdfast.protect(model, optimizer)
+    for _ in range(run.step, steps):
+        model(torch.ones(1)).backward()
+        optimizer.step()
+        run.commit()
+    return run
+
+if "skip" not in sys.argv:
+    train(0.1, 3).end()
+train(float(sys.argv[1]), int(sys.argv[2]))
+"""
+
+
+@pytest.mark.long
+def test_the_last_stage_may_be_extended_but_gets_no_other_trainings_state(tmp_path):
+    (tmp_path / "train.py").write_text(STAGES)
+    for arguments, code, message in (
+        ("0.2 5", 0, "step 5 saved"),
+        ("0.3 8", 0, "argument 1 (0.2 to 0.3)"),
+        ("0.3 8 skip", 2, "do not skip a finished one"),
+        ("0.4 8", 2, "holds a finished training"),
+        ("0.3 8", 0, "resuming from step 3"),
+    ):
+        options = ("--checkpoint-dir", "saved", "--resume", "latest")
+        ended = jobs.job(tmp_path, 1, tmp_path / "train.py", *arguments.split(), options=options)
+        assert (ended.code, message in ended.err) == (code, True), ended.err
+
+
 COUNTER = """
 import os, pathlib, sys, time, torch, holdfast
 from torch.utils.tensorboard import SummaryWriter

@@ -166,25 +166,25 @@ class Spawner:
         started = self._start(slot)
         return replace(started, source="warm") if started is not None and self.alone == env.ALL_ALONE else started
 
-    def _environment(self, slot: Slot) -> dict[str, str]:
+    def _environment(self, slot: Slot, *, is_warm: bool = False) -> dict[str, str]:
         changed = {env.COORDINATOR: self.coordinator, env.INCARNATION: str(slot.incarnation + 1)}
         changed |= {env.SETUP_ALONE: self.alone} if self.alone else {}
         changed |= {"TORCH_NCCL_ENABLE_TIMING": "1"} if self.times_collectives else {}
         if self.drill is DrillPhase.STARTING_OVER:
             changed[env.DRILL] = env.STARTS_OVER
-        if not self.store and self.warm is None:
+        if not self.store and not is_warm:
             # A Trainer's rank starts alone, so the script's own init_process_group() must not wait for the others.
             changed["TORCH_GLOO_LAZY_INIT"] = "1"
         # A spare that does not know when the job began to train assumes that any file may be the job's.
         changed[env.TRAINING_SINCE] = repr(self.training_since or (0.0 if slot.adopted else math.inf))
         return {**self.programs[slot.local_rank].environment, **changed, **self._rendezvous(slot.incarnation + 1)}
 
-    def _assignment(self, slot: Slot) -> Assignment:
+    def _assignment(self, slot: Slot, *, is_warm: bool = False) -> Assignment:
         program = self.programs[slot.local_rank]
         assert program.python is not None
         argv, is_module = program.python
         cpus = numa_cpus(slot.local_rank, program.numa_options)
-        return Assignment(self._environment(slot), list(argv), is_module, os.getcwd(), cpus)
+        return Assignment(self._environment(slot, is_warm=is_warm), list(argv), is_module, os.getcwd(), cpus)
 
     def _heap_bytes(self, slot: Slot) -> int:
         """What the slot's last process had allocated. The next may use little of such a heap, so it needs room."""
@@ -346,7 +346,7 @@ class Spawner:
             return
         self.pool.refill(at_least=len(missing))
         for slot, standby in zip(missing, self.pool.take(len(missing)), strict=False):
-            self.warm.prepare(slot.local_rank, standby, self._assignment(slot))
+            self.warm.prepare(slot.local_rank, standby, self._assignment(slot, is_warm=True))
 
     def refill_after(self, slot: Slot) -> None:
         """Postpone refills until the slot's new process has caught up, to leave the cores to the recovery."""

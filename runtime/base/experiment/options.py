@@ -63,7 +63,7 @@ def parsed(arguments: Sequence[str]) -> dict[str, str]:
 
 def flattened(settings: Any, prefix: str = "", nesting: int = _NESTING_MAX) -> dict[str, Any]:
     """The leaves of nested dictionaries, by dotted name."""
-    found = {}
+    found: dict[str, Any] = {}
     for name, value in dict.items(settings) if isinstance(settings, dict) and nesting else ():
         if isinstance(value, dict):
             found |= flattened(value, f"{prefix}{name}.", nesting - 1)
