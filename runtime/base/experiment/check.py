@@ -1,6 +1,6 @@
 """Keeps a training from taking the state of another one that has used its checkpoint folder.
 
-    described, before the restore ──▶ restored(): refuses the state of another pass of the script's loop
+    described, before the restore ──▶ restored() ──▶ ends_at(): refuses the state of another pass of the script's loop
         ├──▶ trains(): lists what has changed, which is allowed while steps remain
         └──▶ idle(): refuses a finished state if the trainings differ
 
@@ -77,6 +77,7 @@ class ExperimentCheck:
     def ends_at(self, limit: float) -> None:
         """Add the number of steps or epochs at which a loop of this training ends."""
         self._add(lambda: {"limits": [*self._ours.limits[:_LIMITS_MAX], int(limit)]})
+        self._check_position()
 
     def restored(self, step: int) -> None:
         """Call when the process has first joined the job with this training, at `step`."""
@@ -88,15 +89,22 @@ class ExperimentCheck:
         self._add(lambda: {"files": {name: file for name, file in self._ours.files.items() if name in saved.files}})
         if launch.is_new():
             self._saved = saved
-            if os.environ.get(env.RESUME_NAMED):
-                return
-        else:  # The files may have been edited for the next experiment.
-            self._add(lambda: {"files": saved.files, "options": saved.options})
+            return
+        self._add(lambda: {"files": saved.files, "options": saved.options})  # They may have been edited meanwhile.
         if found := other_position(saved, self._ours):
+            self._refuse(SKIPPED, found)
+
+    def _check_position(self) -> None:
+        """The last of several trainings may have got new values, because a skip shows in an earlier one."""
+        if self._saved is None or os.environ.get(env.RESUME_NAMED):
+            return
+        found = other_position(self._saved, self._ours)
+        if found and (self._session.trainer == 1 or self._session.has_successor()):
             self._refuse(SKIPPED, found)
 
     def trains(self) -> None:
         """Call before each step counts."""
+        self._check_position()
         if (saved := self._saved) is None:
             return
         found = differences(saved, self._ours, with_options=False)
@@ -110,6 +118,7 @@ class ExperimentCheck:
 
     def idle(self, *, is_final: bool = False) -> None:
         """Call when a loop has no step left. Unless `is_final`, another loop over the same state may follow."""
+        self._check_position()
         if (saved := self._saved) is None:
             return
         ours = self._ours

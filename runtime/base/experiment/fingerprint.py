@@ -49,11 +49,13 @@ class Fingerprint:
 
 
 def other_position(saved: Fingerprint, ours: Fingerprint) -> list[str]:
-    """The loop variables that show another pass of a loop over trainings. A rate is a setting, and may change."""
-    names = _unequal(saved.position, ours.position)
-    return _phrases(
-        [name for name in names if not isinstance(ours.position[name], float)], saved.position, ours.position
-    )
+    """The loop variables that show another pass of a loop over trainings. A rate or a limit may change."""
+    names = []
+    for name in _unequal(saved.position, ours.position):
+        is_limit = saved.position[name] in saved.limits and ours.position[name] in ours.limits
+        if not is_limit and not isinstance(ours.position[name], float):
+            names.append(name)
+    return _phrases(names, saved.position, ours.position)
 
 
 def differences(saved: Fingerprint, ours: Fingerprint, *, with_options: bool = True) -> list[str]:

@@ -14,6 +14,7 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, Subset, TensorDataset
 
+from ..device.backend import host_memory
 from ..inventory.parts import container_items, has_method, package_of
 from ..state.inspection import WIDE, attributes_of, is_of
 from ..state.script import InitialSettings, plain
@@ -118,6 +119,6 @@ def _elements(array: Any) -> list[Any]:
     if isinstance(array, np.ndarray):
         size = 0 if array.dtype.hasobject else array.size
     else:
-        size = array.numel() if array.is_cpu and array.layout == torch.strided else 0
+        size = array.numel() if array.layout == torch.strided and host_memory(array) else 0
     places = [*range(size)[: _ELEMENTS // 2], *range(size)[-_ELEMENTS // 2 :]]
     return [array[np.unravel_index(place, array.shape)].item() for place in places]

@@ -90,7 +90,8 @@ def _configuration(source: str, path: str) -> dict[str, Any]:
     is_result = _OUTPUT.search(words_of(name)) or re.search(r"\b(out|output|results?|metrics|log)\b", words_of(name))
     if load is None or not _CONFIG.search(name) or is_result or not 0 < _size_before_start(path) <= _CONFIG_BYTES:
         return {}
-    with contextlib.suppress(Exception), io.FileIO(path) as file:  # Each parser has its own errors.
+    yaml_error = getattr(sys.modules.get("yaml"), "YAMLError", ValueError)
+    with contextlib.suppress(OSError, ValueError, yaml_error), io.FileIO(path) as file:
         return flattened(load(file.readall().decode()))
     return {}
 

@@ -140,6 +140,13 @@ def test_a_fold_does_not_continue_the_one_that_was_skipped_even_if_it_is_longer(
         train([(1, 21)], saved)
 
 
+def test_a_loop_variable_that_is_the_limit_may_be_raised(start):
+    saved = None
+    for count in (20, 30):
+        saved = start(saved, limits=(count,))
+    assert launch.Record.of(saved).training["position"] == {"count": 30}
+
+
 def test_arguments_are_stored_and_listed_without_secrets(start):
     origin = start(command="--hf-token MADEUP1 --out a --cfg a.json", files={"a.json": '{"login": "MADEUP2"}'})
     assert "MADEUP" not in json.dumps(origin)
