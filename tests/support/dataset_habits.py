@@ -110,10 +110,11 @@ class Staging:
         self.staged = set()
 
     def read(self, index):
-        if index % 4 not in self.staged:
-            self.scratch()[index % 4] = self.load(index % 4)
-            self.staged.add(index % 4)
-        return self.scratch().get(index % 4, -1)
+        shard = 7 + 8 * (index % 4)  # These collide, so the order of the set depends on its history.
+        if shard not in self.staged:
+            self.scratch()[shard] = self.load(shard)
+            self.staged.add(shard)
+        return self.scratch().get(shard, -1)
 
 
 class Switch:

@@ -155,12 +155,16 @@ class PathAttributes:
         for name, holder, key, value in self._current():
             absent.discard(name)
             attribute = self._attributes.get(name) or self._attributes.setdefault(name, _Attribute(holder, key))
-            if name in self.lost:
-                continue
             stamp = attribute.stamp[0]
-            is_seen = value is not attribute.value or (stamp is not None and stamp != stamp_of(value)[0])
-            is_busy = name in self.busy and name not in self.caches.left
-            is_compared = stamp is not None and attribute.digest is not None and (thoroughly or is_due or is_busy)
+            if name in self.lost or (stamp is None and value is attribute.value):
+                continue
+            if name in self.caches.left and _is_passed_over(attribute, value, is_due=thoroughly or is_due):
+                attribute.stamp = stamp_of(value)
+                if attribute.stamp[0] != stamp:
+                    updates[name] = Update(self.now[name], set())
+                continue
+            is_seen = value is not attribute.value or stamp != stamp_of(value)[0]
+            is_compared = attribute.digest is not None and (thoroughly or is_due or name in self.busy)
             if (is_seen or is_compared) and (update := self._compare(name, attribute, value, in_read=in_read)):
                 updates[name] = update
                 if not is_seen and not thoroughly:
@@ -399,6 +403,15 @@ class PathAttributes:
             if state != self.initial(name) and state not in self.caches.refills.get(name, ()):
                 self.caches.note_progress(name)
         self.now[name] = state
+
+
+def _is_passed_over(cache: _Attribute, value: Any, *, is_due: bool) -> bool:
+    """A cache is compared only if it was replaced or has shrunk, and at intervals while it is small."""
+    earlier_stamp: Any = cache.stamp[0]
+    has_shrunk = is_of(value, (dict, list, set)) and value is cache.value and sampled_items(value)[0] < earlier_stamp[0]
+    if has_shrunk or value is not cache.value:
+        return False
+    return not is_due or cost_of(value) > STEP_COST_MAX
 
 
 def _assign(attribute: _Attribute, state: bytes) -> None:

@@ -74,7 +74,7 @@ class Caches:
         for name in filling:
             self._changes[name] |= updates[name].changes
             may_differ = name not in self.left if read is None else read.has_drawn
-            if may_differ and Change.DATA in updates[name].changes:
+            if may_differ and Change.DATA in self._changes[name]:
                 self._changes[name].add(Change.MARK)
         new = {name for name in filling - self.left if updates[name].state not in self.refills.get(name, ())}
         repeated = self._log_read({name: updates[name].state for name in new}, read)

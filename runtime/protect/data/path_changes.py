@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict, deque
 from enum import Enum, auto
-from numbers import Integral, Number
+from numbers import Number
 from typing import Any, Final
 
 import numpy as np
@@ -51,7 +51,7 @@ def changes_in(first: Any, before: Any, after: Any) -> set[Change]:
 
 def filled_with(item: object) -> Change:
     """The change of an empty place that has received `item`."""
-    if isinstance(item, Integral) and not isinstance(item, bool):
+    if type(item) is int or isinstance(item, np.integer):
         return Change.COUNT
     if item is None or isinstance(item, (Number, np.bool_)):
         return Change.MARK

@@ -27,6 +27,7 @@ from holdfast.proto.messages.drill import listed
 
 from ...base.data.generators import States, changed
 from ...base.data.stream import CPU
+from ...base.repeat import launch
 from .declared_state import DECLARED
 from .introspection import SAMPLERS, PathObjects
 from .path_attributes import PathAttributes
@@ -62,6 +63,7 @@ class PathState:
         self._sources: States | None = None  # Set while the last two are still in their stored form.
         self._tensors: dict[bytes, torch.Tensor] = {}
         self._asked: set[str] = set()  # The titles that a warning has named.
+        self._has_differed = False
         self._is_loaded = False
         self._left_samplers = False  # Whether the loaded position has attributes of samplers that do not fit.
 
@@ -82,8 +84,9 @@ class PathState:
         return batch
 
     def _ask(self, titles: list[str]) -> None:
-        """Warn once of each attribute, before a failure."""
-        new = [title for title in titles if title not in self._asked]
+        """Warn once of each class, before a failure."""
+        known = {title.rpartition(".")[0] for title in self._asked}
+        new = [title for title in titles if title.rpartition(".")[0] not in known]
         self._asked.update(new)
         if new and os.environ.get("RANK", "0") == "0":
             terminal.warning(
@@ -136,8 +139,14 @@ class PathState:
     # ---- restoring ------------------------------------------------------------------------------------
 
     def _doubt(self, titles: list[str]) -> None:
-        if titles:
+        """Report the attributes that repeated reads have filled differently. A later launch may have other data."""
+        if not titles or self._has_differed:
+            return
+        self._has_differed = True
+        if not launch.is_new():
             self.on_doubt(f"reading has filled {listed(titles)} with other values than before")
+        elif os.environ.get("RANK", "0") == "0":
+            terminal.info(f"changed since the checkpoint: the data in {listed(titles)}")
 
     def _convert(self) -> None:
         """Convert the loaded position. That may read, so it waits until the script's setup has ended."""

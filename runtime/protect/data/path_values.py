@@ -56,6 +56,10 @@ def is_generator(value: object) -> bool:
 
 def sampled_items(value: object) -> tuple[int, list[object]]:
     """The length of a container, and some of its items. A dictionary's keys are not among them."""
+    if type(value) is list:  # These two are seen around each read.
+        return len(value), value[:: len(value) // SAMPLED + 1]
+    if type(value) is dict:
+        return len(value), list(islice(value.values(), SAMPLED))
     kind: Any = next(kind for kind in _CONTAINERS if is_of(value, kind))
     length: int = kind.__len__(value)
     if kind in (list, tuple):
@@ -115,13 +119,23 @@ def cost_of(value: object, depth: int = 0) -> float:
     return 2 * _SCALAR_COST + total * length / max(len(items), 1)
 
 
+class _SortingPacker(Packer):
+    """The order of a set depends on its history and on the process."""
+
+    def pack(self, value: Any, depth: int = 0) -> Any:
+        packed = super().pack(value, depth)
+        if isinstance(value, (set, frozenset)):
+            packed[1].sort(key=repr)
+        return packed
+
+
 def encode(value: object) -> bytes | None:
     """A line of JSON and then the contents of the arrays, or None if cost_of() has overlooked an object."""
     if is_generator(value):
         kind = next(number for number, kind in enumerate(KINDS) if is_of(value, kind))
         return b"%d\n" % kind + Generators({"": value}).get()[""]
     try:
-        coded, tensors = metadata.encode(Packer().pack(value), is_tensor=torch.is_tensor)
+        coded, tensors = metadata.encode(_SortingPacker().pack(value), is_tensor=torch.is_tensor)
     except (ConfigError, RuntimeError):  # It contains itself, or another thread is changing it.
         return None
     layouts = [(str(tensor.dtype).removeprefix("torch."), tensor.shape) for _, tensor in tensors]
