@@ -16,7 +16,7 @@ from typing import Final
 
 from ..formats.configs import adapter_config, is_adapter, is_peft_model
 from ..formats.frameworks.adapters import AdapterView
-from ..universal.accounting import some, strange
+from ..universal.accounting import some, strange, unaccounted
 from ..universal.errors import UsageError
 from ..universal.file_kinds import kinds_of, weight_files
 from ..universal.model import Checkpoint
@@ -84,6 +84,8 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
             other += [f"file {name}: the bytes differ" for name in both if not same_file(a, b, name)]
             unchecked = {name: why for name, why in unchecked.items() if name not in both}
         lone |= {*strange(a.checkpoint), *strange(b.checkpoint)}
+        for path, reader in {arguments.a: a, arguments.b: b}.items():
+            other += [f"{path} has tensors that cannot be compared: {line}" for line in unaccounted(reader.checkpoint)]
         if not found:
             other.append("no tensors were compared")
     unequal = [d for d in found if not accepted(d, arguments)]

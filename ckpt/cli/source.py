@@ -14,7 +14,7 @@ from holdfast.proto.inputs.text import read_text
 from holdfast.proto.inputs.values import parse_path
 
 from ..remote.location import Location, Place
-from ..universal.accounting import CONFIGS, SAVED_NAMES
+from ..universal.accounting import CONFIGS, SAVED_NAMES, is_private, unaccounted, with_unaccounted
 from ..universal.declared_ties import omitted_ties, with_declared_ties
 from ..universal.disk import explained, is_below, place_of
 from ..universal.errors import UsageError, ignoring_faults
@@ -73,7 +73,7 @@ def _with_every_file(checkpoint: Checkpoint, path: Place) -> Checkpoint:
         is_folder = is_below(checkpoint.root, path)
         if not (is_folder or default_home(checkpoint.root).resolve() == checkpoint.home.resolve()):
             return checkpoint
-        checkpoint = with_files(replace(checkpoint, parsed=_parsed_by_reader(checkpoint)))
+        checkpoint = with_files(_checked_by_reader(checkpoint))
     elif not checkpoint.foreign:
         checkpoint = with_files(checkpoint)
     if checkpoint.root.resolve().parent == path.resolve() != checkpoint.root.resolve():
@@ -81,14 +81,23 @@ def _with_every_file(checkpoint: Checkpoint, path: Place) -> Checkpoint:
     return _described(checkpoint) if checkpoint.foreign else checkpoint
 
 
-def _parsed_by_reader(adopted: Checkpoint) -> tuple[str, ...]:
-    """Return the index and config files of an adopted folder whose content is already in its manifest."""
+def _checked_by_reader(adopted: Checkpoint) -> Checkpoint:
+    """Add an adopted folder's index and config files, and list the tensors in its files that its manifest lacks."""
     with ignoring_faults():
         fresh = open_path(adopted.root, adopted=False)
         # An older release may have adopted the folder without the files that it did not understand.
         unknown = {*fresh.by_file(), *(() if "adapter_config" in adopted.metadata else ["adapter_config.json"])}
-        return tuple(name for name in fresh.parsed if name not in unknown)
-    return ()
+        parsed = tuple(name for name in fresh.parsed if name not in unknown)
+        missed = [f"{name} (remove {adopted.home} and adopt again)" for name in _missed(adopted, fresh)[:1]]
+        return with_unaccounted(replace(adopted, parsed=parsed), [*missed, *unaccounted(fresh)])
+    return adopted
+
+
+def _missed(adopted: Checkpoint, fresh: Checkpoint) -> list[str]:
+    """Return the frozen layers and experts that the DeepSpeed reader of an earlier release has overlooked."""
+    known = {(tensor.name, tensor.shape) for tensor in adopted.states.values()}
+    tensors = fresh.states.values() if fresh.format.startswith("deepspeed") else ()
+    return [tensor.name for tensor in tensors if (tensor.name, tensor.shape) not in known and not is_private(tensor)]
 
 
 def _described(checkpoint: Checkpoint) -> Checkpoint:

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from ..remote.location import Place
-from ..universal.accounting import notes_of
+from ..universal.accounting import UNACCOUNTED, notes_of, unaccounted
 from ..universal.chunks import digest, stored_offsets
 from ..universal.error_causes import ordinary_cause
 from ..universal.errors import CheckpointError, ObjectStoreError, ignoring_faults
@@ -84,6 +84,9 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
     }
     *lines, verdict = _lines(path, mode, found, read, proven=proven)
     caveat = "" if covered or found else "; some files were not checked"
+    if UNACCOUNTED in unchecked.values() and not found:
+        verdict = f"{path}: no fault in what was read"
+        caveat = "; some tensors are not supported"
     console.result(value, [*lines, *unchecked_lines(unchecked), verdict + caveat])
     return code_of(found)
 
@@ -95,7 +98,8 @@ def _with_all_files(arguments: argparse.Namespace) -> Checkpoint:
 
 def _unchecked(target: Checkpoint | Place, arguments: argparse.Namespace) -> dict[str, str]:
     with ignoring_faults():  # the reason why it does not open is already among the faults
-        return unchecked_files(target if isinstance(target, Checkpoint) else _with_all_files(arguments))
+        checkpoint = target if isinstance(target, Checkpoint) else _with_all_files(arguments)
+        return unchecked_files(checkpoint) | dict.fromkeys(unaccounted(checkpoint), UNACCOUNTED)
     return {}
 
 

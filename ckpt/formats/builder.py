@@ -3,7 +3,7 @@
     builder.add("w", "exp_avg", "F32", (13, 10), slab, role="optim")   ...   builder.checkpoint(...)
 
 A tensor's pieces can be spread over several files, and replicated tensors are found more than once. The builder keeps
-the first of two pieces that cover the same region, and rejects pieces that disagree. Invariants:
+the first of two pieces that cover the same region, and lists the second as its replica. Invariants:
 
 * all pieces of a tensor agree on dtype, shape and role;
 * a group lists each parameter once, integral steps are ints, and metadata is JSON.
@@ -21,11 +21,11 @@ from typing import Any, Final
 from ..dtypes import ITEM_BYTES
 from ..universal.accounting import FRAMEWORK, some
 from ..universal.errors import CorruptError
-from ..universal.geometry import validate
+from ..universal.geometry import lengths_of, slab_tiles, validate
 from ..universal.hyperparameters import Small, spelt
 from ..universal.model import Checkpoint, Kept, ParamGroup, Role, Slab, TensorState
 from .pickles.inert import Instance
-from .torch_files.read import Storage, Stored, opened, plain
+from .torch_files.read import Storage, Stored, explain, opened, plain
 
 CLIENT: Final = "$client/"
 """Name prefix for tensors that belong to no parameter, such as RNG state. The rest is their path in the metadata."""
@@ -56,7 +56,7 @@ class Builder:
     def add(
         self, name: str, state: str, dtype: str, shape: tuple[int, ...], slab: Slab | None, *, role: Role = "param"
     ) -> None:
-        """Add one piece of a tensor. A second piece for the same region is a replica and is ignored."""
+        """Add one piece of a tensor. A second piece for the same region is a replica."""
         key = (name, state)
         known = self.facts.setdefault(key, (dtype, shape, role))
         if known != (dtype, shape, role):
@@ -70,7 +70,16 @@ class Builder:
             )
         found = self.slabs.setdefault(key, {})
         if slab is not None and slab.elements:
-            found.setdefault(slab.box if slab.flat is None else slab.flat, slab)
+            first = found.setdefault(slab.box if slab.flat is None else slab.flat, slab)
+            if first is not slab and first != slab:
+                self.repeated.setdefault(key, []).extend(_as_boxes(slab, shape))
+
+    def add_replica(self, name: str, tensor: Stored) -> None:
+        """Add another copy of a weight or buffer. A tensor that cannot be one is left for census.py to report."""
+        for key in ((name, "weight"), (name, "buffer")):
+            fits = tensor.elements and self.facts.get(key, ())[:2] == (tensor.dtype, tensor.shape)
+            if fits and tensor.slab() not in self.slabs[key].values():
+                self.repeated.setdefault(key, []).append(tensor.slab())
 
     def add_tensor(self, name: str, state: str, tensor: Stored, *, role: Role = "param") -> None:
         """Add a complete tensor."""
@@ -153,7 +162,7 @@ class Builder:
             steps=self.steps,
             metadata=lift_topics(metadata),
             completeness=completeness,
-            copies={key: tuple(slabs) for key, slabs in self.repeated.items()},
+            copies={key: tuple(slabs) for key, slabs in self.repeated.items() if key in states},
             parsed=tuple(self.parsed),
         )
         validate(found)
@@ -165,6 +174,15 @@ class Builder:
         if any(other != first for other in others):
             raise CorruptError("one optimizer group has two different sets of hyper-parameters", group=index)
         return first
+
+
+def _as_boxes(slab: Slab, shape: tuple[int, ...]) -> list[Slab]:
+    """Divide a flat range into boxes, which is how replicas are compared."""
+    boxes = []
+    for tile in slab_tiles(slab, shape):
+        offset = slab.span.offset + tile.at(tile.box) * ITEM_BYTES[slab.dtype]
+        boxes.append(Stored(slab.span.file, offset, slab.dtype, lengths_of(tile.box), tile.strides).slab(tile.box))
+    return boxes
 
 
 def lift_topics(metadata: Mapping[str, Any]) -> dict[str, Any]:
@@ -192,6 +210,7 @@ def small_of(root: Path, value: Any) -> Small | None:
     """Read a small tensor's data. Return None if `value` is not a tensor."""
     if not isinstance(value, Stored):
         return value if isinstance(value, Small) else None
+    explain(value)
     with opened(root / value.file) as fd:
         return small_in(fd, value)
 

@@ -31,6 +31,7 @@ from ..universal.open import is_ours, named_by_latest, open_checkpoint
 from ..universal.read import Reader
 from ..universal.retention import POINTER, read_latest
 from ..util.gc_pause import uncollected
+from .ledger import recording
 from .unrecognized import advice_for
 
 Detect = Callable[[Path], bool]
@@ -118,16 +119,19 @@ def _open_any(path: Path, wanted: BoxFilter | None) -> Checkpoint:
     for name, knows, opens in FORMATS:
         if knows(path):
             try:
-                found = opens(path, wanted) if name == "dcp" else opens(path)
+                with recording() as ledger:
+                    found = opens(path, wanted) if name == "dcp" else opens(path)
             except (TypeError, AttributeError, LookupError, ValueError, OverflowError) as error:
                 # Readers check the structure that they rely on. This catches the rest, such as a list in place of a
                 # dict.
                 raise CorruptError(
                     f"unexpected structure in a {name} checkpoint: {type(error).__name__}: {error}", path=str(path)
                 ) from error
-            if name == "holdfast" or not path.is_dir():
+            if name == "holdfast":
                 return found
-            found = with_files(found)
+            from .census import accounted
+
+            found = accounted(with_files(found) if path.is_dir() else found, ledger)
             return with_neighbours(found, path, copy=False) if found.root.parent == path != found.root else found
     if (path / POINTER).is_file():  # a Holdfast run folder; checked last because other formats also have this file
         return open_any(read_latest(path), wanted)

@@ -28,7 +28,7 @@ from ..universal.accounting import CONFIGS, framework_parts, some, texts_of
 from ..universal.disk import Disk, explained
 from ..universal.dtype_conversion import FLOATS, float_dtype
 from ..universal.errors import CorruptError, IncompleteError, UsageError
-from ..universal.geometry import box_of, full_box
+from ..universal.geometry import box_of, full_box, row_major
 from ..universal.jsonio import parse
 from ..universal.layout import binned
 from ..universal.model import Checkpoint, Slab, Span, TensorState, safe_path
@@ -49,6 +49,7 @@ from .configs import (
     with_dtype,
 )
 from .streams import copy_files, master_of, parameters, stream, value_of
+from .torch_files.read import Stored
 
 INDEX: Final = "model.safetensors.index.json"
 SINGLE: Final = "model.safetensors"
@@ -202,6 +203,10 @@ def _indexed(builder: Builder, root: Path, index: str = INDEX, prefix: str = "")
             if name not in entries:
                 raise IncompleteError("a tensor listed in the index is missing from its file", tensor=name, file=file)
             _add_entry(builder, file, replace(entries[name], name=prefix + name))
+    for file, header in headers.items():
+        for entry in (entry for entry in header.entries if found[entry.name] != file):
+            copy = Stored(file, entry.offset, entry.dtype, entry.shape, row_major(entry.shape))
+            builder.add_replica(prefix + entry.name, copy)
     return headers
 
 

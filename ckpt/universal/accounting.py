@@ -40,6 +40,8 @@ MISREAD: Final = "misread_names"
 SAVED_NAMES: Final = "saved_names"
 """Topic of a model that save_pretrained() converts: its number of "tensors" and, if known, the "recipes" for that.
 As a key of the topic `source`, it says that they have been applied."""
+AUTOEP: Final = "autoep"
+"""Key of the topic `source`: the blocks of experts that have the names which DeepSpeed's AutoEP gave them."""
 CONFIGS: Final = ("model_config", "adapter_config", "generation_config", ADAPTER, MISREAD, SAVED_NAMES)
 """The topics that describe the model. Every target stores them, and every command passes them on."""
 UNNAMED: Final = "$optimizer"
@@ -302,6 +304,24 @@ UNREAD: Final = "unread"
 UNREAD_OPTIMIZER: Final = "unrecognized optimizer states"
 UNREAD_VALUES: Final = "values that differ between ranks"
 """How the entries of that list begin that are about training state."""
+UNACCOUNTED: Final = "tensors that are not supported in this layout"
+"""How an entry begins that lists what the files contain, and the reader has neither converted nor named."""
+
+
+def with_unaccounted(checkpoint: Checkpoint, tensors: list[str]) -> Checkpoint:
+    """Return the checkpoint with these tensors listed as not read."""
+    if not tensors:
+        return checkpoint
+    source = checkpoint.topic("source")
+    unread = list(dict.fromkeys([*source.get(UNREAD, ()), f"{UNACCOUNTED}: {some(tensors)}"]))
+    return replace(checkpoint, metadata={**checkpoint.metadata, "source": {**source, UNREAD: unread}})
+
+
+def unaccounted(checkpoint: Checkpoint) -> list[str]:
+    """Return the descriptions that with_unaccounted() has added."""
+    unread = checkpoint.topic("source").get(UNREAD)
+    entries = [str(line).partition(": ") for line in unread] if isinstance(unread, list) else []
+    return [tensors for kind, _, tensors in entries if kind == UNACCOUNTED]
 
 
 def _parts(value: Any, *, deep: bool = True) -> Iterator[tuple[str, dict[str, Any]]]:

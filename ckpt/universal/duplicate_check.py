@@ -53,7 +53,7 @@ def _differing(checkpoint: Checkpoint) -> Iterator[tuple[TensorState, Slab]]:
     ):
         for (name, state), slabs in sorted(checkpoint.copies.items()):
             tensor = checkpoint.tensor(name, state)
-            if tensor.nbytes <= BLOCK_BYTES and all(slab.strides is None for slab in slabs):
+            if tensor.nbytes <= BLOCK_BYTES and all(slab.strides is None and slab.codec == "raw" for slab in slabs):
                 yield from ((tensor, slab) for slab in _differing_small(reference, files, tensor, slabs))
                 continue
             for box, group in groupby(sorted(slabs, key=_box), key=_box):

@@ -1,7 +1,8 @@
 """Read access to a checkpoint's files with a bounded number of open descriptors.
 
 A descriptor stays open for the next lease. The least recently used one is closed when the limit is reached, and all are
-closed when the `Files` object is garbage collected. A read returns the complete range or raises.
+closed when the `Files` object is garbage collected. None stays open once the process uses half of its own limit, so any
+number of checkpoints can be open. A read returns the complete range or raises.
 
 In Holdfast's own format, a symbolic link that leads out of the folder is rejected. In other formats links are followed,
 because Hugging Face's cache consists of them.
@@ -12,6 +13,7 @@ from __future__ import annotations
 import contextlib
 import mmap
 import os
+import resource
 import threading
 from collections import OrderedDict
 from collections.abc import Iterator, Mapping
@@ -57,6 +59,8 @@ class Files:
         self._links = links
         self._lock = threading.Lock()
         self._open: OrderedDict[str, _Open] = OrderedDict()
+        self._scarce = resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2
+        """A new descriptor gets the lowest free number, so from this number on, half of the process's are in use."""
 
     @contextlib.contextmanager
     def lease(self, path: str) -> Iterator[int]:
@@ -75,6 +79,8 @@ class Files:
         finally:
             with self._lock:
                 found.leases -= 1
+                if not found.leases and found.fd >= self._scarce and self._open.get(path) is found:
+                    os.close(self._open.pop(path).fd)
 
     def _fd(self, path: str) -> int:
         full = self.root / path

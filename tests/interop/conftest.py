@@ -48,6 +48,9 @@ class Lab:
     def deepspeed_cases(self, world: int, **options: Any) -> None:
         self._run("deepspeed_owner.py", world, options)
 
+    def deepspeed_layouts(self, world: int, **options: Any) -> None:
+        self._run("deepspeed_layouts.py", world, options)
+
     def autotp(self, world: int, **options: Any) -> dict[str, Any]:
         return self._run("autotp_run.py", world, {"tp": 2, "steps": 6, **options})
 

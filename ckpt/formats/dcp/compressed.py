@@ -65,4 +65,5 @@ def located(checkpoint: Checkpoint, compressed: Iterable[Span]) -> Checkpoint:
         return slab if place is None else replace(slab, span=place, codec="zstd-stream", skip=slab.span.offset)
 
     states = {key: replace(one, slabs=tuple(map(moved, one.slabs))) for key, one in checkpoint.states.items()}
-    return replace(checkpoint, states=states)
+    copies = {key: tuple(map(moved, slabs)) for key, slabs in checkpoint.copies.items()}
+    return replace(checkpoint, states=states, copies=copies)

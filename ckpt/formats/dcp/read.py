@@ -32,6 +32,7 @@ from ...universal.geometry import box_of, lengths_of, row_major
 from ...universal.hyperparameters import Small, numbers
 from ...universal.model import Box, BoxFilter, Checkpoint, Kept, Slab, Span
 from ..builder import CLIENT, Builder, small_in
+from ..ledger import explain_bytes
 from ..pickles.inert import Instance
 from ..torch_files.optimizer import GUESSED, owners_of
 from ..torch_files.read import Stored, inner_tensors, opened, read_region
@@ -101,6 +102,7 @@ def open(path: Path, wanted: BoxFilter | None = None) -> Checkpoint:
     # A rank that had nothing to save leaves an empty file.
     files = (file for name in subfolders or [""] for file in (path / name).glob("*.distcp") if file.is_file())
     found.builder.parsed += [str(file.relative_to(path)) for file in files if not file.stat().st_size]
+    _explain_items(plan)
     _read_values(found)
     _groups(found)
     _shapes(found, is_megatron)
@@ -131,6 +133,15 @@ def open(path: Path, wanted: BoxFilter | None = None) -> Checkpoint:
     for key, boxes in unopened.items():
         states[key] = replace(states[key], slabs=tuple(s for s in states[key].slabs if s.box not in boxes))
     return replace(checkpoint, states=states) if unopened else checkpoint
+
+
+def _explain_items(plan: DcpMetadata) -> None:
+    """Account for the archive of each chunk and value that the metadata lists. Each gets a meaning in keys.py."""
+    listed = {(name, offsets) for name, (_, _, chunks) in plan.tensors.items() for offsets, _ in chunks}
+    values = set(plan.values)
+    for key, place in plan.places.items():
+        if key in listed or key[0] in values:
+            explain_bytes(place.file, place.offset, place.stop)
 
 
 # ---- classification that needs the values -----------------------------------------------------------------------

@@ -5,7 +5,8 @@
 
 Weights are stored in one file per expert, under the model's names. Optimizer states are stored in each rank's
 partition, under local names. In DeepSpeed's order, rank r has expert-parallel rank r % ep and shares its experts with
-ranks r + ep, r + 2 ep, and so on.
+ranks r + ep, r + 2 ep, and so on. With use_data_before_expert_parallelism, consecutive ranks share them instead.
+autoep.py describes the other kind of experts.
 
 Invariant: each expert parameter comes from exactly one expert-parallel rank.
 """
@@ -13,83 +14,94 @@ Invariant: each expert parameter comes from exactly one expert-parallel rank.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from ...universal.errors import CorruptError
+from ...universal.errors import UnsupportedError
+from ...universal.geometry import full_box
 from ..builder import Builder
-from ..torch_files.read import Stored, is_counts, read_torch
-from .files import DeepSpeedFiles, check_layers
-from .modules import Shapes, shapes_of
+from ..torch_files.read import Stored, is_counts
+from .autoep import Stacked, stacks_of
+from .files import GATHER, RANKS_MAX, DeepSpeedFiles, check_layers
+from .layers import tensors_in_file
+from .modules import Shapes, add_value, buffers_of, shapes_of
 from .zero import Rename
 
 LOCAL: Final = re.compile(r"(.*deepspeed_moe\.experts\.deepspeed_experts)\.(\d+)\.(.+)")
 
+DATA_FIRST: Final = "use_data_before_expert_parallelism"
+
 
 @dataclass(frozen=True, slots=True)
 class Experts:
-    """The number of experts per rank and in total for each expert layer, keyed by the layer's name prefix."""
+    """The experts of one model-parallel rank."""
 
-    local: Mapping[str, int]
+    model: Mapping[str, Any]
+    weights: Mapping[str, Stored]
     total: Mapping[str, int]
+    """The number of experts in each of DeepSpeed's own expert layers, by its name prefix, in the model's order."""
 
     @classmethod
-    def of(cls, models: Iterable[Mapping[str, Any]], files: DeepSpeedFiles) -> Experts:
-        """Derive the counts from parameter names and num_experts. Raises IncompleteError for missing expert files."""
-        local: dict[str, int] = {}
-        counts: list[int] = []
-        for model in models:
-            for group in shapes_of(model, ""):
-                for name in group:
-                    if match := LOCAL.fullmatch(name):
-                        local[match[1]] = max(local.get(match[1], 0), int(match[2]) + 1)
-            listed = model.get("num_experts") or ()
-            counts = [*counts, *listed] if isinstance(listed, (list, tuple)) else counts
-        if not local:
-            return cls({}, {})
-        # Only the order links counts to layers, so the counts are unambiguous only if they are all equal.
-        if not is_counts(tuple(counts)) or len(set(counts)) != 1 or len(counts) not in (1, len(local)):
-            raise CorruptError(
-                "cannot determine the number of experts in each layer", layers=sorted(local), counts=counts
-            )
-        total = dict.fromkeys(local, counts[0])
-        for prefix, count in local.items():
-            if total[prefix] % count:
-                raise CorruptError(
-                    "the experts do not divide evenly over the ranks", name=prefix, total=total, local=count
-                )
-        check_layers(files, set(), dict(enumerate(counts)))
-        return cls(local, total)
+    def of(cls, root: Path, files: DeepSpeedFiles, model: Mapping[str, Any], mp: int) -> Experts:
+        """List the experts' files. Raises IncompleteError if one is missing."""
+        counts = model.get("num_experts")
+        if isinstance(counts, list) and is_counts(tuple(counts)):
+            check_layers(files, set(), {(layer, mp): min(count, RANKS_MAX) for layer, count in enumerate(counts)})
+        weights: dict[str, Stored] = {}
+        for (_, _, rank), file in sorted(files.experts.items()):
+            weights |= tensors_in_file(root, file) if rank == mp else {}
+        return cls(model, weights, _counted(weights))
 
-    def parts(self, shapes: Shapes, dp: int) -> list[tuple[range, Rename]]:
-        """Return, for a group, each set of data-parallel ranks that shares its parameters, with a renaming function."""
-        prefixes = {match[1] for match in map(LOCAL.fullmatch, shapes) if match}
-        if not prefixes:
-            return [(range(dp), str)]
-        sizes = {self.total[prefix] // self.local[prefix] for prefix in prefixes}
-        if len(sizes) != 1 or not all(LOCAL.fullmatch(name) for name in shapes) or dp % (ep := sizes.pop()):
-            raise CorruptError("one group has experts with different expert-parallel sizes", names=sorted(prefixes))
-        return [(range(rank, dp, ep), self.rename(rank)) for rank in range(ep)]
+    def parts(self, builder: Builder, shapes: Shapes, dp: int, sharing: int) -> Iterator[tuple[Builder, range, Rename]]:
+        """Yield each set of data-parallel ranks that shares a group's parameters, with its builder and its names.
 
-    def rename(self, rank: int) -> Rename:
-        """Return a function that maps this expert-parallel rank's local names to the model's names."""
+        `sharing` is the size of such a set, or 0 if the files do not record it.
+        """
+        stacks = stacks_of(self.model)
+        local = _counted(shapes)
+        sizes = {stacks[name]["ep_size"] for name in shapes if name in stacks}
+        sizes |= {dp // sharing if sharing else self.total[prefix] // count for prefix, count in local.items()}
+        ep = max(sizes, default=1)
+        is_pure = all(map(LOCAL.fullmatch, shapes)) or shapes.keys() <= stacks.keys()
+        if len(sizes) > 1 or dp % ep or (ep > 1 and not is_pure):
+            message = "an optimizer group that mixes expert-parallel sizes is not supported"
+            raise UnsupportedError(message, names=list(shapes)[:8], next=GATHER)
+        is_data_first = (self.model.get("ds_config") or {}).get(DATA_FIRST)
+        for rank in range(ep):
+            ranks = range(rank * dp // ep, (rank + 1) * dp // ep) if is_data_first else range(rank, dp, ep)
+            if local:
+                yield builder, ranks, partial(self._renamed, rank=rank, ep=ep)
+            else:
+                yield Stacked.of(builder, rank, ep) if ep > 1 else builder, ranks, str
 
-        def renamed(name: str) -> str:
-            match = LOCAL.fullmatch(name)
-            if match is None:
-                return name
-            return f"{match[1]}.{int(match[2]) + rank * self.local[match[1]]}.{match[3]}"
+    def _renamed(self, name: str, *, rank: int, ep: int) -> str:
+        match = LOCAL.fullmatch(name)
+        return f"{match[1]}.{int(match[2]) + rank * self.total[match[1]] // ep}.{match[3]}" if match else name
 
-        return renamed
+    def add_weights(self, builder: Builder) -> None:
+        """Add each expert's weights. Call it after adding the master copies, which show what is trained."""
+        stacks = stacks_of(self.model)
+        buffers = buffers_of(self.model, "")
+        lists_trained = bool(shapes_of(self.model, ""))
+        for name, tensor in self.weights.items():
+            stack, _, row = name.rpartition(".")
+            is_trained = (stack if stack in stacks else name, "fp32") in builder.facts or not lists_trained
+            if stack in stacks and row.isdigit():
+                rows = replace(tensor, shape=(1, *tensor.shape), strides=(0, *tensor.strides))
+                slab = rows.slab(((int(row), int(row) + 1), *full_box(tensor.shape)))
+                shape = (stacks[stack]["num_experts"], *tensor.shape)
+                builder.add(stack, "weight", tensor.dtype, shape, slab, role="param" if is_trained else "frozen")
+            elif match := LOCAL.fullmatch(name):
+                is_buffer = f"{match[1]}.0.{match[3]}" in buffers
+                add_value(builder, name, tensor, is_buffer=is_buffer, is_trained=is_trained)
 
-    def add_weights(self, builder: Builder, root: Path, files: DeepSpeedFiles) -> None:
-        """Add each expert's weights from its file."""
-        for file in files.experts.values():
-            tensors = read_torch(root, file)
-            if not isinstance(tensors, dict):
-                raise CorruptError("the expert file does not contain a dictionary", file=file)
-            for name, tensor in tensors.items():
-                if isinstance(tensor, Stored):
-                    builder.add_tensor(str(name), "weight", tensor)
+
+def _counted(names: Iterable[str]) -> dict[str, int]:
+    """Return the number of experts that the names show for each layer."""
+    found: dict[str, int] = {}
+    for match in filter(None, map(LOCAL.fullmatch, names)):
+        found[match[1]] = max(found.get(match[1], 0), int(match[2]) + 1)
+    return found

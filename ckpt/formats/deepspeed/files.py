@@ -30,6 +30,8 @@ LAYER: Final = r"layer_(\d+)(?:-model_(\d+))?-model_states\.pt"
 EXPERT: Final = r"(?:layer_(\d+)_)?expert_(\d+)_mp_rank_(\d+)_model_states\.pt"
 EXPERT_OPTIM: Final = r"expp_rank_(\d+)_mp_rank_(\d+)_optim_states\.pt"
 RANKS_MAX: Final = 1 << 20
+GATHER: Final = "load it with DeepSpeed, and save the model's gathered state dict"
+"""Advice for a layout that is not supported."""
 
 
 @dataclass(slots=True)
@@ -129,20 +131,20 @@ def grid(have: set[tuple[int, int]], ranks: list[tuple[int, int]]) -> str:
     return "\n".join(lines)
 
 
-def check_layers(files: DeepSpeedFiles, layers: set[int], experts: dict[int, int], tp: int = 0) -> None:
+def check_layers(files: DeepSpeedFiles, layers: set[int], experts: dict[tuple[int, int], int], tp: int = 0) -> None:
     """Raise IncompleteError unless every pipeline layer and expert that the parameters refer to has its file.
 
     Layer files are checked for tensor-parallel rank `tp`.
+    `experts` has the count for each (layer, model-parallel rank).
     """
     have = {layer for layer, rank in files.layers if rank == tp}
     rank = f"-model_{tp:02d}" if files.layers_tp > 1 else ""
     missing = [f"layer_{layer:02d}{rank}-model_states.pt" for layer in sorted(layers - have)]
-    have_experts = {(layer, expert) for layer, expert, _ in files.experts}
-    for layer, count in sorted(experts.items()):
+    for (layer, mp), count in sorted(experts.items()):
         missing += [
-            f"layer_{layer}_expert_{expert}_mp_rank_00_model_states.pt"
+            f"layer_{layer}_expert_{expert}_mp_rank_{mp:02d}_model_states.pt"
             for expert in range(count)
-            if (layer, expert) not in have_experts
+            if (layer, expert, mp) not in files.experts
         ]
     if missing:
         raise IncompleteError(f"{len(missing)} files are missing", missing=missing[:8])

@@ -17,14 +17,15 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from ...dtypes import ITEM_BYTES
-from ...universal.errors import UsageError
+from ...universal.accounting import AUTOEP
+from ...universal.errors import UnsupportedError, UsageError
 from ...universal.geometry import share
 from ...universal.model import Checkpoint, ParamGroup
 from ...universal.read import Reader
-from ..streams import stream, value_of, zeros
+from ..streams import parameters, stream, value_of, zeros
 from ..torch_files.state_dict import hyper_of
 from ..torch_files.write import Bytes, Tensor
-from .experts import LOCAL
+from .experts import DATA_FIRST, LOCAL
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,15 +119,16 @@ class TargetWorld:
         source = checkpoint.metadata.get("source") or {}
         stages = tuple(frozenset(names) for names in source.get("stages") or ())
         names = [name for group in checkpoint.groups for name in group.params]
-        experts: dict[str, dict[int, list[str]]] = {}
-        for name in names:
+        experts: dict[str, dict[int, list[str]]] = {prefix: {} for prefix in source.get("expert_layers", ())}
+        for name in dict.fromkeys([*names, *parameters(checkpoint)]):
             if match := LOCAL.fullmatch(name):
                 experts.setdefault(match[1], {}).setdefault(int(match[2]), []).append(name)
-        experts = {prefix: dict(sorted(found.items())) for prefix, found in experts.items()}
+        experts = {prefix: dict(sorted(found.items())) for prefix, found in experts.items() if found}
         counts = {len(found) for found in experts.values()}
         ep = ep or (_source_ep(checkpoint) if dp % max(_source_ep(checkpoint), 1) == 0 else 1)
         if experts and (dp % ep or any(count % ep for count in counts)):
             raise UsageError("ep must divide both dp and the number of experts", ep=ep, dp=dp, experts=sorted(counts))
+        _refuse_unwritable(source, has_experts=bool(experts), shares_experts=1 < ep < dp)
         sizes = {name: value_of(checkpoint, name).elements for name in names}
         layers = dict(source.get("layers") or {})
         if stages and not layers:
@@ -185,6 +187,19 @@ class TargetWorld:
                     now, reached = [], 0
             if now:
                 yield index, now
+
+
+def _refuse_unwritable(source: Mapping[str, Any], *, has_experts: bool, shares_experts: bool) -> None:
+    """Refuse the layouts that can be read, but whose job would not load the files that write.py produces."""
+    layouts = {
+        "AutoEP": source.get(AUTOEP),
+        "experts in several pipeline stages": has_experts and source.get("stages"),
+        "pipeline stages with different optimizer groups": source.get("own_groups"),
+        DATA_FIRST: shares_experts and (source.get("config") or {}).get(DATA_FIRST),
+    }
+    for layout in filter(layouts.get, layouts):
+        advice = "--to holdfast or --to fsdp2 keeps the optimizer's state, and `export` writes the weights"
+        raise UnsupportedError(f"writing DeepSpeed's files is not supported for {layout}", next=advice)
 
 
 def _source_ep(checkpoint: Checkpoint) -> int:

@@ -1,11 +1,6 @@
-"""Finds the model's tensors in DeepSpeed's files: a rank's module, pipeline layers, and frozen parameter slices.
+"""Finds the model's tensors in a rank's model_states file: its module, and its slices of frozen parameters.
 
-    mp_rank_00_model_states.pt   module {"embed.weight": ...}         uses the model's names
-    layer_03-model_states.pt     {"up.weight": ...}                   is "3.up.weight", or part of a tied module
-
-A tied pipeline module ("tied_modules.embed.weight") is stored in the file of each layer that uses it, under a name that
-does not identify the module. It is recognized by its names and shapes. If those are ambiguous, its weight is omitted;
-its fp32 master copy is still available. Only names and locations are read, never tensor data.
+Only names and locations are read, never tensor data.
 
 Invariant: roles (param, frozen, buffer) come from the files and are never guessed from a name.
 """
@@ -13,15 +8,16 @@ Invariant: roles (param, frozen, buffer) come from the files and are never guess
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
-from pathlib import Path
+from collections.abc import Collection, Mapping
 from typing import Any, Final
 
 from ...universal.errors import CorruptError
-from ...universal.geometry import share
+from ...universal.geometry import full_box, share
 from ..builder import Builder
-from ..torch_files.read import Stored, is_counts, read_torch
-from .files import DeepSpeedFiles, check_layers
+from ..torch_files.optimizer import BUFFERS
+from ..torch_files.read import Stored, explain, is_counts
+from .autoep import router_aliases, stacks_of
+from .zero import explain_padding
 
 KNOWN: Final = frozenset(
     (
@@ -47,8 +43,10 @@ def job_of(model: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def shapes_of(model: Mapping[str, Any], file: str) -> list[dict[str, tuple[int, ...]]]:
-    """Return param_shapes: for each optimizer group, the shapes of its parameters in order."""
+    """Return param_shapes: for each optimizer group, the shapes of its parameters in order. ZeRO-0 has none."""
     groups = model.get("param_shapes")
+    if groups is None:
+        return []
     if isinstance(groups, dict):
         groups = [groups]
     if not isinstance(groups, (list, tuple)) or not all(isinstance(group, dict) for group in groups):
@@ -95,17 +93,75 @@ def add_module(builder: Builder, model: Mapping[str, Any], file: str, *, only_bu
     if not isinstance(module, dict):
         raise CorruptError("the module in the model_states file is not a dictionary", file=file)
     buffers = buffers_of(model, file)
-    frozen = set(frozen_shapes(model, file))
+    frozen = frozen_shapes(model, file).keys()
+    listed = {name for group in shapes_of(model, file) for name in group}
     # ZeRO-1 does not list frozen parameters, and ZeRO-0 lists no parameters at all.
-    trained = {n for group in shapes_of(model, file) for n in group} if model.get("param_shapes") else module.keys()
-    shared = shared_of(model, file)
-    for name, tensor in module.items():
-        if not isinstance(tensor, Stored) or name in shared or (only_buffers and name not in buffers):
+    trained = (listed or module.keys()) - frozen
+    tensors = {name: tensor for name, tensor in module.items() if isinstance(tensor, Stored)}
+    shared = _second_names(tensors, {*listed, *frozen, *buffers}) | router_aliases(model) | shared_of(model, file)
+    # With exclude_frozen_parameters, a tensor may be stored only under its second name.
+    shared = {alias: owner for alias, owner in shared.items() if owner in tensors}
+    for name, tensor in tensors.items():
+        if only_buffers and (shared.get(name, name) in listed or shared.get(name, name) in frozen):
+            explain(tensor)  # ZeRO-3's placeholder, or a parameter that happened to be gathered
+        elif name in shared:
             continue
-        if name in buffers:
+        elif not only_buffers:
+            add_value(builder, name, tensor, is_buffer=name in buffers, is_trained=name in trained)
+        elif name in buffers or tensor.elements:
             builder.add_tensor(name, "buffer", tensor, role="buffer")
-        else:
-            builder.add_tensor(name, "weight", tensor, role="param" if name in trained - frozen else "frozen")
+    builder.aliases.update(shared)
+    for alias in shared.keys() & tensors.keys():
+        builder.add_replica(shared[alias], tensors[alias])
+
+
+def add_value(builder: Builder, name: str, tensor: Stored, *, is_buffer: bool, is_trained: bool) -> None:
+    """Add one tensor of a state dict."""
+    if is_buffer:
+        builder.add_tensor(name, "buffer", tensor, role="buffer")
+    else:
+        builder.add_tensor(name, "weight", tensor, role="param" if is_trained else "frozen")
+
+
+def _second_names(tensors: Mapping[str, Stored], listed: Collection[str]) -> dict[str, str]:
+    """Find the ties that shared_params omits: all without ZeRO, and those of a module with two names in its parent."""
+    names: dict[Stored, list[str]] = {}
+    for name, tensor in tensors.items():
+        names.setdefault(tensor, []).append(name)
+    found = {}
+    for tensor, same in names.items():
+        owners = [name for name in same if name in listed] or (same[:1] if tensor.elements else [])
+        if len(owners) == 1:
+            found |= {name: owners[0] for name in same if name != owners[0]}
+    return found
+
+
+def add_module_replica(builder: Builder, model: Mapping[str, Any]) -> list[str]:
+    """Add the buffers of a further ZeRO-3 rank. Return the running statistics, which each rank has its own of."""
+    statistics = []
+    for name, tensor in model["module"].items():
+        if not (isinstance(tensor, Stored) and tensor.elements):
+            continue
+        owner = builder.aliases.get(name, name)
+        is_buffer = (owner, "buffer") in builder.facts
+        if is_buffer and name.rpartition(".")[2] in BUFFERS:
+            statistics.append(name)
+            explain(tensor)
+        elif is_buffer:
+            builder.add_replica(owner, tensor)
+        elif (owner, "fp32") in builder.facts or (owner, "weight") in builder.facts:
+            explain(tensor)  # a placeholder, as in add_module()
+    return statistics
+
+
+def add_frozen_replicas(builder: Builder, model: Mapping[str, Any]) -> None:
+    """Add the second copy that ZeRO-2 stores of each frozen parameter."""
+    for name, tensor in (model.get("frozen_param_fragments") or {}).items():
+        if layer := stacks_of(model).get(name):
+            rows = tensor.slab(((0, layer["num_local_experts"]), *full_box(tensor.shape[1:])))
+            builder.repeated.setdefault((name, "weight"), []).append(rows)
+        elif isinstance(tensor, Stored):
+            builder.add_replica(name, tensor)
 
 
 def add_frozen_slices(builder: Builder, model: Mapping[str, Any], rank: int, world: int, file: str) -> None:
@@ -117,48 +173,4 @@ def add_frozen_slices(builder: Builder, model: Mapping[str, Any], rank: int, wor
             raise CorruptError("the slice of a frozen parameter is missing", file=file, name=name)
         ((start, stop),) = share((math.prod(shape),), 0, rank, world)
         builder.add(name, "weight", tensor.dtype, shape, tensor.flat_slab(start, stop, 0), role="frozen")
-
-
-def add_layers(
-    builder: Builder, root: Path, files: DeepSpeedFiles, stages: Sequence[Sequence[Shapes]], tp: int = 0
-) -> dict[str, str]:
-    """Add the pipeline layers' weights: "up.weight" in layer_03 is "3.up.weight". Tied modules are matched by shape.
-
-    `stages` has the shapes on tensor-parallel rank `tp`, whose files are read. Returns the name prefix of each layer
-    that could be identified.
-    """
-    shapes = {name: shape for stage in stages for group in stage for name, shape in group.items()}
-    numbered = {int(name.split(".", 1)[0]) for name in shapes if name.split(".", 1)[0].isdigit()}
-    if not files.layers:
-        return {}
-    prefixes: dict[str, str] = {}
-    check_layers(files, numbered, {}, tp)
-    tied = _tied(shapes)
-    for (layer, _), file in sorted(item for item in files.layers.items() if item[0][1] == tp):
-        tensors = read_torch(root, file)
-        if not isinstance(tensors, dict):
-            raise CorruptError("the layer file does not contain a dictionary", file=file)
-        found = {str(name): tensor for name, tensor in tensors.items() if isinstance(tensor, Stored)}
-        prefix = f"{layer}." if layer in numbered or not found else _tied_prefix(found, tied)
-        if prefix is not None:
-            prefixes[str(layer)] = prefix
-            for name, tensor in found.items():
-                role = "param" if f"{prefix}{name}" in shapes else "frozen"
-                builder.add_tensor(f"{prefix}{name}", "weight", tensor, role=role)  # type: ignore[arg-type]
-    return prefixes
-
-
-def _tied(shapes: Shapes) -> dict[str, dict[str, tuple[int, ...]]]:
-    """Prefix "tied_modules.embed." -> local name -> shape."""
-    found: dict[str, dict[str, tuple[int, ...]]] = {}
-    for name, shape in shapes.items():
-        parts = name.split(".")
-        if parts[0] == "tied_modules" and len(parts) > 2:
-            found.setdefault(f"tied_modules.{parts[1]}.", {})[".".join(parts[2:])] = shape
-    return found
-
-
-def _tied_prefix(tensors: Mapping[str, Stored], tied: Mapping[str, Shapes]) -> str | None:
-    local = {name: tensor.shape for name, tensor in tensors.items()}
-    fits = [prefix for prefix, shapes in tied.items() if dict(shapes) == local]
-    return fits[0] if len(fits) == 1 else None
+        explain_padding(tensor, stop - start, -(-math.prod(shape) // world))

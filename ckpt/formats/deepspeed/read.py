@@ -14,21 +14,35 @@ universal_checkpoint_info describes (tp.py); without it, the checkpoint is rejec
 
 from __future__ import annotations
 
+import contextlib
 import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from ...universal.accounting import UNREAD, UNREAD_OPTIMIZER, UNREAD_VALUES, some
-from ...universal.errors import CorruptError, MappingError
+from ...universal.accounting import AUTOEP, UNREAD, UNREAD_OPTIMIZER, UNREAD_VALUES, some
+from ...universal.errors import CorruptError, IncompleteError, MappingError, UnsupportedError
 from ...universal.model import Checkpoint, Kept
 from ..builder import Builder
 from ..pickles.inert import Global, Instance
-from ..torch_files.read import plain, read_torch
+from ..torch_files.read import Stored, explain, plain, read_torch
+from .autoep import Stacked, stacks_of
 from .experts import Experts
-from .files import DeepSpeedFiles, check_grid, classify, folder_of, listed
-from .modules import add_frozen_slices, add_layers, add_module, job_of, shapes_of, shared_of
+from .files import GATHER, DeepSpeedFiles, check_grid, check_layers, classify, folder_of, listed
+from .layers import is_rounded_master, numbers_in, prefixes_of, shapes_from_slices, tensors_in_file
+from .modules import (
+    add_frozen_replicas,
+    add_frozen_slices,
+    add_module,
+    add_module_replica,
+    add_value,
+    buffers_of,
+    job_of,
+    shapes_of,
+    shared_of,
+)
 from .muon import has_whole_matrices
 from .tp_split import INFO, Split
 from .zero import ZeroPartition, original_order, partition, recomputed, scattered, sliced
@@ -66,6 +80,45 @@ class Opened:
     """Keys of the job's own values that differ between ranks."""
     odd: set[str] = field(default_factory=set)
     """Optimizer states that could not be interpreted."""
+    layer_files: dict[int, dict[int, dict[str, Stored]]] = field(default_factory=dict)
+    """The Layers of each tensor-parallel rank."""
+    expert_layers: list[str] = field(default_factory=list)
+    has_own_groups: bool = False
+    """Whether the stages of a pipeline have different optimizer groups."""
+    notes: list[str] = field(default_factory=list)
+
+    def trained(self, tp: int) -> dict[str, tuple[int, ...]]:
+        """Return the shapes of a tensor-parallel rank's trainable parameters, in all stages."""
+        models = (model for mp, model in self.models.items() if mp % self.tp == tp)
+        return {name: shape for model in models for group in shapes_of(model, "") for name, shape in group.items()}
+
+    @property
+    def buffers(self) -> set[str]:
+        return {name for model in self.models.values() for name in buffers_of(model, "")}
+
+    def _layer_shapes(self, tp: int) -> dict[str, tuple[int, ...]]:
+        layers = self.layer_files.get(tp, {})
+        prefixes = prefixes_of(layers, self.trained(tp), lambda name, tensor: False)
+        shapes = {prefixes[n] + name: tensor.shape for n, layer in layers.items() for name, tensor in layer.items()}
+        return {name: shapes[name] for name in sorted(shapes.keys() - self.buffers)}
+
+    def _read_layers(self) -> None:
+        """List the layer files, and restore the param_shapes that a bf16 pipeline without ZeRO omits."""
+        for (number, tp), file in sorted(self.files.layers.items()):
+            self.layer_files.setdefault(tp, {})[number] = tensors_in_file(self.root, file)
+        for mp, model in self.models.items():
+            if model.get("module") is None and self.files.layers:
+                listed = [name for group in shapes_of(model, "") for name in group]
+                check_layers(self.files, numbers_in(listed), {}, mp % self.tp)
+        if not self.files.optim or self.files.experts or any(shapes_of(m, "") for m in self.models.values()):
+            return
+        with contextlib.suppress(UnsupportedError):  # The optimizers are then kept as values.
+            self.models = {mp: {**model, "param_shapes": self._sliced_shapes(mp)} for mp, model in self.models.items()}
+
+    def _sliced_shapes(self, mp: int) -> list[dict[str, tuple[int, ...]]]:
+        ranks = [_inner(self, dp, mp)["param_slice_mappings"] for dp in range(self.dp)]
+        layers = self.layer_files.get(mp % self.tp, {})
+        return [shapes_from_slices(group, layers, self.files.optim[0, mp]) for group in zip(*ranks, strict=True)]
 
     @property
     def stages(self) -> list[list[str]]:
@@ -86,12 +139,13 @@ class Opened:
             raise CorruptError(
                 "the number of ranks does not match the recorded parallel sizes", ranks=self.mp, tp=self.tp, pp=pp
             )
+        self._read_layers()
         self.builders = [self.builder] * self.mp
         if self.mp > 1:
             from .tp import Sharded, splits_of  # imported lazily, because this case is rare
 
             if self.tp > 1:
-                self.splits, self.kept = splits_of(self.main, self.models, self.tp)
+                self.splits, self.kept = splits_of(self.main, self.models, [*map(self._layer_shapes, range(self.tp))])
             tied = [frozenset(names) for names in self.earlier()]
             self.builders = [
                 Sharded.of(self.builder, mp % self.tp, self.splits, tied[mp // self.tp]) for mp in range(self.mp)
@@ -125,7 +179,10 @@ class Opened:
     def compare(self, model: Mapping[str, Any]) -> None:
         """Record which of the job's own values differ on another rank."""
         one, other = job_of(self.main), job_of(model)
-        self.differing |= {key for key in one.keys() | other.keys() if plain(one.get(key)) != plain(other.get(key))}
+        keys = (one.keys() | other.keys()) - {"optimizer"}
+        self.differing |= {key for key in keys if plain(one.get(key)) != plain(other.get(key))}
+        if model is not self.main:
+            explain([model.get("lr_scheduler"), *(other.get(key) for key in keys & one.keys())])
 
     def read(self, file: str) -> Mapping[str, Any]:
         value = read_torch(self.root, file, names=NAMES)
@@ -151,6 +208,7 @@ def open(path: Path) -> Checkpoint:
     opened = Opened(root, files, read_torch(root, first, names=NAMES))
     if not isinstance(opened.main, dict) or "module" not in opened.main:
         raise CorruptError("not a model_states file of DeepSpeed", file=first)
+    _refuse_unsupported(root, opened.main)
     stage = 3 if files.model3 else 1 if files.optim else 0
     mp = int(opened.main.get("mp_world_size") or 1)
     check_grid(files, dp=int(opened.main.get("dp_world_size") or 1), mp=mp, stage=stage)
@@ -158,18 +216,21 @@ def open(path: Path) -> Checkpoint:
         file = files.model3[0, rank] if stage == 3 else files.model[rank]
         opened.models[rank] = opened.main if file == first else opened.read(file)
         same_save(opened.main, opened.models[rank], file)
-    if stage == 0 and opened.mp > 1:
-        raise MappingError("a model-parallel checkpoint without optimizer files is not supported", ranks=opened.mp)
     opened.create_builders()
     if stage == 3:
-        found = _zero3(opened)
-    elif stage:
-        found = _zero12(opened)
-    else:
-        from .zero0 import zero0  # imported lazily, because this case is rare
+        return finished(opened, _zero3(opened))
+    if stage and any(shapes_of(model, first) for model in opened.models.values()):
+        return finished(opened, _zero12(opened))
+    return finished(opened, _without_zero(opened))
 
-        found = OptimizerFacts(0, optimizer=zero0(opened.builder, opened.root, opened.main, first, opened.odd))
-    return finished(opened, found)
+
+def _refuse_unsupported(root: Path, main: Mapping[str, Any]) -> None:
+    """These layouts would otherwise look as if they lacked files or elements."""
+    zero = (main.get("ds_config") or {}).get("zero_optimization")
+    if (root / "offloaded_tensors").is_dir():
+        raise UnsupportedError("states offloaded to NVMe are not supported", found="offloaded_tensors/", next=GATHER)
+    if isinstance(zero, dict) and 0 < zero.get("mics_shard_size", 0) < main["dp_world_size"]:
+        raise UnsupportedError("MiCS is not supported", mics_shard_size=zero["mics_shard_size"], next=GATHER)
 
 
 def same_save(one: Mapping[str, Any], other: Mapping[str, Any], file: str) -> None:
@@ -189,6 +250,34 @@ class OptimizerFacts:
     optimizer: Kept = "exact"
     scaler: Any = None
     extra: dict[str, Any] = field(default_factory=dict)
+    values: dict[str, Any] | None = None
+    """What replaces the entry "optimizer" among the job's own values."""
+
+
+def _without_zero(opened: Opened) -> OptimizerFacts:
+    """Read ZeRO-0. Its optimizers number their states, which can be matched only if one file has everything."""
+    files = opened.files
+    if opened.mp == 1 and not (files.layers or files.experts or files.optim or opened.main.get("num_experts")):
+        from .zero0 import zero0  # imported lazily, because this case is rare
+
+        if zero0(opened.builder, opened.root, opened.main, files.model[0], opened.odd) == "absent":
+            return OptimizerFacts(0, "absent")
+        more = {key: value for key, value in opened.main["optimizer"].items() if key not in ("fp32_groups", STATE)}
+        return OptimizerFacts(0, values={"optimizer": more} if more else {})
+    if not files.layers and opened.main["module"] is None:
+        raise IncompleteError("the pipeline has no layer files", missing="layer_NN-model_states.pt")
+    for mp, model in opened.models.items():
+        add_module(opened.builders[mp], model, files.model[mp])
+        Experts.of(opened.root, files, model, mp).add_weights(opened.builders[mp])
+        add_frozen_replicas(opened.builders[mp], model)
+    opened.layers = layers_of(opened)
+    saved = {files.model[mp]: model.get("optimizer") for mp, model in opened.models.items()}
+    saved |= {file: opened.read(file).get("optimizer") for file in files.expert_optim.values()}
+    saved |= {file: opened.read(file).get(STATE) for file in files.optim.values()}
+    optimizers = {file.removesuffix(".pt"): state for file, state in saved.items() if state}
+    if optimizers:
+        opened.notes.append("without ZeRO, the optimizers' states have no parameter names; kept as values")
+    return OptimizerFacts(0, "absent", values={"optimizer": optimizers} if optimizers else {})
 
 
 def _inner(opened: Opened, dp: int, mp: int) -> Mapping[str, Any]:
@@ -196,37 +285,66 @@ def _inner(opened: Opened, dp: int, mp: int) -> Mapping[str, Any]:
     inner = opened.read(file).get(STATE)
     if not isinstance(inner, dict):
         raise CorruptError("the optim_states file has no optimizer state", file=file)
+    base = inner.get("base_optimizer_state") or inner.get(STATE)
+    explain([inner.get("overflow"), base.get("param_groups") if isinstance(base, dict) else None])  # as on rank 0
     return inner
 
 
 def _zero12(opened: Opened) -> OptimizerFacts:
     """Read ZeRO-1 or 2. Each model-parallel rank has its own groups, joined across its data-parallel ranks."""
     files = opened.files
-    experts = Experts.of(opened.models.values(), files)
     found = OptimizerFacts(1)
     for mp in range(opened.mp):
         builder = opened.builders[mp]
         shapes = shapes_of(opened.models[mp], files.model[mp])
         add_module(builder, opened.models[mp], files.model[mp])
+        experts = Experts.of(opened.root, files, opened.models[mp], mp)
         inners = [_inner(opened, dp, mp) for dp in range(opened.dp)]
         names = [files.optim[dp, mp] for dp in range(opened.dp)]
         if mp == 0:
             extra = {"clip_grad": plain(inners[0].get("clip_grad")), "overflow": plain(inners[0].get("overflow"))}
             found = OptimizerFacts(stage_of(inners[0]), scaler=plain(inners[0].get("loss_scaler")), extra=extra)
         for index, group in enumerate(shapes):
-            _group12(opened, builder, experts, inners, names, index, group)
+            hyper, members = _group12(opened, builder, experts, inners, names, index, group)
+            _add_group(opened, index, hyper, members, is_first_stage=mp < opened.tp)
+        opened.has_own_groups |= len(shapes) != len(shapes_of(opened.models[0], ""))
+        experts.add_weights(builder)
+        opened.expert_layers += experts.total
+        add_frozen_replicas(builder, opened.models[mp])
+        if "param_slice_mappings" in (opened.models[mp].get("optimizer") or ()):
+            explain(opened.models[mp]["optimizer"])  # A bf16 pipeline without ZeRO saves its first partition twice.
+            found.values = {}
     opened.layers = layers_of(opened)
-    experts.add_weights(opened.builder, opened.root, files)
     return found
+
+
+def _add_group(opened: Opened, index: int, hyper: Mapping[str, Any], names: list[str], *, is_first_stage: bool) -> None:
+    """Add a stage's part of a group. A later stage's group with other settings becomes a group of its own."""
+    builder = opened.builder
+
+    def settings(group: Mapping[str, Any]) -> dict[str, Any]:
+        return {key: value for key, value in group.items() if key != "params" and not isinstance(value, Stored)}
+
+    if not is_first_stage:
+        if index in builder.hyper and settings(builder.hyper[index][0]) != settings(hyper):
+            index = len(builder.hyper)
+            opened.has_own_groups = True
+        names = [name for name in names if not any(name in members for members in builder.members.values())]
+    builder.group(index, hyper, names)
 
 
 def layers_of(opened: Opened) -> dict[str, str]:
-    """Add the weights of all pipeline layers for each tensor-parallel rank. Return each layer's name prefix."""
-    found: dict[str, str] = {}
-    for tp in range(opened.tp):
-        stages = [shapes_of(model, "") for mp, model in opened.models.items() if mp % opened.tp == tp]
-        found.update(add_layers(opened.builders[tp], opened.root, opened.files, stages, tp))
-    return found
+    """Add the weights of all pipeline layers, after their master copies. Return each layer's name prefix."""
+    prefixes: dict[int, str] = {}
+    buffers = opened.buffers
+    for tp, layers in opened.layer_files.items():
+        trained = opened.trained(tp)
+        prefixes = prefixes_of(layers, trained, partial(is_rounded_master, opened.builder, opened.root))
+        tensors = [(prefixes[n] + name, tensor) for n, layer in layers.items() for name, tensor in layer.items()]
+        for name, tensor in tensors:
+            is_trained = name in trained or not trained
+            add_value(opened.builders[tp], name, tensor, is_buffer=name in buffers, is_trained=is_trained)
+    return {str(number): prefix for number, prefix in prefixes.items()}
 
 
 def stage_of(inner: Mapping[str, Any]) -> int:
@@ -246,15 +364,18 @@ def _group12(
     files: list[str],
     index: int,
     shapes: Mapping[str, tuple[int, ...]],
-) -> None:
-    """Add one group across all data-parallel ranks. An expert group has one part per expert-parallel rank."""
+) -> tuple[Mapping[str, Any], list[str]]:
+    """Add one group's states from all data-parallel ranks. Return its hyperparameters and its parameters."""
     everywhere: list[str] = []
     shuffled, aligned = _layout(opened.main, inners[0], index)
     base = inners[0].get("base_optimizer_state")
     hyper = base["param_groups"][index] if isinstance(base, dict) else {}
     muon = has_whole_matrices(hyper, opened.main.get("ds_config"))
     elements = sum(map(math.prod, shapes.values()))
-    for ranks, rename in experts.parts(shapes, opened.dp):
+    counts = inners[0].get("partition_count")
+    sharing = counts[index] if isinstance(counts, list) else 0
+    gaps = sum(inners[0]["param_alignment_paddings"][index]) if aligned else 0
+    for target, ranks, rename in experts.parts(builder, shapes, opened.dp, sharing):
         size = -(-elements // (2 * len(ranks))) * 2
         parts = [_partition(opened.root, inners[rank], index, files[rank], size=size, muon=muon) for rank in ranks]
         opened.odd.update(*(part.odd for part in parts))
@@ -262,14 +383,17 @@ def _group12(
         mapped = all(isinstance(mapping, (list, tuple)) and index < len(mapping) for mapping in mappings)
         if mapped and (aligned or not shuffled):
             pairs = [(p, m[index]) for p, m in zip(parts, mappings, strict=True) if m is not None]
-            sliced(builder, shapes, pairs, rename)
+            sliced(target, shapes, pairs, rename)
         else:
-            recomputed(builder, shapes, parts, rename)
+            recomputed(target, shapes, parts, rename)
         for part in parts:
             part.check_momentum(complete=True)
+        if sum(part.fp32.elements for part in parts) < elements + gaps + 2 * len(ranks):
+            # All else is padding, or the rest of a matrix whose momentum two ranks have.
+            explain([(part.fp32, part.states, part.momentum) for part in parts])
         names = original_order(list(shapes), len(parts)) if shuffled else list(shapes)
         everywhere += [rename(name) for name in names]
-    builder.group(index, hyper, everywhere)
+    return hyper, everywhere
 
 
 def _layout(main: Mapping[str, Any], inner: Mapping[str, Any], index: int) -> tuple[bool, bool]:
@@ -302,16 +426,14 @@ def _partition(root: Path, inner: Mapping[str, Any], index: int, file: str, *, s
 def _zero3(opened: Opened) -> OptimizerFacts:
     """Read ZeRO-3. Every rank has a slice of every parameter, including frozen ones, and a full copy of each buffer."""
     if opened.mp != opened.tp:
-        raise MappingError("ZeRO-3 with a pipeline is not supported", ranks=opened.mp, tp=opened.tp)
+        raise MappingError("ZeRO-3 with a pipeline is not supported", ranks=opened.mp, tp=opened.tp, next=GATHER)
     found = OptimizerFacts(3)
     for mp, builder in enumerate(opened.builders):
-        first = opened.files.model3[0, mp]
         for rank in range(opened.dp):
             inner = _rank3(opened, builder, rank, mp)
             if rank == mp == 0:
                 found.scaler = plain(inner.get("loss_scaler"))
                 found.extra = {"overflow": plain(inner.get("overflow"))}
-        add_module(builder, opened.models[mp], first, only_buffers=True)
     return found
 
 
@@ -344,11 +466,28 @@ def _rank3(opened: Opened, builder: Builder, rank: int, mp: int) -> Mapping[str,
     ]
     opened.odd.update(*(part.odd for part in parts))
     position = (0, 0)
+    stacks = stacks_of(model)
     for owner, group in zip(owners, shapes, strict=True):
-        position = scattered(builder, group, rank, opened.dp, parts, position)
+        if layer := next((stacks[name] for name in group if name in stacks), None):
+            if "ep_rank" not in layer or group.keys() - stacks.keys():
+                raise UnsupportedError("this partition of AutoEP's experts is not supported", file=file, next=GATHER)
+            place = layer["expert_data_parallel_rank"], layer["expert_data_parallel_world_size"]
+            stacked = Stacked.of(builder, layer["ep_rank"], layer["ep_size"])
+            position = scattered(stacked, group, *place, parts, position)
+        else:
+            position = scattered(builder, group, rank, opened.dp, parts, position)
         if rank == 0:
             builder.group(owner, base["param_groups"][owner], list(group))
+    add_buffers3(opened, model, rank, mp)
     return inner
+
+
+def add_buffers3(opened: Opened, model: Mapping[str, Any], rank: int, mp: int) -> None:
+    """Add the buffers of ZeRO-3's first rank, or another rank's replicas of them."""
+    if rank == 0:
+        add_module(opened.builders[mp], model, opened.files.model3[0, mp], only_buffers=True)
+    elif (statistics := add_module_replica(opened.builders[mp], model)) and (rank, mp) == (1, 0):
+        opened.notes.append(f"running statistics are those of rank 0: {some(statistics)}")
 
 
 def _owners(groups: Any, shapes: int, file: str) -> list[int]:
@@ -368,24 +507,34 @@ def finished(opened: Opened, found: OptimizerFacts, form: str = "") -> Checkpoin
     """Add the metadata and aliases, and build the checkpoint."""
     main, builder = opened.main, opened.builder
     client = job_of(main)
-    if found.stage == 0 and found.optimizer != "absent":  # its states and master copies have already been added
-        more = {key: value for key, value in client.pop("optimizer").items() if key not in ("fp32_groups", STATE)}
-        client.update({"optimizer": more} if more else {})
+    if found.values is not None:
+        client = {key: value for key, value in client.items() if key != "optimizer"} | found.values
     scheduler = main.get("lr_scheduler")
     saved = {name for name, _ in builder.facts}
     for model in opened.models.values():
-        # With exclude_frozen_parameters, the files list ties between parameters that they do not contain.
-        builder.aliases.update({alias: owner for alias, owner in shared_of(model, "").items() if owner in saved})
+        builder.aliases.update(shared_of(model, ""))
         opened.compare(model)
+    # With exclude_frozen_parameters, the files list ties between parameters that they do not contain.
+    builder.aliases = {alias: owner for alias, owner in builder.aliases.items() if owner in saved}
     differing = sorted(opened.differing - {INFO})
     unread = [f"{UNREAD_VALUES}: {some(differing)}"] if differing else []
     unread += [f"{UNREAD_OPTIMIZER}: {some(sorted(opened.odd))}"] if opened.odd else []
     mesh = {"dp": opened.dp, "pp": opened.mp // opened.tp, "tp": opened.tp}
     trainer = {key: plain(main.get(key)) for key in ("global_steps", "global_samples", "skipped_steps")}
+    optional = {
+        UNREAD: unread,
+        "kept": opened.kept,
+        "notes": opened.notes,
+        "expert_layers": opened.expert_layers,
+        "own_groups": opened.has_own_groups,
+        AUTOEP: sorted(
+            {name.rpartition("experts.")[0] for model in opened.models.values() for name in stacks_of(model)}
+        ),
+    }
     metadata = {
         "trainer": trainer,
         "client": builder.split_client(client),
-        "scheduler": plain(scheduler),
+        "scheduler": builder.split_client(scheduler, "scheduler"),
         "scaler": {"state": found.scaler, **found.extra},
         "source": {
             "framework": "deepspeed",
@@ -395,10 +544,9 @@ def finished(opened: Opened, found: OptimizerFacts, form: str = "") -> Checkpoin
             "stage": found.stage,
             "config": plain(main.get("ds_config")),
             "layers": opened.layers,
-            "stages": [list(flat) for flat in opened.stages] if main.get("module") is None else [],
+            "stages": [list(flat) for flat in opened.stages] if main.get("module") is None or mesh["pp"] > 1 else [],
             "num_experts": plain(main.get("num_experts")),
-            **({UNREAD: unread} if unread else {}),
-            **({"kept": opened.kept} if opened.kept else {}),
+            **{key: value for key, value in optional.items() if value},
         },
     }
     completeness: dict[str, Kept] = {

@@ -9,7 +9,7 @@ however the reads are divided; a slab stays within the saved tensor.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from typing import Any
 
@@ -24,7 +24,8 @@ from ..builder import Builder
 from ..torch_files.objects import from_json
 from ..torch_files.read import Stored
 from .experts import LOCAL
-from .modules import buffers_of, frozen_shapes, shapes_of, shared_of
+from .files import GATHER
+from .modules import Shapes, buffers_of, frozen_shapes, shapes_of, shared_of
 from .tp_rules import Rules
 from .tp_split import INFO, PlacedBox, Shape, Split, within
 
@@ -70,6 +71,14 @@ class Sharded(Builder):
         for piece in repeats:
             self.repeated.setdefault((name, state), []).extend(_moved(slab, shape, piece))
 
+    def add_replica(self, name: str, tensor: Stored) -> None:
+        """Like Builder.add_replica, for this rank's shard."""
+        split = self.splits.get(name)
+        if split is None:
+            Builder.add_replica(self, name, tensor)
+        elif tensor.shape == split.locals[self.rank] and (facts := self.facts.get((name, "weight"))):
+            self.add_tensor(name, "weight", tensor, role=facts[2])
+
 
 def _moved(slab: Slab, shape: Shape, piece: PlacedBox) -> Iterable[Slab]:
     """Yield the overlap of a shard's slab with `piece`, as slabs of the complete tensor."""
@@ -82,8 +91,14 @@ def _moved(slab: Slab, shape: Shape, piece: PlacedBox) -> Iterable[Slab]:
         yield Stored(slab.span.file, offset, slab.dtype, lengths_of(shared.local), tile.strides).slab(shared.full)
 
 
-def splits_of(main: Mapping[str, Any], models: Mapping[int, Any], tp: int) -> tuple[dict[str, Split], dict[str, str]]:
-    """Return each parameter's split over `tp` ranks, and Rules.kept. `models` has each model-parallel rank's states."""
+def splits_of(
+    main: Mapping[str, Any], models: Mapping[int, Any], layers: Sequence[Shapes]
+) -> tuple[dict[str, Split], dict[str, str]]:
+    """Return each parameter's split over the tensor-parallel ranks, and Rules.kept.
+
+    `models` has each model-parallel rank's states, and `layers` each tensor-parallel rank's parameters in layer files.
+    """
+    tp = len(layers)
     info = main.get(INFO)
     if not isinstance(info, Mapping) or not info:
         raise MappingError(
@@ -93,10 +108,10 @@ def splits_of(main: Mapping[str, Any], models: Mapping[int, Any], tp: int) -> tu
         )
     parts: dict[str, dict[int, Shape]] = {}
     for mp, model in models.items():
-        for name, shape in _shapes(model):
+        for name, shape in (*layers[mp % tp].items(), *_shapes(model)):
             parts.setdefault(name, {})[mp % tp] = shape
     if info.get("expert_parameter_patterns") or any(map(LOCAL.fullmatch, parts)):
-        raise MappingError("experts with tensor parallelism are not supported", tp=tp)
+        raise MappingError("experts with tensor parallelism are not supported", tp=tp, next=GATHER)
     rules = Rules(info)
     missing = next((name for name, found in parts.items() if len(found) != tp), None)
     if missing is not None:

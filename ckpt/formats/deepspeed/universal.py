@@ -20,10 +20,10 @@ from typing import Any, Final
 from ...universal.errors import CorruptError, IncompleteError, MappingError
 from ...universal.model import Checkpoint, safe_path
 from ..builder import Builder
-from ..torch_files.read import Stored, number, plain, read_torch
+from ..torch_files.read import Stored, explain, number, plain, read_torch
 from .files import classify, folder_of, listed
-from .modules import add_frozen_slices, add_module, shapes_of
-from .read import NAMES, STATE, Opened, OptimizerFacts, finished, layers_of
+from .modules import add_frozen_replicas, add_frozen_slices, add_module, add_module_replica, shapes_of
+from .read import NAMES, STATE, Opened, OptimizerFacts, add_buffers3, finished, layers_of
 
 ZERO: Final = "zero"
 LATEST: Final = "latest_universal"
@@ -53,14 +53,31 @@ def open(path: Path) -> Checkpoint:
     for rank in range(opened.mp):
         opened.models[rank] = main if models[rank] == first else opened.read(models[rank])
     opened.create_builders()
-    for rank, model in opened.models.items():
-        add_module(opened.builders[rank], model, models[rank], only_buffers=stage3)
-    if stage3:
-        for (rank, mp), file in sorted(files.model3.items()):
-            add_frozen_slices(opened.builders[mp], opened.read(file), rank, opened.dp, file)
-    opened.layers = layers_of(opened)
+    for rank, model in () if stage3 else opened.models.items():
+        add_module(opened.builders[rank], model, models[rank])
+        add_frozen_replicas(opened.builders[rank], model)
     found = _states(opened, read_torch(root, f"{ZERO}/{GLOBAL_STATE}", names=NAMES))
+    for (rank, mp), file in sorted(files.model3.items()):
+        model = opened.read(file)
+        if stage3:
+            add_frozen_slices(opened.builders[mp], model, rank, opened.dp, file)
+            add_buffers3(opened, model, rank, mp)
+            opened.compare(model)
+        else:  # A folder for all stages has the same model in both forms.
+            add_module_replica(opened.builders[mp], model)
+            explain([model.get(key) for key in main if key != "module"])
+    opened.layers = layers_of(opened)
+    _untrained(opened)
     return finished(opened, found, "deepspeed:universal")
+
+
+def _untrained(opened: Opened) -> None:
+    """Account for the folders of buffers and frozen parameters, which repeat the model files' values in float32."""
+    for (name, _), (_, _, role) in opened.builder.facts.items():
+        path = f"{ZERO}/{name}/fp32.pt"
+        if role in ("buffer", "frozen") and safe_path(path) and (opened.root / path).is_file():
+            value = read_torch(opened.root, path, names=NAMES)
+            explain(value.get("param") if isinstance(value, dict) else value)
 
 
 def _states(opened: Opened, optimizer: Any) -> OptimizerFacts:
@@ -80,6 +97,10 @@ def _states(opened: Opened, optimizer: Any) -> OptimizerFacts:
     missing = [name for name in merged if not (opened.root / ZERO / name / "fp32.pt").is_file()]
     if missing:
         raise IncompleteError(f"{len(missing)} of {len(merged)} parameters are missing", missing=missing[:8])
+    # ds_to_universal leaves the first ZeRO-3 rank's partition here, beside the complete states that it has made of it.
+    explain(
+        [optimizer.get("fp32_flat_groups"), optimizer.get("overflow"), inner.get("state"), inner.get("param_groups")]
+    )
     shared = _shared_steps(opened.root, inner)
     steps: dict[str, float | None] = {}
     for index, names in (optimizer.get(SUB_GROUPS) or {}).items():
@@ -126,7 +147,11 @@ def _parameter(builder: Builder, root: Path, name: str, shape: tuple[int, ...], 
         if not isinstance(tensor, Stored):
             raise CorruptError("a state file contains no tensor", file=path)
         if isinstance(value, dict) and value.get("is_expert_param"):
-            raise MappingError("AutoEP experts stored in one tensor are not supported", file=path)
+            raise MappingError(
+                "AutoEP experts stored in one tensor are not supported",
+                file=path,
+                next="convert the checkpoint that ds_to_universal was given",
+            )
         if tensor.shape not in (shape, (math.prod(shape),)) or not tensor.contiguous:
             raise MappingError(
                 "a state's shape differs from its parameter's", file=path, shape=shape, found=tensor.shape

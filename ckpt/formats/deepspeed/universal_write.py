@@ -82,7 +82,7 @@ def write(reader: Reader, target: Path, *, variant: str = "", tag: str = "", dis
     names = [name for group in checkpoint.groups for name in group.params]
     if not names:
         raise UsageError("the source has no optimizer groups, so DeepSpeed would have nothing to resume")
-    if any(LOCAL.fullmatch(name) for name in names):
+    if any(LOCAL.fullmatch(name) for name, _ in checkpoint.states):
         raise UsageError("DeepSpeed's universal loader does not support experts: write native files (deepspeed:zero2)")
     if any(not safe_path(name) or "/" in name for name in names):
         raise UsageError("a parameter's name is not a valid folder name")

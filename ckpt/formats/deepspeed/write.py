@@ -101,7 +101,7 @@ def write(
     config = (source.get("config") or {}).get("zero_optimization") or {}
     sub_group = sub_group or int(config.get("sub_group_size") or SUB_GROUP)
     stage = int(variant.removeprefix("zero"))
-    if stage == 3 and any(LOCAL.fullmatch(name) for group in checkpoint.groups for name in group.params):
+    if stage == 3 and any(LOCAL.fullmatch(name) for name, _ in checkpoint.states):
         raise UsageError("DeepSpeed does not load experts under ZeRO-3: choose zero1 or zero2")
     dp, tp = dp or int(mesh.get("dp") or 1), tp or int(mesh.get("tp") or 1)
     parts = parts_of(reader, tp)
@@ -237,7 +237,9 @@ def write_models12(job: DeepSpeedTarget) -> None:
     layout = job.layout
     common = common_of(job)
     module = None if layout.pp > 1 or layout.layers else module_of(job)
-    frozen = Ordered({name: module[name] for name in common["frozen_param_shapes"]}) if module else None
+    frozen = None
+    if module and module.keys() >= common["frozen_param_shapes"].keys():  # or every rank would load rank 0's experts
+        frozen = Ordered({name: module[name] for name in common["frozen_param_shapes"]})
     for stage in range(layout.pp):
         local = [layout.local(group, stage, 0) for group in layout.groups]
         value = {

@@ -27,10 +27,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
+from ...dtypes import ITEM_BYTES
 from ...universal.errors import CorruptError, MappingError
 from ..builder import Builder
+from ..ledger import explain_bytes
 from ..pickles.inert import Instance
-from ..torch_files.read import Stored, is_counts, number
+from ..torch_files.read import Stored, explain, is_counts, number
 from .muon import MOMENTUM
 
 FP32: Final = "fp32"
@@ -77,7 +79,14 @@ def partition(
             found[str(name)] = value
         elif value is not None:
             odd.append(str(name))
+            explain(value)
     return ZeroPartition(file, fp32, found, number(root, step), tuple(odd), momentum)
+
+
+def explain_padding(tensor: Stored, start: int, stop: int) -> None:
+    """Account for elements [start, stop) of a flat tensor as padding."""
+    item = ITEM_BYTES[tensor.dtype]
+    explain_bytes(tensor.file, tensor.offset + start * item, tensor.offset + min(stop, tensor.elements) * item)
 
 
 def fragment(value: Any, file: str) -> tuple[int, int]:
@@ -182,5 +191,7 @@ def scattered(
             )
         start = min(rank * share, elements)
         add(builder, parts[index], name, shape, start, min(share, elements - start), at)
+        for tensor in (parts[index].fp32, *parts[index].states.values()) if elements - start < share else ():
+            explain_padding(tensor, at + elements - start, at + share)
         at += share
     return index, at

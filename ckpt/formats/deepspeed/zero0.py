@@ -25,7 +25,7 @@ from ...universal.errors import CorruptError
 from ...universal.files import Files
 from ...universal.model import Kept
 from ..builder import Builder
-from ..torch_files.read import Stored, number
+from ..torch_files.read import Stored, explain, number
 from .modules import add_module
 
 PIECE_ELEMENTS: Final = 1 << 20
@@ -39,7 +39,7 @@ def zero0(builder: Builder, root: Path, model: Mapping[str, Any], file: str, odd
         raise CorruptError("the model_states file has no module", file=file)
     add_module(builder, model, file)
     masters = _masters(model.get("optimizer"))
-    names = _names(root, model, masters) if masters else None
+    names = _names(root, model, masters, builder.aliases) if masters else None
     if names is None:
         return "absent"
     inner = model["optimizer"]["optimizer_state_dict"]
@@ -52,6 +52,7 @@ def zero0(builder: Builder, root: Path, model: Mapping[str, Any], file: str, odd
                 builder.add_tensor(name, str(state), tensor, role="optim")
             elif tensor is not None:
                 odd.add(str(state))
+                explain(tensor)
     for group, hyper in enumerate(inner["param_groups"]):
         members = [name for (owner, _, _), name in zip(masters, names, strict=True) if owner == group]
         builder.group(group, hyper, members)
@@ -79,12 +80,13 @@ def _masters(optimizer: Any) -> Numbered:
     return found
 
 
-def _names(root: Path, model: Mapping[str, Any], masters: Numbered) -> list[str] | None:
+def _names(root: Path, model: Mapping[str, Any], masters: Numbered, aliases: Mapping[str, str]) -> list[str] | None:
     """Return the parameter whose weight matches each master copy, or None if one has no match."""
+    others = {*aliases, *(model.get("buffer_names") or ())}
     with contextlib.closing(Files(root, links=True)) as files:
         weights: dict[tuple[Any, ...], list[str]] = {}
         for name, tensor in model["module"].items():
-            if isinstance(tensor, Stored) and tensor.contiguous and name not in (model.get("buffer_names") or ()):
+            if isinstance(tensor, Stored) and tensor.contiguous and name not in others:
                 key = (tensor.dtype, tensor.shape, _digest(files, tensor, tensor.dtype))
                 weights.setdefault(key, []).append(name)
         dtypes = {dtype for dtype, _, _ in weights}

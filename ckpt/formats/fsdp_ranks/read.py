@@ -24,9 +24,9 @@ from ..deepspeed.files import listed
 from ..frameworks.optimizers import OptimizerCollector
 from ..frameworks.parameter_order import by_position
 from ..torch_files.optimizer import BUFFERS, is_optimizer_state
-from ..torch_files.read import Stored, is_shard, number, read_torch
+from ..torch_files.read import Stored, explain, is_shard, number, read_torch
 from ..torch_files.state_dict import add_model
-from .shards import join_shards, mesh_of
+from .shards import explain_meshes, join_shards, mesh_of, replicated
 
 FORMAT: Final = "fsdp-ranks"
 FILE: Final = "{}_world_size_{}_rank_{}.pt"
@@ -58,6 +58,7 @@ def open(path: Path) -> Checkpoint:
             optimizers.add(_optimizer(path, states), "the optimizer")
         except MappingError as error:
             unread.append(f"{UNREAD_OPTIMIZER}: {error.message}")
+            explain(states)
     buffers = [name for name, state in builder.facts if state == "buffer" and (name, state) not in builder.repeated]
     notes = optimizers.notes + [f"running statistics are those of rank 0: {some(buffers)}"] * bool(buffers)
     source = {"framework": FORMAT, "version": "", "mesh": {"dp": worlds[0]}, "notes": notes}
@@ -65,6 +66,7 @@ def open(path: Path) -> Checkpoint:
     metadata[FRAMEWORK] = {"name": FORMAT, "optimizers": optimizers.entries, **_mesh_facts(models[0])}
     if extras and extras[0].get(SCHEDULER):
         metadata["scheduler"] = builder.split_client(extras[0][SCHEDULER], "scheduler", tuples=True)
+    explain([extra.get(SCHEDULER) for extra in extras[1:]])  # every rank has the same schedule
     own = [{key: value for key, value in extra.items() if key != SCHEDULER} for extra in extras]
     metadata["client"] = builder.split_client({**optimizers.rest, **({EXTRA: own} if any(own) else {})}, tuples=True)
     for name in [name for name in (MODEL_CONFIG, COMPANIONS + MODEL_CONFIG) if (path / name).is_file()][:1]:
@@ -97,6 +99,7 @@ def _add_model(builder: Builder, models: Sequence[dict[str, Any]]) -> list[str]:
     first = models[0]
     sharded = {name: join_shards(name, [model[name] for model in models]) for name in first if is_shard(first[name])}
     whole = {name: value for name, value in first.items() if isinstance(value, Stored)}
+    explain_meshes(model[name] for model in models for name in sharded)
     add_model(builder, sharded or whole)
     for name, tensor in whole.items():
         copies = [model[name] for model in models[1:]]
@@ -104,9 +107,12 @@ def _add_model(builder: Builder, models: Sequence[dict[str, Any]]) -> list[str]:
             raise MappingError("the ranks have different parts of a tensor, but not their positions", name=name)
         if sharded:
             builder.add_tensor(name, "buffer", tensor, role="buffer")
-        if name.rpartition(".")[2] not in BUFFERS and name not in builder.aliases:
+        if name.rpartition(".")[2] in BUFFERS:
+            explain(copies)  # open() names them
+        elif name not in builder.aliases:
             builder.repeated[name, "buffer" if sharded else "weight"] = [copy.slab() for copy in copies]
     others = [str(name) for name in first if name not in sharded and name not in whole]
+    explain([model.get(name) for model in models for name in others if not isinstance(model.get(name), dict)])
     return [f"entries of the model that are not plain tensors: {some(others)}"] if others else []
 
 
@@ -122,7 +128,11 @@ def _optimizer(root: Path, ranks: Sequence[dict[str, Any]]) -> dict[str, Any]:
                 raise MappingError("their shards have no recorded positions, as with FSDP1")
             if key == "step" and len({number(root, value) for value in values}) > 1:
                 raise CorruptError("one parameter has two step counts: the files come from different saves")
-            joined.setdefault(index, {})[key] = join_shards(f"{key} {index}", values) if is_shard(first) else first
+            joined.setdefault(index, {})[key] = (
+                join_shards(f"{key} {index}", values) if is_shard(first) else replicated(values)
+            )
+    explain_meshes(value for rank in ranks for state in rank["state"].values() for value in state.values())
+    explain([rank["param_groups"] for rank in ranks[1:]])
     return {**ranks[0], "state": joined}
 
 

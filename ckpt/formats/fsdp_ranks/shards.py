@@ -7,7 +7,7 @@ order of the files. Its stored shape must be the one that follows from them.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -15,7 +15,7 @@ from ...universal.errors import CorruptError, IncompleteError, MappingError
 from ...universal.geometry import lengths_of, row_major, share
 from ...universal.model import Box, Slab
 from ..pickles.inert import Instance
-from ..torch_files.read import Stored, is_counts, is_shard, subclass_of
+from ..torch_files.read import Stored, explain, is_counts, is_shard, subclass_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,6 +23,7 @@ class Joined(Stored):
     """A tensor in several files. `file` and `offset` are those of its first shard, which identify a tied tensor."""
 
     shards: tuple[Slab, ...] = ()
+    """A box that occurs again is a replica."""
 
     def slabs(self) -> tuple[Slab, ...]:
         """See Stored."""
@@ -38,13 +39,20 @@ def join_shards(name: str, values: Sequence[Any]) -> Stored:
     for local, box in pieces:
         if local.shape != lengths_of(box) and (local.elements or math.prod(lengths_of(box))):
             raise CorruptError("a shard's shape does not follow from its placement", name=name, file=local.file)
-    slabs = {box: local.slab(box) for local, box in reversed(pieces) if local.elements}
-    if sum(slab.elements for slab in slabs.values()) < math.prod(shape):
+    if sum({box: local.elements for local, box in pieces}.values()) < math.prod(shape):
         raise IncompleteError("the ranks' shards do not cover a tensor", name=name)
     first = next((local for local, _ in pieces if local.elements), pieces[0][0])
-    if not shape:
+    shards = tuple(local.slab(box) for local, box in pieces if local.elements)
+    return Joined(first.file, first.offset, first.dtype, shape, row_major(shape), shards=shards)
+
+
+def replicated(values: Sequence[Any]) -> Any:
+    """Return rank 0's value. If it is a tensor, those of the other ranks are its replicas."""
+    first = values[0]
+    if not isinstance(first, Stored):
         return first
-    return Joined(first.file, first.offset, first.dtype, shape, row_major(shape), shards=(*reversed(slabs.values()),))
+    shards = tuple(value.slab() for value in values if (value.dtype, value.shape) == (first.dtype, first.shape))
+    return Joined(first.file, first.offset, first.dtype, first.shape, first.strides, shards=shards)
 
 
 def field_of(value: Instance, name: str, position: int) -> Any:
@@ -55,6 +63,11 @@ def field_of(value: Instance, name: str, position: int) -> Any:
 def mesh_of(value: Any) -> Instance | None:
     """Return the device mesh of a DTensor, or None for any other value."""
     return field_of(value.get("_spec"), "mesh", 0) if subclass_of(value) == "DTensor" else None
+
+
+def explain_meshes(values: Iterable[Any]) -> None:
+    """Account for the tensors in which the meshes of DTensors list their ranks."""
+    explain(set(map(mesh_of, values)))
 
 
 def _pieces(name: str, value: Instance) -> Iterator[tuple[Stored, Box]]:

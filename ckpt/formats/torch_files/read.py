@@ -25,7 +25,8 @@ from typing import Any, Final, NoReturn, cast
 from ...dtypes import FROM_TORCH, ITEM_BYTES
 from ...universal.disk import explained
 from ...universal.errors import CorruptError, UnsafeError, UnsupportedError
-from ...universal.model import ELEMENTS_MAX, Box, Slab, Span, check_dimensions
+from ...universal.model import ELEMENTS_MAX, Box, Flat, Slab, Span, check_dimensions
+from ..ledger import explain_bytes, record
 from ..pickles.inert import STANDARD, Data, Global, Instance, Make
 from ..pickles.unpickle import loads
 from .containers import Sequential, Zipped, is_sequence, refuse_other_formats
@@ -171,7 +172,9 @@ def read_torch(root: Path, file: str, *, names: frozenset[tuple[str, str]] = fro
         if is_sequence(fd):
             return _read_sequence(Sequential(fd, file), file, names)
         refuse_other_formats(fd, file)
-        return read_region(fd, file, names=names)
+        value, reader = _read_archive(Archive(fd, file, 0, None), file, names)
+    record(file, reader.tensor_bytes())
+    return value
 
 
 def _read_sequence(container: Sequential, file: str, names: frozenset[tuple[str, str]]) -> Any:
@@ -179,7 +182,10 @@ def _read_sequence(container: Sequential, file: str, names: frozenset[tuple[str,
     survey = _Reader(lambda key, nbytes: 0, file)
     survey.value(container.pickle, names)
     offsets = container.offsets(survey.sizes)
-    return _Reader(lambda key, nbytes: offsets[key], file).value(container.pickle, names)
+    reader = _Reader(lambda key, nbytes: offsets[key], file)
+    value = reader.value(container.pickle, names)
+    record(file, reader.tensor_bytes())
+    return value
 
 
 def read_region(
@@ -191,10 +197,36 @@ def read_region(
 ) -> Any:
     """Like read_torch(), for a region of an open file. `file` is the name used in Stored and in errors."""
     start, stop = region if region is not None else (0, None)
-    container = Zipped(Archive(fd, file, start, stop))
-    value = _Reader(container.locate, file).value(container.pickle, names)
+    return _read_archive(Archive(fd, file, start, stop), file, names)[0]
+
+
+def _read_archive(archive: Archive, file: str, names: frozenset[tuple[str, str]]) -> tuple[Any, _Reader]:
+    container = Zipped(archive)
+    reader = _Reader(container.locate, file)
+    value = reader.value(container.pickle, names)
     container.check_overlaps()
-    return value
+    return value, reader
+
+
+def every_tensor(value: Any, path: str = "") -> Iterator[tuple[str, Stored]]:
+    """Yield each tensor in a value with its path, including those inside objects, keys and sets."""
+    if isinstance(value, (Stored, Storage)):
+        yield path.removeprefix(".") or "a tensor", value if isinstance(value, Stored) else value.as_tensor()
+    elif isinstance(value, Instance):
+        for part in (value.args, value.state, value.items):
+            yield from every_tensor(part, path)
+    elif isinstance(value, (dict, list, tuple, set, frozenset)):
+        for key, item in value.items() if isinstance(value, dict) else enumerate(value):
+            if isinstance(key, Instance):
+                yield from every_tensor(key, path)
+            if not isinstance(item, (str, int, float)):
+                yield from every_tensor(item, f"{path}.{key}")
+
+
+def explain(value: Any) -> None:
+    """Record that the tensors in a value need no slab (see ledger.explain_bytes)."""
+    for _, tensor in every_tensor(value):
+        explain_bytes(tensor.file, tensor.offset, tensor.offset + tensor.nbytes)
 
 
 def is_torch(path: Path) -> bool:
@@ -222,6 +254,7 @@ class _Reader:
         self.sizes: dict[str, tuple[int, int]] = {}
         """The elements and bytes of each storage, as torch counts them."""
         self.storages: dict[str, Storage] = {}
+        self.tensors: list[Stored] = []
         # torch's tensor rebuild functions -> their replacements.
         self.rebuilds: dict[tuple[str, str], Make] = {
             ("torch._utils", "_rebuild_tensor"): self._tensor,
@@ -244,6 +277,11 @@ class _Reader:
         if is_unknown and any(isinstance(arg, Storage) for arg in value.args):
             raise CorruptError("a tensor is built by an unknown function", file=self.file, by=str(value.cls))
         return value
+
+    def tensor_bytes(self) -> list[Flat]:
+        """Return the byte range of each tensor, and of each storage that no plain tensor uses."""
+        bare = [self.storages[key].as_tensor() for key in self.storages.keys() - {t.key for t in self.tensors}]
+        return [(tensor.offset, tensor.offset + tensor.nbytes) for tensor in (*self.tensors, *bare)]
 
     def _persistent(self, pid: Any) -> Storage | Global:
         """Before torch 1.6, an id may also be a class with its source, or a storage that is a range of another."""
@@ -308,7 +346,8 @@ class _Reader:
             raise CorruptError("a tensor extends beyond its storage", file=self.file, storage=storage.key, shape=shape)
         if math.prod(shape) > ELEMENTS_MAX:  # expand() makes a valid tensor of any size
             raise UnsupportedError("a tensor exceeds Holdfast's limit", file=self.file, shape=shape, limit=ELEMENTS_MAX)
-        return Stored(self.file, storage.offset + start * item, dtype, shape, strides, storage.key)
+        self.tensors.append(Stored(self.file, storage.offset + start * item, dtype, shape, strides, storage.key))
+        return self.tensors[-1]
 
     def _first(self, args: tuple[Any, ...]) -> Any:
         if not args or not isinstance(args[0], (Stored, Instance)):
@@ -361,6 +400,7 @@ def number(root: Path, value: Any) -> int | float | None:
         form = {"F64": "<d", "F32": "<f", "F16": "<e", "I64": "<q", "I32": "<i"}.get(value.dtype)
         if form is None:
             return None
+        explain(value)
         with opened(root / value.file) as fd:
             return cast(float, struct.unpack(form, os.pread(fd, value.nbytes, value.offset))[0])
     return value if isinstance(value, (int, float)) and not isinstance(value, bool) else None
