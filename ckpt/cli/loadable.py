@@ -12,12 +12,13 @@ from typing import Any, Final
 
 from ..formats.configs import GENERATION_CONFIG, adapter_config, is_adapter, is_peft_model
 from ..formats.frameworks.adapters import AdapterView
-from ..universal.accounting import MISREAD, SAVED_NAMES
+from ..universal.accounting import AUTOEP, MISREAD, SAVED_NAMES
 from ..universal.declared_ties import architecture_of, lacks_tied_head
 from ..universal.errors import UsageError
 from ..universal.model import Checkpoint
 from ..universal.read import Reader
 from ..universal.saved_names.choice import as_saved
+from ..universal.saved_names.in_memory import as_state_dict, without_autoep
 from .console import Console
 
 _TIED_BY_LOADER: Final = ("holdfast", "hf", "peft", "trainer")
@@ -69,6 +70,28 @@ def as_folder(reader: Reader, kind: str, options: Mapping[str, Any], console: Co
         console.note(
             f"the checkpoint does not record {GENERATION_CONFIG} (stop tokens, sampling settings); "
             "copy it from the original model"
+        )
+    return reader
+
+
+def under_loaders_names(reader: Reader, kind: str, console: Console) -> Reader:
+    """Undo the renamings of AutoEP and of save_pretrained(), unless the target's loader does that itself."""
+    has_autoep = bool(reader.checkpoint.topic("source").get(AUTOEP))
+    if kind == "holdfast" or (has_autoep and kind.startswith("deepspeed")):
+        return reader
+    reader = without_autoep(reader)
+    if reader.checkpoint.topic("source").get(AUTOEP):
+        console.note(
+            "the experts and routers keep AutoEP's names, which transformers does not load; for Qwen3-MoE, Mixtral and "
+            "DeepSeek, put the model's config.json into the checkpoint's folder, and otherwise use --layout"
+        )
+    if kind in _TIED_BY_LOADER:
+        return reader
+    reader, is_known = as_state_dict(reader)
+    if not is_known:
+        console.note(
+            "the output keeps the names of save_pretrained(), which may differ from those of this model's "
+            "state_dict(); to get those, convert a folder of save_pretrained(save_original_format=False)"
         )
     return reader
 

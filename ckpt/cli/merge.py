@@ -218,6 +218,8 @@ def _notes(merged: Merged, weights: Sequence[float], arguments: argparse.Namespa
         yield "weights: " + ", ".join(f"{path} {w:.6g}" for path, w in zip(arguments.sources, weights, strict=True))
     if any(ONE_RANK in notes_of(checkpoint) for checkpoint in every):  # a merge drops its sources' notes
         yield ONE_RANK
+    if merged.lone.constants:
+        yield f"constant buffers that not all checkpoints store are left out: {some(sorted(merged.lone.constants))}"
     if note := lora_note(merged.checkpoint):
         yield note
     if arguments.moments == "average":

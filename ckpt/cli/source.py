@@ -14,7 +14,7 @@ from holdfast.proto.inputs.text import read_text
 from holdfast.proto.inputs.values import parse_path
 
 from ..remote.location import Location, Place
-from ..universal.accounting import CONFIGS, SAVED_NAMES, is_private, unaccounted, with_unaccounted
+from ..universal.accounting import AUTOEP, CONFIGS, SAVED_NAMES, is_private, unaccounted, with_unaccounted
 from ..universal.declared_ties import omitted_ties, with_declared_ties
 from ..universal.disk import explained, is_below, place_of
 from ..universal.errors import UsageError, ignoring_faults
@@ -170,16 +170,29 @@ def under_same_names(readers: list[Reader], arguments: argparse.Namespace, conso
     """Give checkpoints of one transformers model the same names and ties, unless --layout decides the names."""
     if arguments.layout or not any("model_config" in reader.checkpoint.metadata for reader in readers):
         return readers
-    from ..universal.saved_names.choice import aligned
+    from ..universal.saved_names.choice import aligned, shapes_of
+    from ..universal.saved_names.in_memory import as_state_dict, without_autoep
+    from ..universal.saved_names.releases import with_same_spelling, with_same_ties
 
-    renamed = aligned(readers)
+    if not all(reader.checkpoint.topic("source").get(AUTOEP) for reader in readers):
+        readers = list(map(without_autoep, readers))
+    renamed = with_same_spelling(aligned(readers))
     if renamed != readers:
         console.note("the checkpoints name the model's tensors differently, so the names of save_pretrained() are used")
+    if len({frozenset(shapes_of(reader.checkpoint)) for reader in renamed}) > 1:
+        renamed = max(renamed, [as_state_dict(reader)[0] for reader in readers], key=_agreement)
     every = [reader.checkpoint for reader in renamed]
     for index, checkpoint in enumerate(every):
         if omitted := omitted_ties(checkpoint, every):
             renamed[index] = View(replace(checkpoint, aliases={**checkpoint.aliases, **omitted}), [renamed[index]])
-    return renamed
+    return with_same_ties(renamed)
+
+
+def _agreement(readers: list[Reader]) -> tuple[int, int]:
+    """Some ties are known only under the names of state_dict()."""
+    from ..universal.saved_names.choice import common_elements
+
+    return common_elements(readers), sum(bool(reader.checkpoint.aliases) for reader in readers)
 
 
 def parameter_names(arguments: argparse.Namespace) -> list[str]:

@@ -45,7 +45,7 @@ from ..universal.tools.plan import Estimate, Wanted, check, estimate, still_quan
 from ..universal.view import View, blocks
 from ..universal.write.writer import Details, WriteOptions, Writer
 from .console import Console, duration, human
-from .loadable import as_folder, unnamed_ties
+from .loadable import as_folder, under_loaders_names, unnamed_ties
 from .second_copies import second_copies
 from .source import parameter_names
 from .url_target import scratch_of, stream_holdfast, writing
@@ -72,6 +72,8 @@ def run(reader: Reader, job: Transfer, arguments: argparse.Namespace, console: C
     """Write the target, or with --dry-run report what would be written. Return the exit code."""
     kind = job.spec.partition(":")[0].partition(",")[0]
     options = _writer_options(kind, job, arguments)
+    if not arguments.layout:
+        reader = under_loaders_names(reader, kind, console)
     if kind in ("hf", "peft"):
         reader = as_folder(reader, kind, options, console, rename=not arguments.layout)
     elif kind != HOLDFAST:

@@ -25,7 +25,7 @@ from ..universal.geometry import lengths_of, slab_tiles, validate
 from ..universal.hyperparameters import Small, spelt
 from ..universal.model import Checkpoint, Kept, ParamGroup, Role, Slab, TensorState
 from .pickles.inert import Instance
-from .torch_files.read import Storage, Stored, explain, opened, plain
+from .torch_files.read import Storage, Stored, every_tensor, explain, opened, plain
 
 CLIENT: Final = "$client/"
 """Name prefix for tensors that belong to no parameter, such as RNG state. The rest is their path in the metadata."""
@@ -52,6 +52,8 @@ class Builder:
     """Files that were read, whether or not they hold a tensor."""
     subclasses: list[str] = field(default_factory=list)
     """The tensors that were added as their inner tensors."""
+    notes: list[str] = field(default_factory=list)
+    """What the user should know about how the files were read."""
 
     def add(
         self, name: str, state: str, dtype: str, shape: tuple[int, ...], slab: Slab | None, *, role: Role = "param"
@@ -113,6 +115,9 @@ class Builder:
             value = value.as_tensor()
         if isinstance(value, Stored):
             return {"$tensor": self._opaque(CLIENT + path, value)}
+        if isinstance(value, (dict, set, frozenset)):
+            for place, tensor in every_tensor([key for key in value if not isinstance(key, str)], f"{path}.$key"):
+                self._opaque(CLIENT + place, tensor)
         if isinstance(value, dict):
             pairs = ((key if isinstance(key, str) else f"$key:{key!r}", item) for key, item in value.items())
             return {
@@ -149,10 +154,12 @@ class Builder:
             ParamGroup(i, self._hyper_of(root, index), tuple(self.members[index]))
             for i, index in enumerate(sorted(self.hyper))
         )
+        notes = list(self.notes)
         if self.subclasses:
-            note = f"tensor subclasses are read as their inner tensors, NAME.ATTRIBUTE: {some(self.subclasses)}"
+            notes.append(f"tensor subclasses are read as their inner tensors, NAME.ATTRIBUTE: {some(self.subclasses)}")
+        if notes:
             source = metadata.get("source", {})
-            metadata = {**metadata, "source": {**source, "notes": [*source.get("notes", ()), note]}}
+            metadata = {**metadata, "source": {**source, "notes": [*source.get("notes", ()), *notes]}}
         found = Checkpoint(
             root=root,
             format=form,

@@ -1,7 +1,7 @@
 """Finds the tensors in a source's files that its reader has not accounted for. Reads no tensor data.
 
 Each file is listed by its container alone: a pickle, a safetensors header, or DCP's sequence of archives. Every byte of
-every tensor must be in a slab, in a replica of one, or explained in the ledger. So a layout that a reader misunderstands
+every tensor must be in a slab, in a replica of one, or explained in the ledger. A layout that a reader misunderstands
 leaves tensors over, instead of becoming a smaller model. Files that are copied or left out are inventory.py's concern.
 """
 
@@ -18,7 +18,7 @@ from ..universal.errors import CheckpointError
 from ..universal.geometry import united
 from ..universal.model import Checkpoint, Flat
 from ..universal.safetensors_header import read_header
-from .ledger import Ledger
+from .ledger import Ledger, recording
 from .torch_files.read import every_tensor, read_torch
 
 _ALIGNMENT_BYTES: Final = 64
@@ -42,12 +42,8 @@ def accounted(checkpoint: Checkpoint, ledger: Ledger) -> Checkpoint:
 
 
 def _left_over(root: Path, file: str, used: list[Flat], ledger: Ledger) -> Iterator[str]:
-    if file in ledger.tensors and all(_covers(used, *tensor) for tensor in ledger.tensors[file]):
-        return
     if file in ledger.tensors or file.endswith(".pt"):
-        for name, tensor in every_tensor(read_torch(root, file)):
-            if not _covers(used, tensor.offset, tensor.offset + tensor.nbytes):
-                yield f"{name} {list(tensor.shape)}"
+        yield from _in_pickle(root, file, used, ledger)
     elif file.endswith(".safetensors"):
         for entry in read_header(root / file).entries:
             if not _covers(used, entry.offset, entry.offset + entry.nbytes):
@@ -58,6 +54,18 @@ def _left_over(root: Path, file: str, used: list[Flat], ledger: Ledger) -> Itera
             if start - reached >= _ALIGNMENT_BYTES:
                 yield f"bytes {reached}-{start}"
             reached = stop
+
+
+def _in_pickle(root: Path, file: str, used: list[Flat], ledger: Ledger) -> Iterator[str]:
+    """The file is parsed again only if the reader has not opened it, or to name what is left over."""
+    if file in ledger.tensors and all(_covers(used, *tensor) for tensor in ledger.tensors[file]):
+        return
+    with recording() as fresh:
+        tensors = every_tensor(read_torch(root, file))
+    names = {(t.offset, t.offset + t.nbytes): f"{name} {list(t.shape)}" for name, t in tensors}
+    for place in dict.fromkeys(fresh.tensors[file]):
+        if not _covers(used, *place):
+            yield names.get(place, "an attribute of another tensor")
 
 
 def _covers(ranges: Sequence[Flat], start: int, stop: int) -> bool:

@@ -28,7 +28,8 @@ from ..universal.accounting import CONFIGS, framework_parts, some, texts_of
 from ..universal.disk import Disk, explained
 from ..universal.dtype_conversion import FLOATS, float_dtype
 from ..universal.errors import CorruptError, IncompleteError, UsageError
-from ..universal.geometry import box_of, full_box, row_major
+from ..universal.export_dtypes import export_dtypes
+from ..universal.geometry import box_of, full_box
 from ..universal.jsonio import parse
 from ..universal.layout import binned
 from ..universal.model import Checkpoint, Slab, Span, TensorState, safe_path
@@ -48,8 +49,8 @@ from .configs import (
     read_json,
     with_dtype,
 )
+from .ledger import explain_bytes
 from .streams import copy_files, master_of, parameters, stream, value_of
-from .torch_files.read import Stored
 
 INDEX: Final = "model.safetensors.index.json"
 SINGLE: Final = "model.safetensors"
@@ -203,10 +204,11 @@ def _indexed(builder: Builder, root: Path, index: str = INDEX, prefix: str = "")
             if name not in entries:
                 raise IncompleteError("a tensor listed in the index is missing from its file", tensor=name, file=file)
             _add_entry(builder, file, replace(entries[name], name=prefix + name))
-    for file, header in headers.items():
-        for entry in (entry for entry in header.entries if found[entry.name] != file):
-            copy = Stored(file, entry.offset, entry.dtype, entry.shape, row_major(entry.shape))
-            builder.add_replica(prefix + entry.name, copy)
+        if overridden := [entry for entry in header.entries if found[entry.name] != file]:
+            names = some(entry.name for entry in overridden)
+            builder.notes.append(f"tensors in {file} are left out, because they are read from another shard: {names}")
+        for entry in overridden:
+            explain_bytes(file, entry.offset, entry.offset + entry.nbytes)
     return headers
 
 
@@ -265,7 +267,7 @@ def write(
 ) -> None:
     """Write a Hugging Face folder: model.safetensors, several files with an index, or a PEFT adapter.
 
-    `dtype` converts floating-point parameters, but not buffers; the CLI requires --allow-lossy if that loses precision.
+    `dtype` converts floating-point parameters (export_dtypes.py); the CLI requires --allow-lossy if that rounds them.
     With `masters`, the fp32 master copies are written as the weights.
     """
     if not parameters(reader.checkpoint):
@@ -284,7 +286,8 @@ def write_model(
     """
     checkpoint = reader.checkpoint
     tensors = [(master_of if masters else value_of)(checkpoint, name) for name in parameters(checkpoint)]
-    tensors = [replace(t, dtype=dtype) if dtype and t.role != "buffer" and t.dtype in FLOATS else t for t in tensors]
+    dtype_of = export_dtypes(checkpoint, dtype)
+    tensors = [replace(tensor, dtype=dtype_of(tensor)) for tensor in tensors]
     models = framework_parts(checkpoint, "models")
     further = [str(model["prefix"]) for model in models if model.get("prefix")]
 
@@ -354,8 +357,9 @@ def _write_submodel(
 
 
 def _config_for(config: Any, tensors: list[TensorState], asked: str) -> Any:
-    """Return the model's config, with its dtype updated if all written weights have the same one."""
+    """Return the model's config, with its dtype updated to the one that was `asked` for or that all weights have."""
     dtypes = {tensor.dtype for tensor in tensors if tensor.dtype in FLOATS and tensor.role != "buffer"}
+    dtypes = {asked} if asked in dtypes else dtypes
     quantized = "quantization_config" in _as_dict(config)
     if len(dtypes) != 1 or (quantized and not asked) or "_diffusers_version" in _as_dict(config):
         return config

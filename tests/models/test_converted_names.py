@@ -11,6 +11,8 @@ from transformers.models.auto import modeling_auto
 from holdfast import ConfigError
 from holdfast.ckpt.cli import main
 from holdfast.ckpt.universal.saved_names.conventions import CONVENTIONS
+from holdfast.ckpt.universal.saved_names.in_memory import FAMILIES, GENERATING_FAMILIES
+from holdfast.ckpt.universal.saved_names.library_tables import ALWAYS_FLOAT32, NEVER_FLOAT16
 
 from support.pretrained import assert_resumes, assert_same_files, assert_same_weights, randomized, save_as_job
 from support.small_configs import SMALL
@@ -72,3 +74,24 @@ def test_a_checkpoint_without_a_record_is_exported_as_transformers_saves_it(kind
     save_as_job(saved_model(kind, tmp_path / "saved"), tmp_path / "job.pt", without=["saved_names"])
     assert not main(["export", str(tmp_path / "job.pt"), str(tmp_path / "export"), "--no-sync"])
     assert_same_files(tmp_path / "export", tmp_path / "saved")
+
+
+@pytest.mark.parametrize("kind", sorted({*CONVERTED, *" ".join(FAMILIES | GENERATING_FAMILIES).split()}))
+def test_a_folder_gets_the_names_of_state_dict_or_a_warning(kind, tmp_path, capsys, record_property):
+    model = saved_model(kind, tmp_path / "saved")
+    options = ["--allow-lossy", "--no-sync"]
+    assert not main(["convert", str(tmp_path / "saved"), str(tmp_path / "model.pt"), "--to", "torch", *options])
+    if "keeps the names of save_pretrained()" in capsys.readouterr().err:
+        record_property("names not known", kind)
+        return
+    found = torch.load(tmp_path / "model.pt")["model"]
+    torch.testing.assert_close(dict(found), dict(model.state_dict()), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("kind", sorted({*" ".join([*ALWAYS_FLOAT32, *NEVER_FLOAT16]).split()}))
+def test_an_export_rounds_nothing_that_transformers_keeps_in_float32(kind, tmp_path):
+    factory = type(saved_model(kind, tmp_path / "saved"))
+    for dtype in ("bfloat16", "float16"):
+        options = ["--dtype", dtype, "--allow-lossy", "--no-sync"]
+        assert not main(["export", str(tmp_path / "saved"), str(tmp_path / dtype), *options])
+        assert_same_weights(*(factory.from_pretrained(tmp_path / name, dtype=dtype) for name in (dtype, "saved")))

@@ -16,6 +16,7 @@ Invariants: each key has exactly one meaning, and no two keys have the same one.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Final, Literal
@@ -25,6 +26,7 @@ from ..torch_files.optimizer import unwrapped
 from ..torch_files.read import plain
 
 ROOTS: Final = ("app", "model", "state_dict", "module", "model_state_dict")
+_MODEL_KEY: Final = r"model(_state|_state_dict|_sd|_weights)?|module|state_dict"
 OPTIMIZERS: Final = ("optim", "optimizer", "optimizer_state_dict", "optim_state_dict")
 MASTERS: Final = ("fp32_param", "fp32", "master", "param")
 WRAPPERS: Final = ("_orig_mod.", "_checkpoint_wrapped_module.", "_fsdp_wrapped_module.")
@@ -63,13 +65,44 @@ def classify_keys(paths: Mapping[str, Path], names: Iterable[str]) -> dict[str, 
     owned = {name: _owner(path, optimizers) for name, path in full.items()}
     rooted = any(path[0] in ROOTS and len(path) > 1 for path in full.values())
     flat = not rooted and any(len(path) == 1 and "." in str(path[0]) for path in full.values())
-    found = {name: _value(path, rooted, flat) for name, path in full.items() if owned[name] is None}
+    others = {name: path for name, path in full.items() if owned[name] is None}
+    found = {name: _value(path, rooted, flat) for name, path in others.items()}
+    states = (_optimizer(full[name][:at], full[name][at:], ()) for name, at in owned.items() if at is not None)
+    trained = {(m.owner, unwrapped(m.name, WRAPPERS)) for m in states if m and m.name and not m.name.isdigit()}
+    if root := _other_root(others.values(), found.values(), [name for _, name in trained]):
+        found = {name: _below(root, path) for name, path in others.items()}
     model = {meaning.name for meaning in found.values() if meaning.kind == "value"}
     for name, at in owned.items():
         if at is not None:
             found[name] = _optimizer(full[name][:at], full[name][at:], model) or client(name)
     known, meanings = names_in(model), unique({name: found[name] for name in full})
     return {key: replace(m, name=known(m.name)) if m.owner is not None else m for key, m in meanings.items()}
+
+
+def _other_root(paths: Collection[Path], meanings: Iterable[Meaning], trained: Collection[str]) -> Path:
+    """Return the path of the model's state dict if it is not at a conventional one, and otherwise ().
+
+    It is the dictionary that has all the parameters which the optimizers name. Without such names, or beside a copy of
+    the model, its key decides.
+    """
+    conventional = {unwrapped(meaning.name, WRAPPERS) for meaning in meanings if meaning.kind == "value"}
+    if conventional.intersection(trained) or len(set(trained)) < len(trained):
+        return ()
+    children: dict[Path, set[str]] = {}
+    for path in paths:
+        children.setdefault(path[:-1], set()).add(unwrapped(str(path[-1]), WRAPPERS))
+    roots = [root for root, names in children.items() if root and names.issuperset(trained)]
+    if not trained and sum(any("." in name for name in names) for names in children.values()) > 1:
+        return ()  # There may be several models, and nothing shows that only one matters.
+    if not trained or len(roots) > 1:
+        roots = [root for root in roots if re.fullmatch(_MODEL_KEY, str(root[-1]))]
+    return roots[0] if len(roots) == 1 and not set(roots[0]) <= set(ROOTS) else ()
+
+
+def _below(root: Path, path: Path) -> Meaning:
+    if path[: len(root)] != root:
+        return client(".".join(map(str, path)))
+    return Meaning("value", ".".join(map(str, path[len(root) :])))
 
 
 def unique(meanings: Mapping[str, Meaning]) -> dict[str, Meaning]:

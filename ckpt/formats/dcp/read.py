@@ -203,19 +203,23 @@ def _groups(found: DcpContents) -> None:
     odd = [key for key, meaning in found.meanings.items() if meaning.kind == "group" and key not in found.values]
     if odd:
         found.demote(odd, f"{odd[0]}: the hyper-parameter is stored in several chunks")
-    known = names_in({meaning.name for meaning in found.meanings.values() if meaning.kind == "value"})
+    model = {meaning.name for meaning in found.meanings.values() if meaning.kind == "value"}
+    known = names_in(model)
     trained: set[str] = set()
     for owner, groups in groups_of(found.meanings, found.values).items():
-        if not all(isinstance(name, str) for _, params in groups for name in params):
+        members = [name for _, params in groups for name in params]
+        names: dict[Any, str] | None = None
+        if not all(isinstance(name, str) for name in members):
             names = _numbered(found, owner, groups)
-            if names is None:
-                keys = [key for key, meaning in found.meanings.items() if meaning.owner == owner]
-                place = ".".join(map(str, owner)) or "state"
-                found.demote(keys, f"{place}: the optimizer's states cannot be matched to parameters reliably")
-                continue
-            groups = [(hyper, [names[number] for number in params]) for hyper, params in groups]
+        elif not model or model.issuperset(map(known, members)):
+            names = {name: name for name in members}
+        if names is None:
+            keys = [key for key, meaning in found.meanings.items() if meaning.owner == owner]
+            place = ".".join(map(str, owner)) or "state"
+            found.demote(keys, f"{place}: the optimizer's states cannot be matched to parameters reliably")
+            continue
         for hyper, params in groups:
-            own = [name for name in map(known, params) if name not in trained]
+            own = [name for name in (known(names[member]) for member in params) if name not in trained]
             found.builder.group(len(found.builder.hyper), hyper, own)
             trained.update(own)
     chunks = {key: len(chunks) for key, (_, _, chunks) in found.plan.tensors.items()}

@@ -85,7 +85,6 @@ class Opened:
     expert_layers: list[str] = field(default_factory=list)
     has_own_groups: bool = False
     """Whether the stages of a pipeline have different optimizer groups."""
-    notes: list[str] = field(default_factory=list)
 
     def trained(self, tp: int) -> dict[str, tuple[int, ...]]:
         """Return the shapes of a tensor-parallel rank's trainable parameters, in all stages."""
@@ -276,7 +275,7 @@ def _without_zero(opened: Opened) -> OptimizerFacts:
     saved |= {file: opened.read(file).get(STATE) for file in files.optim.values()}
     optimizers = {file.removesuffix(".pt"): state for file, state in saved.items() if state}
     if optimizers:
-        opened.notes.append("without ZeRO, the optimizers' states have no parameter names; kept as values")
+        opened.builder.notes.append("without ZeRO, the optimizers' states have no parameter names; kept as values")
     return OptimizerFacts(0, "absent", values={"optimizer": optimizers} if optimizers else {})
 
 
@@ -487,7 +486,7 @@ def add_buffers3(opened: Opened, model: Mapping[str, Any], rank: int, mp: int) -
     if rank == 0:
         add_module(opened.builders[mp], model, opened.files.model3[0, mp], only_buffers=True)
     elif (statistics := add_module_replica(opened.builders[mp], model)) and (rank, mp) == (1, 0):
-        opened.notes.append(f"running statistics are those of rank 0: {some(statistics)}")
+        opened.builder.notes.append(f"running statistics are those of rank 0: {some(statistics)}")
 
 
 def _owners(groups: Any, shapes: int, file: str) -> list[int]:
@@ -524,7 +523,6 @@ def finished(opened: Opened, found: OptimizerFacts, form: str = "") -> Checkpoin
     optional = {
         UNREAD: unread,
         "kept": opened.kept,
-        "notes": opened.notes,
         "expert_layers": opened.expert_layers,
         "own_groups": opened.has_own_groups,
         AUTOEP: sorted(

@@ -38,29 +38,29 @@ def aligned(readers: Sequence[Reader]) -> list[Reader]:
     best = list(readers)
     if len({bool(reader.checkpoint.topic(MISREAD)) for reader in readers}) > 1:
         views = [as_saved(reader) if reader.checkpoint.topic(MISREAD) else reader for reader in readers]
-        best = max(views, best, key=_common_elements)
-    elif len({frozenset(_shapes(reader.checkpoint).items()) for reader in readers}) > 1:
+        best = max(views, best, key=common_elements)
+    elif len({frozenset(shapes_of(reader.checkpoint).items()) for reader in readers}) > 1:
         for tables in _candidates([reader.checkpoint for reader in readers]):
             with contextlib.suppress(MappingError):
                 views = [
                     SavedNames(reader, table) if table else reader
                     for reader, table in zip(readers, tables, strict=True)
                 ]
-                best = max(best, views, key=_common_elements)
+                best = max(best, views, key=common_elements)
     return best
 
 
 def _recorded(checkpoint: Checkpoint) -> Table:
     """A job's own table is incomplete if the rank that made it had only a part of the model."""
     match checkpoint.topic(SAVED_NAMES):
-        case {"recipes": dict(table), "tensors": int(count)} if count >= len(_shapes(checkpoint)):
+        case {"recipes": dict(table), "tensors": int(count)} if count >= len(shapes_of(checkpoint)):
             return table
     return {}
 
 
 def _candidates(every: Sequence[Checkpoint]) -> Iterator[list[Table]]:
     """Yield a table for each checkpoint, supposing in turn that each form among them is the saved one."""
-    forms = [frozenset(_shapes(checkpoint).items()) for checkpoint in every]
+    forms = [frozenset(shapes_of(checkpoint).items()) for checkpoint in every]
     recorded: Table = next(filter(None, map(_recorded, every)), {})
     inferred: list[list[Table]] = [[rule.table(checkpoint) for checkpoint in every] for rule in CONVENTIONS]
     for tables in [[recorded] * len(every), *inferred]:
@@ -68,11 +68,13 @@ def _candidates(every: Sequence[Checkpoint]) -> Iterator[list[Table]]:
             yield [{} if form == saved else table for form, table in zip(forms, tables, strict=True)]
 
 
-def _shapes(checkpoint: Checkpoint) -> dict[str, tuple[int, ...]]:
+def shapes_of(checkpoint: Checkpoint) -> dict[str, tuple[int, ...]]:
+    """Return the shape of each parameter and buffer."""
     tensors = checkpoint.states.values()
     return {tensor.name: tensor.shape for tensor in tensors if not (is_private(tensor) or is_optimizer(tensor))}
 
 
-def _common_elements(readers: Sequence[Reader]) -> int:
-    common = set.intersection(*(set(_shapes(reader.checkpoint).items()) for reader in readers))
+def common_elements(readers: Sequence[Reader]) -> int:
+    """Count the elements of the tensors that all checkpoints have."""
+    common = set.intersection(*(set(shapes_of(reader.checkpoint).items()) for reader in readers))
     return sum(math.prod(shape) for _, shape in common)

@@ -38,7 +38,8 @@ class SavedNames(View):
         self._reader = reader
         self._cache = Blocks(reader, _CACHE_BYTES)
         self._nodes: dict[tuple[str, str], Node] = {}
-        self.memory: Final = min(_CACHE_BYTES, source.nbytes)
+        is_renaming = all(isinstance(recipe, str) for recipe in table.values())
+        self.memory: Final = 0 if is_renaming else min(_CACHE_BYTES, source.nbytes)
         recipes: dict[str, list[tuple[str, Any]]] = {}
         for name, recipe in table.items():
             for own in dict.fromkeys(_inputs(recipe)):
@@ -49,6 +50,9 @@ class SavedNames(View):
             # A counter or a factor of an optimizer cannot be divided like its parameter.
             is_alike = source.states.get((tensor.name, "weight"), tensor).shape == tensor.shape
             for pattern, recipe in (recipes.get(tensor.name) if is_alike else None) or [(tensor.name, tensor.name)]:
+                if (pattern, tensor.state) in states and not isinstance(recipe, str):  # another input has built it
+                    outputs.setdefault(tensor.name, {})[pattern] = None
+                    continue
                 for name, node in self._parts(pattern, recipe, tensor):
                     self._nodes[name, tensor.state] = node
                     states[name, tensor.state] = replace(tensor, name=name, shape=node.shape, slabs=())

@@ -13,10 +13,21 @@ from ..accounting import CONFIGS
 from ..errors import MappingError
 from ..model import Checkpoint
 
-_BOOKKEEPING: Final = frozenset({"peft_version", "inference_mode", "auto_mapping"})
+_BOOKKEEPING: Final = frozenset({"peft_version", "inference_mode", "auto_mapping", "merge_weights", "runtime_config"})
+_DEFAULTS: Final = {
+    "megatron_core": "megatron.core",
+    "qalora_group_size": 16,
+    "bias": "none",
+    "init_lora_weights": True,
+    "init_ia3_weights": True,
+    "init_weights": True,
+}
+"""What PEFT assumes for a setting that an earlier release did not write. Any other such setting is switched off."""
 _PROVENANCE: Final = frozenset({"base_model_name_or_path", "revision", "lora_dropout"})
 """Settings that may differ between compatible adapters: a base model has many paths, and dropout is training-only."""
-_SETS: Final = frozenset({"target_modules", "exclude_modules", "modules_to_save", "feedforward_modules"})
+_SETS: Final = frozenset(
+    {"target_modules", "exclude_modules", "modules_to_save", "feedforward_modules", "target_parameters"}
+)
 """PEFT saves these in arbitrary order."""
 
 FACTORS: Final = (
@@ -48,8 +59,7 @@ def adapter_conflicts(every: Sequence[Checkpoint]) -> list[str]:
         )
     lines = []
     for key in sorted({key for config in configs for key in config} - _BOOKKEEPING):
-        # A setting that an older PEFT did not write equals one that is switched off.
-        values = [config.get(key) or None for config in configs]
+        values = [config.get(key, _DEFAULTS.get(key)) or None for config in configs]
         other = next((index for index, value in enumerate(values) if value != values[0]), None)
         if other is None:
             continue

@@ -15,8 +15,10 @@ merge_base.py handles everything that is not averaged. Invariants:
 
 from __future__ import annotations
 
+import math
 import threading
-from collections.abc import Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import reduce
 from types import MappingProxyType
@@ -26,21 +28,26 @@ import numpy as np
 import xxhash
 
 from ...dtypes import ITEM_BYTES
-from ..accounting import is_private
+from ..accounting import is_private, some
 from ..dtype_conversion import FLOATS, NUMPY, common, convert
 from ..errors import IncompleteError, LossyError, MappingError, UsageError
+from ..export_dtypes import export_dtypes
 from ..geometry import is_flat
 from ..model import Checkpoint, Region, TensorState
 from ..read import Reader
 from ..view import View, blocks, is_optimizer
 from .adapters import adapter_conflicts
 from .merge_base import base_of, differing_files, unaveraged, unmerged_weights
+from .merge_inputs import lone_tensors
 
 IntPolicy = Literal["equal", "max", "min", "heaviest"]
 INT_POLICIES: Final = ("equal", "max", "min", "heaviest")
 SAMPLE_BYTES: Final = 64 << 10
 MERGE_BYTES: Final = 1 << 20
 """The size of a summed block, small enough that the float64 sum stays in the CPU cache."""
+
+_ALSO_CALLED: Final = {"weight": "buffer", "buffer": "weight"}
+"""Only some formats distinguish buffers."""
 
 Key = tuple[str, str]
 
@@ -66,12 +73,17 @@ class Merged(View):
             raise UsageError("a merge needs checkpoints and one weight for each", weights=len(weights))
         self._weights = tuple(weights)
         self._int_policy = int_policy
-        self._from: dict[Key, str] = {}
-        """For each output tensor, the state of the sources that it is averaged from."""
+        self._from: dict[Key, dict[int, str]] = {}
+        """For each output tensor, the sources that it is averaged from, each with its state."""
         self._order: dict[Key, list[int]] = {}
         self._order_lock = threading.Lock()
         every = [reader.checkpoint for reader in sources]
         conflicts = adapter_conflicts(every)  # first, because a LoRA rank mismatch is clearer than a shape mismatch
+        self.lone: Final = lone_tensors(every)
+        if self.lone.parts:
+            conflicts.append(
+                f"tensors that some checkpoints lack come from the others: {some(sorted(self.lone.parts))}"
+            )
         states = self._states(every, moments=moments, masters=masters, dtype=dtype)
         self.base: Final = base_of(every, weights)
         """Index of the source of everything that is not averaged."""
@@ -82,7 +94,7 @@ class Merged(View):
         merged = replace(
             rest,
             states={**states, **rest.states},
-            aliases={alias: owner for alias, owner in every[0].aliases.items() if owner in names},
+            aliases={alias: owner for one in every for alias, owner in one.aliases.items() if owner in names},
             metadata={**rest.metadata, "merge": dict(about)},
         )
         super().__init__(merged, sources)
@@ -94,25 +106,29 @@ class Merged(View):
 
     def _states(self, all_of: list[Checkpoint], *, moments: bool, masters: bool, dtype: str) -> dict[Key, TensorState]:
         first = all_of[0]
+        dtype_of = export_dtypes(first, dtype)
+        lone = self.lone.constants | self.lone.parts
+        further = {key: t for one in all_of for key, t in one.states.items() if t.name in self.lone.parts}
+        tensors = {**first.states, **further}
         states: dict[Key, TensorState] = {}
-        for key, tensor in first.states.items():
-            if is_private(tensor) or (is_optimizer(tensor) and not moments):
+        for key, tensor in tensors.items():
+            if is_private(tensor) or (is_optimizer(tensor) and not moments) or tensor.name in self.lone.constants:
                 continue
-            if tensor.state == "fp32" and not masters and (tensor.name, "weight") in first.states:
+            if tensor.state == "fp32" and not masters and (tensor.name, "weight") in tensors:
                 continue
-            others = [_same(other, tensor) for other in all_of[1:]]
-            source = tensor.state
-            if source == "weight" and all(_master(one, tensor) for one in all_of):
-                source = "fp32"
-            elif any(other.dtype != tensor.dtype for other in others):
-                tensor = replace(tensor, dtype=common({tensor.dtype, *(other.dtype for other in others)}))
-            if dtype and tensor.state == "weight" and tensor.dtype in FLOATS and tensor.role != "buffer":
-                tensor = replace(tensor, dtype=common({tensor.dtype, dtype}))
-            self._from[key] = source
+            found = {i: _same(one, tensor) for i, one in enumerate(all_of) if key in one.states or key not in further}
+            self._from[key] = {index: its.state for index, its in found.items()}
+            if tensor.state == "weight" and all(_master(all_of[index], tensor) for index in found):
+                self._from[key] = dict.fromkeys(found, "fp32")
+            else:
+                tensor = replace(tensor, dtype=common({its.dtype for its in found.values()}))
+            if tensor.state == "weight":
+                tensor = replace(tensor, dtype=common({tensor.dtype, dtype_of(tensor)}))
             states[key] = replace(tensor, slabs=())
         known = {key for key in first.states if not _left_out(first.states[key], moments)}
+        known |= {(name, _ALSO_CALLED[state]) for name, state in known if state in _ALSO_CALLED}
         for index, other in enumerate(all_of[1:], 1):
-            more = {key for key, t in other.states.items() if not _left_out(t, moments)} - known
+            more = {key for key, t in other.states.items() if not (_left_out(t, moments) or t.name in lone)} - known
             if more:
                 name, state = min(more)
                 raise MappingError(
@@ -135,14 +151,16 @@ class Merged(View):
             self._fill(tensor, region, out)
 
     def _fill(self, tensor: TensorState, region: Region, out: memoryview) -> None:
-        state = self._from[tensor.key]
+        states = self._from[tensor.key]
+        weights = self._weights_among(states)
         if tensor.dtype not in FLOATS:
-            out[:] = self._unaveraged(tensor, state, region)
+            out[:] = self._unaveraged(tensor, region)
             return
         total: np.ndarray[Any, Any] | None = None
         with np.errstate(invalid="ignore", over="ignore"):
-            for index in self._ordered(tensor, state):
-                weight = self._weights[index]
+            for index in self._ordered(tensor):
+                weight = weights[index]
+                state = states[index]
                 if weight == 0.0:  # skip it, because 0 * inf would be NaN
                     continue
                 reader = self.sources[index]
@@ -155,7 +173,12 @@ class Merged(View):
             assert total is not None  # weights sum to 1
             out[:] = convert(np.ascontiguousarray(total).data, "F64", tensor.dtype).data.cast("B")
 
-    def _ordered(self, tensor: TensorState, state: str) -> list[int]:
+    def _weights_among(self, sources: Collection[int]) -> dict[int, float]:
+        """Return the weights of the sources that have a tensor, which sum to 1."""
+        total = 1.0 if len(sources) == len(self._weights) else math.fsum(self._weights[index] for index in sources)
+        return {index: self._weights[index] / total if total else 1 / len(sources) for index in sources}
+
+    def _ordered(self, tensor: TensorState) -> list[int]:
         """Order the sources by weight and contents only, so that the sum does not depend on the argument order.
 
         Tensors are ordered by the digest of a sample, and ties are broken by the digest of all bytes. Tensors that
@@ -165,11 +188,11 @@ class Merged(View):
             known = self._order.get(tensor.key)
         if known is not None:
             return known
-        keys = [(w, self._digest(i, tensor.name, state, full=False)) for i, w in enumerate(self._weights)]
-        order = sorted(range(len(keys)), key=lambda i: keys[i])
-        if len(set(keys)) < len(keys):
-            same = {key for key in keys if keys.count(key) > 1}
-            full_digests = {i: self._digest(i, tensor.name, state, full=True) for i in order if keys[i] in same}
+        states = self._from[tensor.key]
+        keys = {i: (self._weights[i], self._digest(i, tensor.name, state, full=False)) for i, state in states.items()}
+        order = sorted(keys, key=lambda i: keys[i])
+        if same := {key for key, count in Counter(keys.values()).items() if count > 1}:
+            full_digests = {i: self._digest(i, tensor.name, states[i], full=True) for i in order if keys[i] in same}
             order.sort(key=lambda i: (keys[i], full_digests.get(i, "")))
         with self._order_lock:
             return self._order.setdefault(tensor.key, order)
@@ -185,9 +208,9 @@ class Merged(View):
             found.update(reader.read(name, state, (low, high)))
         return found.hexdigest()
 
-    def _unaveraged(self, tensor: TensorState, state: str, region: Region) -> memoryview:
+    def _unaveraged(self, tensor: TensorState, region: Region) -> memoryview:
         """Return a region that cannot be averaged. It must be equal in all sources, or the policy chooses the value."""
-        data = [reader.read(tensor.name, state, region) for reader in self.sources]
+        data = [self.sources[index].read(tensor.name, state, region) for index, state in self._from[tensor.key].items()]
         if all(one == data[0] for one in data[1:]):
             return memoryview(data[0])
         if self._int_policy == "equal":
@@ -199,10 +222,11 @@ class Merged(View):
                 next="--int-policy max, min or heaviest",
             )
         if self._int_policy == "heaviest":
-            best = max(self._weights)
-            if self._weights.count(best) > 1:
+            weights = [self._weights[index] for index in self._from[tensor.key]]
+            best = max(weights)
+            if weights.count(best) > 1:
                 raise UsageError("no single checkpoint has the largest weight", name=tensor.name, policy="heaviest")
-            return memoryview(data[self._weights.index(best)])
+            return memoryview(data[weights.index(best)])
         if tensor.dtype not in NUMPY or tensor.dtype == "C64":
             raise UsageError(
                 "values of this dtype cannot be ordered", name=tensor.name, dtype=tensor.dtype, policy=self._int_policy
@@ -224,10 +248,11 @@ def _master(checkpoint: Checkpoint, tensor: TensorState) -> bool:
 def _same(other: Checkpoint, tensor: TensorState) -> TensorState:
     """Return the corresponding tensor of another checkpoint. It must exist and have the same shape."""
     owner = other.aliases.get(tensor.name, tensor.name)
-    found = other.states.get((owner, tensor.state))
+    found = other.states.get((owner, tensor.state)) or other.states.get((owner, _ALSO_CALLED.get(tensor.state, "")))
     where = {"name": tensor.name, "state": tensor.state, "checkpoint": str(other.home or other.root)}
     if found is None:
-        raise IncompleteError("a tensor is missing from one of the merged checkpoints", **where)
+        advice = "merge checkpoints of one model; `holdfast ckpt diff --weights-only` lists what each of two lacks"
+        raise IncompleteError("a tensor is missing from one of the merged checkpoints", **where, next=advice)
     if found.shape != tensor.shape:
         raise MappingError(
             "a tensor's shape differs between the checkpoints", **where, expected=tensor.shape, found=found.shape

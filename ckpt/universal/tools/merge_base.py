@@ -77,14 +77,20 @@ def _adapter_facts(base: Mapping[str, Any], every: Sequence[Checkpoint]) -> dict
 
 
 def _refuse_other_structure(every: Sequence[Checkpoint], *, moments: bool) -> None:
-    ties = [set(one.aliases.items()) for one in every]
-    if differing := {tie for one in ties for tie in one if not all(tie in other for other in ties)}:
+    ties = {tie for one in every for tie in one.aliases.items()}
+    if differing := {tie for one in every for tie in ties - one.aliases.items() if not _lacks_head(one, tie[0])}:
         raise MappingError("a parameter is tied in only some of the checkpoints", name=min(differing)[0])
     for one in every if moments else ():
         if [group.params for group in one.groups] != [group.params for group in every[0].groups]:
             raise MappingError(
                 "the optimizer groups hold different parameters in the checkpoints", checkpoint=str(one.root)
             )
+
+
+def _lacks_head(checkpoint: Checkpoint, alias: str) -> bool:
+    """Whether it is a transformers model without this name, as another class of the same base model is."""
+    names = {*checkpoint.aliases, *(name for name, _ in checkpoint.states)}
+    return "model_type" in checkpoint.topic("model_config") and alias not in names
 
 
 def _source(base: Checkpoint, every: Sequence[Checkpoint], *, optimizer: bool) -> dict[str, Any]:

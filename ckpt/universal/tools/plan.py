@@ -17,10 +17,11 @@ from ...model_parts import BY_RANK, weights_by_replica
 from ...remote.location import Location, Place
 from ..accounting import keeps_of, kept, left_out, strange, widened
 from ..disk import free_bytes, refuse_existing
-from ..dtype_conversion import FLOATS, lossless
+from ..dtype_conversion import lossless
 from ..errors import LossyError, StorageError, UsageError
+from ..export_dtypes import export_dtypes
 from ..files import BLOCK_BYTES
-from ..model import Checkpoint, TensorState
+from ..model import Checkpoint
 
 READ_BYTES_S: Final = 1.0e9
 WRITE_BYTES_S: Final = 0.3e9
@@ -76,10 +77,11 @@ def estimate(checkpoint: Checkpoint, target: Path, wanted: Wanted, *, jobs: int,
     keeps = keeps_of(wanted.kind, wanted.masters)
     taken = kept(checkpoint, keeps)
     gone = left_out(checkpoint, keeps)
-    written = sum(tensor.elements * ITEM_BYTES[_dtype(tensor, wanted)] for tensor in taken)
+    dtype_of = export_dtypes(checkpoint, wanted.dtype)
+    written = sum(tensor.elements * ITEM_BYTES[dtype_of(tensor)] for tensor in taken)
     read = sum(tensor.nbytes for tensor in taken) if bytes_read < 0 else bytes_read
     memory = FIXED_BYTES + len(checkpoint.states) * PER_TENSOR_BYTES + jobs * BLOCKS_PER_JOB * BLOCK_BYTES
-    inexact = [tensor.name for tensor in taken if not lossless(tensor.dtype, _dtype(tensor, wanted))]
+    inexact = [tensor.name for tensor in taken if not lossless(tensor.dtype, dtype_of(tensor))]
     rounded = [f"{len(inexact)} tensors are rounded to {wanted.dtype}, such as {inexact[0]}"] if inexact else []
     odd = strange(checkpoint, weights_only=wanted.weights_only)
     gone += [line for line in strange(checkpoint) if line not in odd]
@@ -113,11 +115,6 @@ def still_quantized(checkpoint: Checkpoint, dtype: str) -> list[str]:
         f"{len(found)} tensors stay quantized and are not converted to {dtype}, such as {found[0].name} "
         f"({found[0].dtype}): dequantize the model with the library that quantized it"
     ]
-
-
-def _dtype(tensor: TensorState, wanted: Wanted) -> str:
-    floats = tensor.dtype in FLOATS and tensor.state in ("weight", "fp32")
-    return wanted.dtype if wanted.dtype and floats and tensor.role != "buffer" else tensor.dtype
 
 
 def check(found: Estimate, target: Place, *, allow_lossy: bool, max_memory: int) -> None:

@@ -50,12 +50,16 @@ def test_buffers_that_differ_between_ranks_are_not_silently_taken_from_the_first
     assert ckpt(["adopt", str(tmp_path / "out")]) == LossyError.exit_code, "a manifest would forget the other copy"
 
 
-def test_shards_without_optimizer_files_are_refused(tmp_path: Path, source: Reader) -> None:
+def test_shards_without_optimizer_files_give_the_weights(tmp_path: Path, source: Reader) -> None:
     write_as("deepspeed:zero1,dp=1,tp=2", source, tmp_path / "out")
     for path in (tmp_path / "out/global_step4").glob("*optim_states.pt"):
         path.unlink()
-    with pytest.raises(MappingError, match="model-parallel checkpoint without optimizer files"):
-        open_any(tmp_path / "out")
+    with Reader(open_any(tmp_path / "out")) as found:
+        assert found.checkpoint.completeness["optimizer"] == "absent"
+        assert found.checkpoint.states.keys() == {
+            key for key in source.checkpoint.states if key[1] in ("weight", "buffer")
+        }
+        assert all(found.read(*key) == source.read(*key) for key in found.checkpoint.states)
 
 
 @pytest.mark.parametrize("dims", [{"pp_degree": 1, "tp_degree": 1}, {"pp_degree": 2, "tp_degree": 1}, {"tp_degree": 3}])
