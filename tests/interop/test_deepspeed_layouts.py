@@ -117,7 +117,7 @@ def refusal_of(case):
 def test_deepspeed_continues_from_the_rewritten_files_unless_they_are_refused(lab, name, tmp_path, capsys):
     folder, reports = saved(lab, name)
     if reason := refusal_of(CASES[name]):
-        assert ckpt("convert", folder / "ours", tmp_path / "back", "--to", "deepspeed:zero1") == 2
+        assert ckpt("convert", folder / "ours", tmp_path / "back", "--to", "deepspeed:zero1", "--allow-lossy") == 2
         assert reason in capsys.readouterr().err
         return
     for report in reports:
