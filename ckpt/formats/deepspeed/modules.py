@@ -128,7 +128,7 @@ def _second_names(tensors: Mapping[str, Stored], listed: Collection[str]) -> dic
     names: dict[Stored, list[str]] = {}
     for name, tensor in tensors.items():
         names.setdefault(tensor, []).append(name)
-    found = {}
+    found: dict[str, str] = {}
     for tensor, same in names.items():
         owners = [name for name in same if name in listed] or (same[:1] if tensor.elements else [])
         if len(owners) == 1:
