@@ -64,7 +64,10 @@ GENERATING_FAMILIES: Final[dict[str, Renamings]] = {
         (r"^(?=vision_tower|audio_tower|image_newline|multi_modal_projector)", "model."),
         (r"vision_tower\.vision_model\.", "vision_tower."),
     ),
-    "qwen2_vl qwen2_5_vl": ((r"^model\.(?!language_model|visual)", "model.language_model."), (r"^visual", "model.visual")),
+    "qwen2_vl qwen2_5_vl": (
+        (r"^model\.(?!language_model|visual)", "model.language_model."),
+        (r"^visual", "model.visual"),
+    ),
 }
 """These apply only to the class ...ForConditionalGeneration."""
 _BASE_PREFIXES: Final = {

@@ -8,12 +8,12 @@ bytes equal its owner's.
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from typing import Final
 
 from ..declared_ties import with_declared_ties
-from ..model import Checkpoint, Region, TensorState
+from ..model import TensorState
 from ..read import Reader
 from ..view import View, blocks
 from .choice import shapes_of
