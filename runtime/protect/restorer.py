@@ -237,7 +237,10 @@ class Restorer:
         session.guarded(lambda: batches.load_state_dict(position))
         self._checkpoints.report.add(batches.report)
         batches.on_doubt = lambda reason: session.doubt(step, f"the data may differ after step {step}: {reason}")
-        if (doubt := batches.doubt).reason and "foreign" not in position:
+        doubt = batches.doubt
+        if doubt.lost:
+            self.report_lost(list(doubt.lost))
+        elif doubt.reason and "foreign" not in position:
             why = f"the data may differ after step {step}: {doubt.reason}"
             report = partial(session.doubt if doubt.verifiable else session.inexact, step, why)
             if doubt.watch is None:

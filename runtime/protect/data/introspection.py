@@ -51,6 +51,8 @@ class DataDoubt:
     one sample in a thousand."""
     watch: Callable[[Callable[[], None]], None] | None = None
     """Set if the loader checks its batches itself. It takes a function to call if the doubt turns out to apply."""
+    lost: tuple[str, ...] = ()
+    """Set if the only reason is that these attributes start over. A recovery names them like any lost variable."""
 
 
 def epoch_receivers(loader: Any) -> list[Any]:

@@ -160,7 +160,8 @@ class Batches:
         """Why the batches after load_state_dict() may differ from those of an uninterrupted run."""
         if self._source.doubt.reason or not self._unrestored:
             return self._source.doubt
-        return DataDoubt(f"no snapshot has {', '.join(self._unrestored[:3])}, which may have changed", verifiable=True)
+        reason = f"no snapshot has {', '.join(self._unrestored[:3])}, which may have changed"
+        return DataDoubt(reason, verifiable=True, lost=tuple(self._unrestored))
 
     def _noted(self, batches: Iterator[Any], first: int) -> Iterator[Any]:
         inner = layers(self._original)[-1]

@@ -13,15 +13,17 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
 import numpy as np
 
+from holdfast.proto.trace import IN_LIBRARY
+
 from ...base.data.generators import Generators, States, changed
 from ...base.data.loaders import name_of
 from ...base.inventory.ownership import Program
+from ...base.inventory.places import contained
 from ...base.state.digest import hash_of
 from ...base.state.inspection import attributes_of, is_of, set_attribute
 from .declared_state import DECLARED, declared_by, declared_states, is_within, load_declared
@@ -102,7 +104,7 @@ class PathAttributes:
             data = self._see(attribute, value, COST_MAX if is_array else STEP_COST_MAX)
             attribute.initial = data if data is not None and len(data) <= STEP_COST_MAX else None
             if data is None and not self.is_declared(name):
-                with suppress(Exception):  # Its manager has ended, or its dtype cannot be sampled.
+                with contained():  # Its manager has ended, or its dtype cannot be sampled.
                     self._probes += [(name, probe, probe()) for probe in probes_of(value)]
         self._iterators = {
             name
@@ -138,7 +140,7 @@ class PathAttributes:
         if updates := self.updates(thoroughly=thoroughly, is_due=self._looks.bit_count() == 1):
             self.caches.note(updates, None)
         for name, probe, first in self._probes:
-            with suppress(Exception):
+            with contained():
                 if name not in self._written and probe() != first:
                     self._written[name] = len(first) > 1
 
@@ -326,12 +328,12 @@ class PathAttributes:
         )
         unstored = {name for name, is_array in self._written.items() if is_array or not sets_epochs}
         unstored |= self._iterators | {name for name, title in self.lost.items() if title}
-        if to_ask:  # A sampler's earlier epochs are repeated instead.
-            unstored = {name for name in unstored if not name.startswith(SAMPLERS)}
-            unstored = {name for name in unstored if Program().owns(self._holder_of(name))}
-            if names:  # They may be the reason.
-                unstored |= self.lost.keys()
-        return self.titles(unstored | names)
+        own = {name for name in unstored if Program().owns(self._holder_of(name))}
+        if not to_ask:
+            return self.titles(names | own) + [title + IN_LIBRARY for title in self.titles(unstored - own)]
+        own = {name for name in own if not name.startswith(SAMPLERS)}  # Their earlier epochs are repeated instead.
+        reasons = set(self.lost) if names else set()
+        return self.titles(names | own | reasons)
 
     def _holder_of(self, name: str) -> Any:
         return self.objects.holders.get(name.rpartition(".")[0])

@@ -8,13 +8,13 @@ is stored with its first value, so that a later launch takes over only the leave
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any, Final
 
 import torch
 
 from ...base.data.generators import Generators, States, changed, of_process
 from ...base.data.stream import CPU
+from ...base.inventory.places import contained
 from ...base.repeat import launch
 from ...base.state.digest import hash_of
 from .declared_state import DECLARED
@@ -118,7 +118,7 @@ class PathReads:
             indices, generators, states = description
             self._attributes.go_to(converted(states))
             # A read that fails now is in the past, and leaves its attributes among the differing ones.
-            with self._all_generators.preserved(), suppress(Exception):
+            with self._all_generators.preserved(), contained():
                 self._generators.put(generators)
                 self.read(self._fetch, indices)
             after.append(dict(self._attributes.now))
