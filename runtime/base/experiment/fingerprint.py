@@ -139,7 +139,7 @@ def _other_values(
 
 
 def _other_options(saved: Fingerprint, ours: Fingerprint) -> list[str]:
-    """A bare word or integer may be an output or a job id, and a new switch may only ask for the resume."""
+    """A bare word or integer may be an output or a job id."""
     now = {
         name: value
         for name, value in ours.options.items()
@@ -150,7 +150,7 @@ def _other_options(saved: Fingerprint, ours: Fingerprint) -> list[str]:
         return found
     one_sided = sorted(parsed(saved.arguments).keys() ^ parsed(ours.arguments).keys())
     both = {**saved.options, **ours.options}
-    added = [name for name in one_sided if isinstance(both.get(name), float) and not name.startswith(POSITIONAL)]
+    added = [name for name in one_sided if name in both and not name.startswith(POSITIONAL)]
     return found + _phrases(added, saved.options, ours.options)
 
 

@@ -28,8 +28,11 @@ _MACHINE: Final = (
     "host|hostname|node|pod|addr|address|port|url|rank|world|gpu|device|worker|thread|proc|cache|tmp|scratch"
 )
 _ASIDE: Final = "eval|val|test|predict|prompt|do|every|interval|freq|config|cfg|key|token|secret|password"
+_RERUN: Final = "continue|restore|overwrite|force|quiet|offline|progress|plot|generate|zero|replicas|parallel|compile"
+_OF_TRAINING: Final = re.compile(r"\b(warmup|accum\w*|decay|lr|tokens|loss mode)\b")
+"""These outweigh the other words of a name, as in warmup_steps."""
 _INCIDENTAL: Final = re.compile(
-    rf"\b({_LENGTH}|{_OUTPUT}|{_TRACKING}|{_LAUNCH}|{_CLOCK}|{_MACHINE}|{_ASIDE}|zero|replicas|parallel|compile)s?\b"
+    rf"\b({_LENGTH}|{_OUTPUT}|{_TRACKING}|{_LAUNCH}|{_CLOCK}|{_MACHINE}|{_ASIDE}|{_RERUN})s?\b"
 )
 _PLACE: Final = re.compile(r"(\bid|name|dir|directory|folder|path|file|root)$")
 _INPUT: Final = re.compile(r"\b(data|dataset|corpus|train file|model name|model id|pretrained)\b")
@@ -79,7 +82,8 @@ def words_of(name: str) -> str:
 
 def is_incidental(name: str) -> bool:
     """Whether the name speaks of a limit, an output, a tracker, the launch, the clock or the machine."""
-    return bool(_INCIDENTAL.search(words_of(name)))
+    words = words_of(name)
+    return bool(_INCIDENTAL.search(words)) and not _OF_TRAINING.search(words)
 
 
 def names_input(name: str) -> bool:
@@ -107,8 +111,8 @@ def stable(value: Any, job_ids: Collection[str] = ()) -> Value | None:
     text = PurePath(str(value)).name
     with contextlib.suppress(ValueError):
         number = int(text)
-        is_small = abs(number) < 1000 or number.bit_count() == 1
-        return number if is_small and text not in job_ids and not re.match(r"0\d", text) else None
+        is_chosen = abs(number) < 1000 or number.bit_count() == 1 or (number % 500 == 0 and number <= 10**6)
+        return number if is_chosen and text not in job_ids and not re.match(r"0\d", text) else None
     with contextlib.suppress(ValueError):
         return float(text) if math.fabs(float(text)) < 1000 else None
     if _VOLATILE.search(text) or any(digits in job_ids for digits in re.findall(r"\d+", text)):
