@@ -141,4 +141,5 @@ def test_state_outside_of_state_dicts_is_restored_or_reported_as_not_exact(tmp_p
     unkept = idioms("unkept", *faults, arguments=("--unkept",))
     assert [event["exact"] for event in unkept.of("recovery")] == [False, False]
     assert "not included in any snapshot: StepLR" in unkept.output
-    assert "plain: calls (Sequential)" in unkept.of("recovery")[0]["lost"]
+    assert unkept.output.count("plain: calls (Sequential)") == 1
+    assert "lost" not in unkept.of("recovery")[0], "the loop sets that counter from the step, as the comparison shows"
