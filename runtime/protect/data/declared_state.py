@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from torch import nn
 
-from ...base.inventory.places import contained
+from ...base.inventory.places import Contained
 from ..state.values import has_state
 from .introspection import SAMPLERS
 from .path_values import STEP_COST_MAX, decode, encode
@@ -19,7 +19,7 @@ DECLARED: Final = ".state_dict()"
 
 def declared_by(holder: Any) -> bytes | None:
     """The encoded state_dict(). None if it fails, which it would not under torchrun, or if it is not plain data."""
-    with contained():
+    with Contained():
         return encode(holder.state_dict())
     return None
 

@@ -23,7 +23,7 @@ from holdfast.proto.trace import IN_LIBRARY
 from ...base.data.generators import Generators, States, changed
 from ...base.data.loaders import name_of
 from ...base.inventory.ownership import Program
-from ...base.inventory.places import contained
+from ...base.inventory.places import Contained
 from ...base.state.digest import hash_of
 from ...base.state.inspection import attributes_of, is_of, set_attribute
 from .declared_state import DECLARED, declared_by, declared_states, is_within, load_declared
@@ -104,7 +104,7 @@ class PathAttributes:
             data = self._see(attribute, value, COST_MAX if is_array else STEP_COST_MAX)
             attribute.initial = data if data is not None and len(data) <= STEP_COST_MAX else None
             if data is None and not self.is_declared(name):
-                with contained():  # Its manager has ended, or its dtype cannot be sampled.
+                with Contained():  # Its manager has ended, or its dtype cannot be sampled.
                     self._probes += [(name, probe, probe()) for probe in probes_of(value)]
         self._iterators = {
             name
@@ -140,7 +140,7 @@ class PathAttributes:
         if updates := self.updates(thoroughly=thoroughly, is_due=self._looks.bit_count() == 1):
             self.caches.note(updates, None)
         for name, probe, first in self._probes:
-            with contained():
+            with Contained():
                 if name not in self._written and probe() != first:
                     self._written[name] = len(first) > 1
 

@@ -14,7 +14,7 @@ import torch
 
 from ...base.data.generators import Generators, States, changed, of_process
 from ...base.data.stream import CPU
-from ...base.inventory.places import contained
+from ...base.inventory.places import Contained
 from ...base.repeat import launch
 from ...base.state.digest import hash_of
 from .declared_state import DECLARED
@@ -118,7 +118,7 @@ class PathReads:
             indices, generators, states = description
             self._attributes.go_to(converted(states))
             # A read that fails now is in the past, and leaves its attributes among the differing ones.
-            with self._all_generators.preserved(), contained():
+            with self._all_generators.preserved(), Contained():
                 self._generators.put(generators)
                 self.read(self._fetch, indices)
             after.append(dict(self._attributes.now))
