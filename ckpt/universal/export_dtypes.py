@@ -8,7 +8,13 @@ from typing import Final
 
 from .dtype_conversion import FLOATS
 from .model import Checkpoint, TensorState
-from .saved_names.library_tables import ALWAYS_FLOAT32, NEVER_FLOAT16, model_types_of
+from .saved_names.library_tables import (
+    ALWAYS_FLOAT32,
+    NEVER_FLOAT16,
+    SAVED_ALWAYS_FLOAT32,
+    SAVED_NEVER_FLOAT16,
+    model_types_of,
+)
 
 _BALANCING: Final = ("e_score_correction_bias", "expert_bias")
 """A router's balancing bias is a buffer, which most formats do not record. Rounding it changes the routing."""
@@ -16,7 +22,8 @@ _BALANCING: Final = ("e_score_correction_bias", "expert_bias")
 
 def export_dtypes(checkpoint: Checkpoint, asked: str) -> Callable[[TensorState], str]:
     """Return a function that gives a tensor's dtype in the output. `asked` is "" if nothing is converted."""
-    tables = {"BF16": [ALWAYS_FLOAT32], "F16": [ALWAYS_FLOAT32, NEVER_FLOAT16]}.get(asked, [])
+    always = [ALWAYS_FLOAT32, SAVED_ALWAYS_FLOAT32]
+    tables = {"BF16": always, "F16": [*always, NEVER_FLOAT16, SAVED_NEVER_FLOAT16]}.get(asked, [])
     own = model_types_of(checkpoint.topic("model_config"))
     rows = [patterns for table in tables for kinds, patterns in table.items() if own.intersection(kinds.split())]
     precise = "|".join(pattern for patterns in rows for pattern in patterns.replace("*", ".*").split())

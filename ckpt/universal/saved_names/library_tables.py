@@ -81,6 +81,21 @@ NEVER_FLOAT16: Final = {
     "rwkv": "time_decay time_first",
 }
 """The same, for a float16 model only."""
+SAVED_ALWAYS_FLOAT32: Final = {
+    "cohere_asr_v2": "aux_ctc",
+    "deepseek_v4": "attn_sink compressor.ape gate.bias hc_attn_ hc_ffn_ indexer.ape",
+    "ergo": "gate_kernel residual.scale router_bias tok_embeddings",
+    "flint": "softmax_offset",
+    "glm5_next": "hc_attn_base hc_attn_scale hc_ffn_base hc_ffn_scale",
+    "gradium_phonon_tts": "emb_mean emb_std",
+    "hy_v4 hy_v4_vl": "learnable_sink_param",
+    "inkling_mm_model inkling2 inkling2_loop": "attn_res. attn_sconv mlp.gate.bias mlp_sconv",
+    "inkling2_loop": "cross_pass_*queries message_gate.forget_weight message_gate.gain_weight",
+    "mistral_large4": "[0-9].gate.weight lerope.alpha",
+    "nemo_speechlm": "^perception",
+}
+SAVED_NEVER_FLOAT16: Final = {"deepseek_v4": "compressor.wgate compressor.wkv indexer.*weights_proj"}
+"""These two have the patterns of those tensors that save_pretrained() renames."""
 CONVERTED_TYPES: Final = (
     "afmoe altclip aria aria_text audio-spectrogram-transformer audioflamingo3 axk1 axk2 aya_vision "
     "bailing_hybrid beam beit cohere2_moe cohere_asr cohere_asr_v2 colqwen2 conditional_detr cosmos3_edge "
