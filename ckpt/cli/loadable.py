@@ -8,17 +8,20 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from typing import Any, Final
 
 from ..formats.configs import GENERATION_CONFIG, adapter_config, is_adapter, is_peft_model
 from ..formats.frameworks.adapters import AdapterView
-from ..universal.accounting import AUTOEP, MISREAD, SAVED_NAMES
+from ..universal.accounting import AUTOEP, MISREAD, SAVED_NAMES, some
 from ..universal.declared_ties import architecture_of, lacks_tied_head
 from ..universal.errors import UsageError
 from ..universal.model import Checkpoint
 from ..universal.read import Reader
 from ..universal.saved_names.choice import as_saved
 from ..universal.saved_names.in_memory import as_state_dict, without_autoep
+from ..universal.saved_names.releases import obsolete_names
+from ..universal.view import View
 from .console import Console
 
 _TIED_BY_LOADER: Final = ("holdfast", "hf", "peft", "trainer")
@@ -93,7 +96,18 @@ def under_loaders_names(reader: Reader, kind: str, console: Console) -> Reader:
             "the output keeps the names of save_pretrained(), which may differ from those of this model's "
             "state_dict(); to get those, convert a folder of save_pretrained(save_original_format=False)"
         )
-    return reader
+    return _without_obsolete(reader, console)
+
+
+def _without_obsolete(reader: Reader, console: Console) -> Reader:
+    """A job's own checkpoint keeps them, because the release that it resumes with has saved them."""
+    checkpoint = reader.checkpoint
+    names = set() if checkpoint.groups else obsolete_names(checkpoint)
+    if not names:
+        return reader
+    console.note(f"tensors that transformers no longer uses are left out: {some(sorted(names))}")
+    states = {key: tensor for key, tensor in checkpoint.states.items() if tensor.name not in names}
+    return View(replace(checkpoint, states=states), [reader])
 
 
 def unnamed_ties(checkpoint: Checkpoint, kind: str) -> Iterator[str]:

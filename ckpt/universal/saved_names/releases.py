@@ -13,7 +13,7 @@ from dataclasses import replace
 from typing import Final
 
 from ..declared_ties import with_declared_ties
-from ..model import TensorState
+from ..model import Checkpoint, TensorState
 from ..read import Reader
 from ..view import View, blocks
 from .choice import shapes_of
@@ -26,6 +26,21 @@ _RENAMED: Final = {
     "pos_conv_embed.conv.weight_v": "pos_conv_embed.conv.parametrizations.weight.original1",
 }
 _CONSTANT: Final = r"(.*\.)?(position_ids|token_type_ids|inv_freq|masked_bias|causal_mask|relative_position_index)"
+_UNUSED_BIAS: Final = r"decoder\.block\.0\.layer\.1\.EncDecAttention\.relative_attention_bias\.weight"
+OBSOLETE: Final = {
+    "gpt2 gptj gpt_neo gpt_neox": r".*\.(attn|attention)\.(masked_)?bias",
+    "gpt_neox llama mistral": r".*\.rotary_emb\.inv_freq",
+    "albert bert camembert clip deberta deberta-v2 distilbert electra mpnet roberta xlm-roberta": r".*\.position_ids",
+    "mt5 t5": _UNUSED_BIAS,
+}
+"""By model type, the tensors of published files that the model no longer has."""
+
+
+def obsolete_names(checkpoint: Checkpoint) -> set[str]:
+    """Return the tensors that from_pretrained() ignores, and that load_state_dict() would refuse."""
+    kind = checkpoint.topic("model_config").get("model_type")
+    pattern = "|".join(pattern for kinds, pattern in OBSOLETE.items() if kind in kinds.split())
+    return {name for name in shapes_of(checkpoint) if re.fullmatch(pattern, name)}
 
 
 def current_name(name: str) -> str:
@@ -34,9 +49,9 @@ def current_name(name: str) -> str:
 
 
 def is_constant(tensor: TensorState) -> bool:
-    """Whether it is one of the buffers that earlier releases saved, and that a model computes from its config."""
+    """Whether it is one of the tensors that earlier releases saved, and that a model computes or never uses."""
     is_mask = tensor.name.endswith(("attn.bias", "attention.bias")) and len(tensor.shape) == 4
-    return is_mask or re.fullmatch(_CONSTANT, tensor.name) is not None
+    return is_mask or re.fullmatch(f"{_CONSTANT}|{_UNUSED_BIAS}", tensor.name) is not None
 
 
 def with_same_spelling(readers: Sequence[Reader]) -> list[Reader]:

@@ -131,7 +131,9 @@ def without_prefix(state):
     return kept | {"h.0.attn.bias": torch.ones(1, 1, 4, 4).tril()}
 
 
+UNUSED = "decoder.block.0.layer.1.EncDecAttention.relative_attention_bias.weight"
 EARLIER = {
+    "unused bias": ("T5ForConditionalGeneration", lambda state: state | {UNUSED: torch.ones(32, 8)}),
     "no prefix, and a mask": ("GPT2LMHeadModel", without_prefix),
     "only the head of a tie": ("GPT2LMHeadModel", lambda state: {n: t for n, t in state.items() if "wte" not in n}),
     "repeated ties": ("T5ForConditionalGeneration", dict),
@@ -145,6 +147,15 @@ def save_changed(model, folder, change):
     model.save_pretrained(folder)
     state = {name: tensor.clone() for name, tensor in model.state_dict().items()}
     save_file(change(state), f"{folder}/model.safetensors", {"format": "pt"})
+
+
+@pytest.mark.parametrize("habit", ["unused bias", "no prefix, and a mask", "positions"])
+def test_a_model_of_an_earlier_release_converts_to_the_current_state_dict(habit, capsys):
+    name, change = EARLIER[habit]
+    save_changed(model := built(name), "old", change)
+    assert ckpt("convert old model.pt --to torch --allow-lossy") == 0
+    assert "no longer uses are left out" in capsys.readouterr().err
+    torch.testing.assert_close(dict(torch.load("model.pt")["model"]), dict(model.state_dict()), **EXACT)
 
 
 @pytest.mark.parametrize("habit", EARLIER)
