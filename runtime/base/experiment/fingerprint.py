@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from typing import Any, Final
 
-from .options import POSITIONAL, Value, are_chosen_seeds, parsed
+from .options import POSITIONAL, Value, are_chosen_seeds, parsed, words_of
 
 _CHANCE_SIGMAS: Final = 8
 """The sizes of two random splits differ by less than this many square roots of their size."""
@@ -34,6 +34,8 @@ class Fingerprint:
     """Those of the scheduler, the model and the trainer."""
     options: Mapping[str, Value] = field(default_factory=dict)
     """From the arguments and the configuration files. All trainings of a script share them, and the files."""
+    parsed: Mapping[str, Value] = field(default_factory=dict)
+    """argparse's values. The script may have changed them, so they show only that an argument repeats its default."""
     files: Mapping[str, Sequence[str]] = field(default_factory=dict)
     """Digests of the name and the content of each file that was there before the job. A data file has no name."""
     seed: int | None = None
@@ -151,6 +153,9 @@ def _other_options(saved: Fingerprint, ours: Fingerprint) -> list[str]:
     one_sided = sorted(parsed(saved.arguments).keys() ^ parsed(ours.arguments).keys())
     both = {**saved.options, **ours.options}
     added = [name for name in one_sided if name in both and not name.startswith(POSITIONAL)]
+    unchanged = {words_of(name) for name, _ in saved.parsed.items() & ours.parsed.items()}
+    unchanged -= set(map(words_of, _unequal(saved.parsed, ours.parsed)))
+    added = [name for name in added if words_of(name) not in unchanged]
     return found + _phrases(added, saved.options, ours.options)
 
 

@@ -12,6 +12,7 @@ import re
 import stat
 import sys
 import tomllib
+from argparse import Namespace
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from types import CodeType, FrameType
@@ -52,20 +53,30 @@ def job_ids() -> list[str]:
 
 
 def inputs() -> dict[str, Any]:
-    """The `arguments`, `options` and `files` of a Fingerprint."""
+    """The `arguments`, `options`, `parsed` and `files` of a Fingerprint."""
     words = [str(word) for word in sys.argv[1:]]
     hidden = redacted(redacted_arguments(words[:_ARGUMENTS_MAX], MASK), os.environ, words)
     given = parsed(hidden)
     options = defining(given, job_ids())
     literals = (value for frame in _own_frames() for value in frame.f_code.co_consts if type(value) is str)
     named = _file_names(given) | _file_names({text: text for text in literals if "://" not in text})
+    results = _parser_results()
+    defaults = {name: path for name, path in _file_names(results).items() if path not in given.values()}
+    named |= {name: path for name, path in defaults.items() if names_input(name)}
     for source, path in named.copy().items():
         if settings := _configuration(source, path):
             del named[source]
             named |= _file_names(settings)
             options |= {f"{name} in {source}": value for name, value in defining(settings, job_ids()).items()}
     files = {source: found for source, path in _file_names(named).items() if (found := _input_file(source, path))}
-    return {"arguments": [word[:_ARGUMENT_CHARACTERS] for word in hidden], "options": options, "files": files}
+    arguments = [word[:_ARGUMENT_CHARACTERS] for word in hidden]
+    return {"arguments": arguments, "options": options, "parsed": defining(results, job_ids()), "files": files}
+
+
+def _parser_results() -> dict[str, Any]:
+    """What argparse has given the script, which includes the defaults."""
+    variables = (value for frame in _own_frames() for value in locals_of(frame).values())
+    return {name: item for value in variables if type(value) is Namespace for name, item in vars(value).items()}
 
 
 def _file_names(values: Mapping[str, Any]) -> dict[str, str]:

@@ -4,6 +4,7 @@ import json
 import os
 import random
 import sys
+from argparse import Namespace
 from dataclasses import asdict, replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -141,6 +142,14 @@ def test_a_fold_does_not_continue_the_one_that_was_skipped_even_if_it_is_longer(
     assert train([(0, 21)], saved)
     with pytest.raises(ConfigError, match=r"fold \(0 to 1\).*do not skip"):
         train([(1, 21)], saved)
+
+
+def test_a_default_may_be_spelt_out_and_its_data_file_counts(start):
+    arguments = Namespace(mix_rate=0.5, data="a.txt")
+    saved = start(files={arguments.data: "one"})
+    assert start(saved, command="--mix-rate 0.5 --data a.txt")
+    with pytest.raises(ConfigError, match="the content of data"):
+        start(saved, files={arguments.data: "two"})
 
 
 def test_a_loop_variable_that_is_the_limit_may_be_raised(start):
