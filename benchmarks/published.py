@@ -29,6 +29,7 @@ COMMANDS = (
     "step_cost --only ddp --allocator retained --launches 1 --rounds 40",
     "step_cost --only ddp --allocator default --launches 1 --rounds 24",
     "step_cost --only fsdp2 --allocator retained --launches 1 --rounds 32",
+    "step_cost --start --only ddp --allocator default --launches 3",
     "commit",
     "overhead --seconds 160",
     "compare --only ddp --rounds 3",
