@@ -33,6 +33,7 @@ PROTECT: Final = "HOLDFAST_PROTECT"  # "1": --protect
 DRILL: Final = "HOLDFAST_DRILL"  # "1": --drill
 STARTS_OVER: Final = "over"  # a value of DRILL: the drill is over, and this process begins where the launch began
 HANDOVER: Final = "HOLDFAST_HANDOVER"  # abstract unix socket for a program that would start its own ranks
+HANDED_OVER: Final = "HOLDFAST_HANDED_OVER"  # "1": an outer `holdfast run` has started this one with the same options
 WARM_STANDBYS: Final = "HOLDFAST_WARM_STANDBYS"  # "1": --warm-standbys
 KEEP_RANKS: Final = "HOLDFAST_KEEP_RANKS"  # "1": --keep-ranks
 SETUP_RECORDS: Final = "HOLDFAST_SETUP_RECORDS"  # private folder of the host for the records of its ranks' setups

@@ -178,7 +178,8 @@ class Handover:
             job_log.info(
                 f"{name} asks Lightning for {fields['ranks']} devices: starting it again as {fields['ranks']} ranks"
             )
-            _become([*RUN, f"--nproc-per-node={fields['ranks']}", *command.argv], command.environment, self._ignored)
+            arguments = [*RUN, f"--nproc-per-node={fields['ranks']}", *command.argv]
+        _become(arguments, {**command.environment, env.HANDED_OVER: "1"}, self._ignored)
         started = fields.get("launcher", "a process that trains")
         job_log.info(f"{name} starts {started}: starting it again, with holdfast run in place of that")
         expected = fields["command"] if self._request.is_from_trainer else []
@@ -214,7 +215,8 @@ def _run_job(request: LaunchRequest, options: Sequence[str], signals: list[int])
     """Run a launcher's command, and pass on the signals that are added to the list. Returns the exit code."""
     fields, (stdout, stderr) = request.fields, request.streams
     command = [*RUN, *options, *fields["command"]]
-    job = _start(command, env=fields["environment"], cwd=fields["cwd"], stdout=stdout, stderr=stderr)
+    environment = {**fields["environment"], env.HANDED_OVER: "1"}
+    job = _start(command, env=environment, cwd=fields["cwd"], stdout=stdout, stderr=stderr)
     passed, abandoned = 0, False
     while job.poll() is None:
         if not abandoned and has_ended(request.link):

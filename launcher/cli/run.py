@@ -500,6 +500,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         if command.launcher:
             check_conflicts(build_parser(), command)
         arguments, run = parse(argv)
+        os.environ.pop(env.HANDED_OVER, None)
         run.fork_server, run.ranks_open_store = fork_server, ranks_open_store
         if ranks_open_store and run.local:
             job_log.warning(f"warning: {UNSHARED_STORE}=1 opens rank 0's store to the network, and is not needed")

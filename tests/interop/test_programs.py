@@ -76,7 +76,7 @@ def test_trl_leaves_torchruns_weights_and_files_under_the_readmes_command(tmp_pa
     run(tmp_path / "original", command)
     assert outputs("original")[Path(ADAPTER)]
     for name, faults in (("undisturbed", ()), ("killed", kills(9))):
-        output = run(tmp_path / name, [*holdfast, *faults, *command])
+        output = run(tmp_path / name, [*holdfast, *faults, *command], HOLDFAST_REPORT="1")
         assert ("recovered in" in output) == bool(faults), output
         assert faults or is_quiet(output), output
         assert outputs(name) == outputs("original"), output

@@ -42,7 +42,8 @@ FORK_SERVER_STARTS: Final = 3  # this many consecutive starts without a standby 
 FORK_SERVER_RETRY_MAX_S: Final = 60.0
 STOPPED_S: Final = 2.0  # a process that is stopped at two checks this far apart is killed
 ASSIGN_TIMEOUT_S: Final = 2.0
-SET_LATER: Final = {"TORCHELASTIC_SIGNALS_TO_HANDLE", env.SEED}  # in the agent's process, after parsing the arguments
+SET_LATER: Final = {"TORCHELASTIC_SIGNALS_TO_HANDLE", env.SEED, env.HANDED_OVER}
+"""These change in the agent's process after it has parsed the arguments."""
 _TORCHRUN_FLAGS: Final = "-h --help -m --module --no-python --run-path --virtual-local-rank --standalone"
 FLAGS: Final = frozenset([*_TORCHRUN_FLAGS.split(), *(option.flag for option in OPTIONS if not option.value)])
 """The options without a value. A test compares them with the parser's."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import hmac
+import os
 import re
 import time
 from collections.abc import Iterator
@@ -25,6 +26,7 @@ from holdfast.ckpt.saver.store import store_at
 from holdfast.ckpt.universal.disk import explained
 from holdfast.ckpt.universal.errors import CheckpointError
 from holdfast.ckpt.universal.retention import committed
+from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.log import job_log
@@ -185,7 +187,8 @@ def _start(asked: str, there: dict[int, Place], given_step: str = "") -> tuple[P
         return None, NO_STEP
     if asked == LATEST:
         if not there:
-            job_log.info("--resume latest: no checkpoint found; starting from step 0")
+            if env.HANDED_OVER not in os.environ:  # Otherwise the outer command has said so.
+                job_log.info("--resume latest: no checkpoint found; starting from step 0")
             return None, NO_STEP
         path = there[max(there)]
     else:

@@ -71,6 +71,12 @@ def test_resume_latest_without_checkpoints_starts_fresh_and_says_so(
     assert "no checkpoint found; starting from step 0" in capsys.readouterr().err
 
 
+def test_a_command_that_replaces_a_programs_launcher_does_not_repeat_that_line(tmp_path, capsys, monkeypatch):
+    monkeypatch.setenv("HOLDFAST_HANDED_OVER", "1")
+    assert ask("--checkpoint-dir", str(tmp_path), "--resume", "latest").resume is None
+    assert capsys.readouterr().err == ""
+
+
 @pytest.mark.parametrize(
     ("options", "says"),
     [
