@@ -263,7 +263,8 @@ def test_without_memory_for_a_spare_the_snapshot_is_skipped(host: Host, monkeypa
 # ---- the host's memory ----------------------------------------------------------------------------------
 
 
-def test_the_need_of_the_host_is_printed_once(host: Host, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_need_of_the_host_is_printed_once_at_the_debug_level(host, capsys, monkeypatch):
+    monkeypatch.setenv("HOLDFAST_LOG_LEVEL", "debug")
     assert host.writer is not None
     ranks = [Rank(host, torch.zeros(ELEMENTS), rank, own_loop=True, world_size=2, ranks=2) for rank in (0, 1)]
     host.writer.expect(PARITY_SLOT, 5_000_000)
