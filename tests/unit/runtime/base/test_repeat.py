@@ -321,4 +321,4 @@ def test_a_search_in_advance_hides_no_name_of_a_replaced_function(monkeypatch: p
         LOG.unlink()
         assert original is not os.unlink is early.unlink is script.unlink is late.unlink
         replaced = {name for name, function in before.items() if vars(os)[name] is not function}
-        assert replaced | {"save", "serialize_file", "copyfile", "interleave_datasets"} == patches.NAMES
+        assert replaced | {"save", "serialize_file", "connect", "copyfile", "interleave_datasets"} == patches.NAMES
