@@ -179,7 +179,7 @@ class Handover:
                 f"{name} asks Lightning for {fields['ranks']} devices: starting it again as {fields['ranks']} ranks"
             )
             arguments = [*RUN, f"--nproc-per-node={fields['ranks']}", *command.argv]
-        _become(arguments, {**command.environment, env.HANDED_OVER: "1"}, self._ignored)
+            _become(arguments, {**command.environment, env.HANDED_OVER: "1"}, self._ignored)
         started = fields.get("launcher", "a process that trains")
         job_log.info(f"{name} starts {started}: starting it again, with holdfast run in place of that")
         expected = fields["command"] if self._request.is_from_trainer else []
