@@ -147,7 +147,6 @@ class Word(IntEnum):
     VALUES = 50  # number of StepValues written to their ring
     NUMERICS = 51  # number of the trainer whose numerics identity the page holds; 0: none
     NOTES = 52  # number of StepNotes written to their ring, at first by the agent from the previous page
-    HEAP_BYTES = 53  # what a rank on the CPU had allocated at its first commit
     STEADY_NS = 54  # a silence that each of the last steps may have had; 0 until there are enough of them
     REJOINING = 118  # 1: the rank is recovering, or has only waited for peers since it was
     EXIT_LOCKED = 119  # 1: the monitor thread holds EXIT_LOCK

@@ -12,16 +12,14 @@ import os
 import sys
 from collections.abc import Callable, Collection
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, TypeVar
 
 import torch
 from torch.distributed import Store, TCPStore
 from torch.distributed.constants import default_pg_timeout
 from torch.nn import Module
-from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from holdfast.ckpt.util.heap import reserve_heap
 from holdfast.proto import env
 from holdfast.proto.unfinished_line import watch_pipe
 
@@ -35,8 +33,6 @@ from .restart.groups.setup_record import NotRecorded, SetupRecord
 from .snapshot.sequence import repeats_script
 from .state.adapters import bare
 
-FIRST_STEP_BYTES: Final = 96 << 20
-"""The heap that a warm standby reserves for the smaller tensors of its first step."""
 Prepared = TypeVar("Prepared")
 _await_promotion: Callable[[], None] | None = None
 
@@ -92,17 +88,13 @@ def end_setup(objects: Collection[Any] = (), prepare: Callable[[], Prepared | No
 
 
 def _reserve_memory(objects: Collection[Any]) -> None:
-    """Touch the host memory that the restore and the first step will write, so that they need no page faults."""
+    """Touch the host memory that the restore will write, so that it needs no page faults."""
     for optimizer in [one for one in objects if isinstance(one, Optimizer)]:
         reserve_state(bare(optimizer))
     modules = [one for one in objects if isinstance(one, Module)]
     weights = {one for module in modules for one in module.parameters() if host_memory(one)}
     for weight in weights:
         weight.data.copy_(weight.data.clone())  # build() may have left it untouched.
-    wrappers = [part for module in modules for part in module.modules() if isinstance(part, DistributedDataParallel)]
-    reduced = weights & {one for wrapper in wrappers for one in wrapper.parameters() if one.requires_grad}
-    bucket_bytes = sum(weight.nbytes for weight in reduced)
-    reserve_heap(FIRST_STEP_BYTES + bucket_bytes)
 
 
 def check_fresh_start() -> None:

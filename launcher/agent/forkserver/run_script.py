@@ -32,7 +32,6 @@ from collections.abc import Callable, Mapping
 from dataclasses import astuple, dataclass, field
 from typing import Any, Final, NoReturn
 
-from holdfast.ckpt.util.heap import grow_heap
 from holdfast.proto import env
 from holdfast.runtime.base.children.sitecustomize import watching
 from holdfast.runtime.base.compat.import_hooks import after_import, is_importing
@@ -62,7 +61,6 @@ class Assignment:
     cwd: str
     cpus: list[int] = field(default_factory=list)  # to bind to; empty means any
     waits: bool = False  # as a warm standby, at protect(), for a second assignment
-    heap_bytes: int = 0  # that it is expected to allocate
 
     def encode(self) -> bytes:
         """Encode for the standby's socket, with a length prefix."""
@@ -111,7 +109,6 @@ def become(assignment: Assignment, await_promotion: Callable[[], None] | None = 
     sys.orig_argv = [sys.executable, "-u", *(["-m"] if assignment.is_module else []), *argv]
     for folder in [folder for folder, finder in sys.path_importer_cache.items() if finder is None]:
         del sys.path_importer_cache[folder]  # it did not exist when the libraries were loaded, but may now
-    grow_heap(assignment.heap_bytes)
     _reset_inherited_state()
     repeat_effects()
     own_code.program_begins()

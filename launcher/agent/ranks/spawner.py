@@ -20,7 +20,6 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Final
 
-from holdfast.ckpt.memory.memfd import room
 from holdfast.proto import env
 from holdfast.proto.lease import Word
 from holdfast.proto.log import job_log
@@ -47,7 +46,6 @@ from .watcher import Slot, SlotState
 REFILL_S: Final = 10.0  # the pool is refilled once the new rank has caught up, or after this long
 FIRST_FORKS_S: Final = 60.0  # longest wait for the fork server's imports; a fresh rank would need as long
 FRESH_START_MIN_S: Final = 10.0  # a shorter start varies too much with the host's load to be a limit
-HEAP_ROOM: Final = 2  # the available memory that prepared heaps need, as a multiple of their size
 CATCH_UP_STEPS: Final = 3  # new standbys start after this many steps, to leave the cores to those that are recomputed
 FORK_WAIT_S: Final = 1.0  # longest wait for a warm fork server before a fresh process is started
 
@@ -186,13 +184,6 @@ class Spawner:
         cpus = numa_cpus(slot.local_rank, program.numa_options)
         return Assignment(self._environment(slot, is_warm=is_warm), list(argv), is_module, os.getcwd(), cpus)
 
-    def _heap_bytes(self, slot: Slot) -> int:
-        """What the slot's last process had allocated. The next may use little of such a heap, so it needs room."""
-        nbytes = slot.page.lease.get(Word.HEAP_BYTES)
-        if not nbytes or self.drill is DrillPhase.STARTING_OVER:
-            return 0
-        return nbytes if HEAP_ROOM * nbytes * len(self.programs) <= room().available_bytes else 0
-
     def _start(self, slot: Slot) -> Started | None:
         program, environment = self.programs[slot.local_rank], self._environment(slot)
         logs = {"stdout": program.stdout, "stderr": program.stderr}
@@ -206,7 +197,6 @@ class Spawner:
             if (self.pool.learning or self.pool.starting) and self._may_wait(slot.local_rank, patience_s):
                 self.pool.refill(at_least=len(self._asked))
                 return None
-            assignment = replace(assignment, heap_bytes=self._heap_bytes(slot))
             handler = self.pool.assign(slot.local_rank, assignment, **logs)
             if handler is not None:
                 self._asked.pop(slot.local_rank, None)

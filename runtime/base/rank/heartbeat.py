@@ -17,7 +17,6 @@ from types import FrameType
 import torch
 import torch.distributed as dist
 
-from holdfast.ckpt.util.heap import allocated_bytes
 from holdfast.proto.faults import FaultKind
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import HELD, ON_CPU, ON_GPU, LeasePage, Phase, StepCommit, Word
@@ -92,11 +91,6 @@ class Lease:
         page.set(Word.COMMIT_NS, now_ns)
         self._last_steps_ns.append(int(seconds * 1e9))
         page.set(Word.STEADY_NS, min(self._longest_ns, *self._last_steps_ns))
-
-    def note_heap(self) -> None:
-        """Record how much host memory the rank's next process will need for a state that is on the CPU."""
-        if self.page.get(Word.DEVICE) == ON_CPU:
-            self.page.set(Word.HEAP_BYTES, allocated_bytes())
 
     def describe(self, until: int, layers: Sequence[int] = ()) -> None:
         """Record, for the display, the script's last step and the layers that this rank runs."""

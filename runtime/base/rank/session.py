@@ -23,7 +23,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any, ClassVar, Final, NoReturn, Protocol, Self, TypeVar
 
-from holdfast.ckpt.util.heap import trim_heap
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError, Fenced, JobFailed, PeerLost, SnapshotError
 from holdfast.proto.faults import ScriptedFault, parse_faults
@@ -326,9 +325,6 @@ class Session:
         self, step: int, loss: float, durability: Durability, *, first: bool, urgent: bool = False, alarm: str = ""
     ) -> None:
         """Report a generation's first commit, an alarm, or rank 0's periodic progress. Never blocks."""
-        if first:
-            trim_heap()
-            self.lease.note_heap()
         now = time.monotonic()
         every = self.snapshot_every
         waited_s = now - self._reported_at

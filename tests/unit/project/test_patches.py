@@ -19,7 +19,6 @@ NOT_PATCHES = {
     # Values of Holdfast's own objects, of parsed options, of public settings, or of the script's restored state.
     "ckpt/cli/arguments.py": {ANY},
     "ckpt/universal/files.py": {ANY},
-    "ckpt/util/heap.py": {"restype"},
     "launcher/agent/control/client.py": {"address"},
     "launcher/agent/rendezvous/bootstrap.py": {"local_addr"},
     "launcher/cli/arguments.py": {ANY},

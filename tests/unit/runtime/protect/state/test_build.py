@@ -151,7 +151,6 @@ def test_a_warm_standby_prepares_a_wrapped_model_without_initializing_it(
     seen: list[object] = []
     monkeypatch.setattr(ProcessGroups, "installed", SimpleNamespace(in_setup=True, alone=True, end_setup=list))
     monkeypatch.setattr(precompile, "repeat_call", lambda *_: seen.append(model[0].bias.clone().shape))
-    monkeypatch.setattr(startup, "reserve_heap", seen.append)
     monkeypatch.setattr(startup, "_await_promotion", lambda: seen.append("waits"))
     model = holdfast.build(net)
     model.compile(backend="eager")
@@ -160,7 +159,7 @@ def test_a_warm_standby_prepares_a_wrapped_model_without_initializing_it(
     built = startup.end_setup([wrapper, torch.optim.AdamW(wrapper.parameters())], lambda: building.claim([wrapper]))
     release_reserved()
     assert len(built) == 1
-    assert seen == [(4,), startup.FIRST_STEP_BYTES + sum(one.nbytes for one in wrapper.parameters()), "waits"]
+    assert seen == [(4,), "waits"]
 
 
 @pytest.mark.parametrize("make", [lambda: (net(), net()), lambda: nn.LazyLinear(2), lambda: net().to("meta")])
