@@ -5,7 +5,7 @@ with one writer, so a reader sees the old or the new value, never a mix.
 
     training thread ── renew() at each microbatch boundary ──▶ PROGRESS_NS PHASE STEP ACTION LONGEST_NS
     monitor thread  ── beat()  every pause_s               ──▶ BEAT_NS FOUND DEVICE_STALL_NS DEVICE_STEP
-    agent           ── polls both, and writes              ──▶ FAULT_ORDER (failure injection), HOLD (shutdown)
+    agent           ── polls both, and writes              ──▶ FAULT_ORDER (failure injection), STOP_REQUEST (shutdown)
 
 The words are followed by rings of the newest commits and results, from which the agent writes the step record, by the
 Trainer's numerics identity, by room for the stack that `holdfast top` requests, and by the whereabouts of a training
@@ -121,8 +121,8 @@ class Word(IntEnum):
     SKIPPED = 13  # snapshots skipped
     COMMITS = 14  # number of commits written to the ring
     UNTIL = 15  # the script's last step; 0: unknown
-    HOLD = 16  # HELD or LET_GO once the job is being stopped; written by the agent
-    PARKED = 32  # 1: the training thread has seen HELD, and waits between two steps
+    STOP_REQUEST = 16  # MUST_WAIT or MAY_EXIT once the job is being stopped; written by the agent
+    PARKED = 32  # 1: the training thread has seen MUST_WAIT, and waits between two steps
     OWED = 17  # 1: a barrier was passed, and the resulting state is not completely copied yet
     OWN_END = 18  # bit n - 1: the script has its own handler for stop signal n; written by the monitor thread
     FOUND = 19  # ACTION << 8 | Finding: a finding applies only to that action
@@ -140,7 +140,9 @@ class Word(IntEnum):
     DEVICE_BROKEN = 40  # 1: the fault `device` was injected; the agent sets it again for later processes in the place
     UNPROTECTED = 41  # 1: the rank has warned about state that is in no snapshot
     LIVE_STEP = 42  # newest step that the rank would snapshot on a failure or a stop, +1; 0: none
-    RESCUING = 43  # 1: the rank has begun that snapshot; LIVE_STEP is cleared when it ends or the agent stops waiting
+    JUST_IN_TIME = (
+        43  # 1: the rank has begun that snapshot; LIVE_STEP is cleared when it ends or the agent stops waiting
+    )
     UNFLUSHED = 44  # 1: the rank has experiment trackers, which it flushes when its generation ends
     WHEREABOUTS = 45  # length << 32 | checksum of the action and the encoded Whereabouts
     TIMEOUT_S = 46  # the longest timeout that the script has chosen for a process group; 0: none
@@ -155,15 +157,15 @@ class Word(IntEnum):
 
 ON_CPU: Final = 1
 ON_GPU: Final = 2
-HELD: Final = 1
-"""Value of Word.HOLD: do not begin or report another step."""
-LET_GO: Final = 2
-"""Value of Word.HOLD: the job is being stopped, and this process may proceed to exit."""
+MUST_WAIT: Final = 1
+"""Value of Word.STOP_REQUEST: do not begin or report another step."""
+MAY_EXIT: Final = 2
+"""Value of Word.STOP_REQUEST: the job is being stopped, and this process may proceed to exit."""
 FLUSH_S: Final = 5.0
 """How long a healthy rank may take to flush its trackers before it is replaced."""
 STEADY_COMMITS: Final = 64
 """A process that has committed this many steps is past its start-up checks."""
-RESCUE_S: Final = 60.0
+JUST_IN_TIME_S: Final = 60.0
 """How long a rank may take to snapshot Word.LIVE_STEP after a failure."""
 
 
@@ -187,7 +189,7 @@ class LeasePage:
     @property
     def step_ns(self) -> int:
         """The duration of the last step, or 0 unless the rank is training and the job is not being stopped."""
-        idle = self.get(Word.PHASE) in (Phase.STARTING, Phase.RECOVERING, Phase.DONE) or self.get(Word.HOLD)
+        idle = self.get(Word.PHASE) in (Phase.STARTING, Phase.RECOVERING, Phase.DONE) or self.get(Word.STOP_REQUEST)
         return 0 if idle else self.get(Word.STEP_NS)
 
     @property

@@ -3,7 +3,7 @@
     rank ── one frame for each new part, without an answer ──▶ RecordStore ◀── a surviving replica reads it
 
 The snapshot manager has the store of a job on one host. Otherwise the parity service has it, and passes each record on
-to another host (parity/record_relay.py). runtime/base/snapshot/rank_records.py defines the content.
+to another host (parity/record_relay.py). runtime/base/snapshot/local_state.py defines the content.
 
 Invariant: a record becomes visible with its last frame, so a rank that dies while it sends one leaves the earlier ones.
 """
@@ -53,14 +53,14 @@ class Label(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Record:
+class RankLocalState:
     """A part keeps its key for as long as it stays the same."""
 
     label: Label
     parts: Mapping[str, bytes]
 
 
-def send_record(channel: Channel, record: Record, known: Collection[str]) -> None:
+def send_record(channel: Channel, record: RankLocalState, known: Collection[str]) -> None:
     """Send the parts whose keys are not `known` from the rank's previous record on this channel. Raises OSError."""
     *others, last = record.parts
     for key in others:
@@ -78,10 +78,10 @@ def _stop_preempting() -> None:
 class RecordStore:
     """The newest records of each rank. Any thread."""
 
-    def __init__(self, on_record: Callable[[Record], None] = lambda record: None) -> None:
+    def __init__(self, on_record: Callable[[RankLocalState], None] = lambda record: None) -> None:
         self._on_record = on_record
         self._lock = threading.Lock()
-        self._records: dict[int, deque[Record]] = defaultdict(lambda: deque(maxlen=RETAINED))
+        self._records: dict[int, deque[RankLocalState]] = defaultdict(lambda: deque(maxlen=RETAINED))
         self._arriving: dict[int, dict[str, bytes]] = defaultdict(dict)
         self._digests: dict[tuple[int, int, int], int] = {}  # by generation, step and group
         self._diverged: deque[Label] = deque(maxlen=COMPARED)
@@ -119,7 +119,7 @@ class RecordStore:
                     _stop_preempting()
                 parts = {**(records[-1].parts if records else {}), **self._arriving.pop(label.rank, {})}
                 parts[keys[-1]] = bytes(call.payload)
-                records.append(record := Record(label, {key: parts[key] for key in keys}))
+                records.append(record := RankLocalState(label, {key: parts[key] for key in keys}))
                 self._compare(label)
         except (LookupError, TypeError) as error:
             raise ProtocolViolation("the record is incomplete", reason=repr(error)[:80]) from None
@@ -164,7 +164,7 @@ class RecordClient(Client):
         super().__init__(name, "store of records", limits=limits, timeout_s=5 * SEND_S, hello_s=SEND_S, **hello)
         self._known: Collection[str] = ()
 
-    def write(self, record: Record) -> None:
+    def write(self, record: RankLocalState) -> None:
         """Send a record. It is stored even if this process dies on return."""
         with self._lock:
             self._channel.until = time.monotonic() + SEND_S
@@ -186,12 +186,12 @@ class RecordClient(Client):
         """The steps at which ranks of one group have differed. Waits up to WATCH_S while they are the `known` ones."""
         return list(self._call("record_diverged", generation=generation, known=known)["steps"])
 
-    def read(self, label: Label) -> Record:
+    def read(self, label: Label) -> RankLocalState:
         """Fetch a record. Raises SnapshotIncomplete if it is gone."""
         reply = self._call("record_read", want_fd=True, rank=label.rank, label=label)
         with open(reply["fd"], "rb") as file:
             file.seek(0)
-            return Record(label, {key: file.read(size) for key, size in reply["sizes"].items()})
+            return RankLocalState(label, {key: file.read(size) for key, size in reply["sizes"].items()})
 
     def fate(self, label: Label, replicas: Collection[int]) -> str:
         """Whether another host has "saved" the step of its record, has it "pending", or has "lost" it."""

@@ -33,7 +33,7 @@ from .peers import LOST, Sealed
 from .seal_record import BlockDigests, digest_of_block
 from .store import ParityStore
 from .stripe_reader import Sources, StripeReader, StripeShard
-from .survey import Holder, Survey, SurveyedStripes, check_tail, counts, survey
+from .survey import SnapshotHost, Survey, SurveyedStripes, check_tail, counts, survey
 
 if TYPE_CHECKING:
     from .erasure import Code
@@ -223,7 +223,7 @@ class SlotRebuild:
             )
         return sealed
 
-    def _copied_part(self, blocks: BlockDigests, holder: Holder, found: Survey) -> _ImagePart:
+    def _copied_part(self, blocks: BlockDigests, holder: SnapshotHost, found: Survey) -> _ImagePart:
         name = f"host {holder.host} slot {self.slot}"
         shard = StripeShard(0, holder.host, self.slot, self.step, holder.token, blocks, name)
         length = blocks.stop - blocks.start

@@ -17,7 +17,7 @@ from holdfast.proto import linux
 
 from ..ipc.rpc import Call, Channel, Operations
 from ..ipc.sockets import has_ended
-from ..memory.records import Record, RecordStore, send_record
+from ..memory.records import RankLocalState, RecordStore, send_record
 from .local_snapshots import Local
 from .peer_requests import PEERS
 from .peers import LOST, Peers
@@ -45,7 +45,7 @@ class RecordRelay:
         self._me = me
         self._store = RecordStore(self._enqueue)
         self._changed = threading.Condition()
-        self._queue: deque[Record] = deque(maxlen=QUEUED_MAX)
+        self._queue: deque[RankLocalState] = deque(maxlen=QUEUED_MAX)
         self._links: dict[int, _Link] = {}
         self.for_ranks: Operations = {**self._store.operations(("rank",)), "record_fate": (("rank",), self._ask_fate)}
         self.for_peers: Operations = {**self._store.operations(PEERS), "record_fate": (PEERS, self._fate)}
@@ -65,13 +65,13 @@ class RecordRelay:
                 with self._changed:
                     self._queue = deque((r for r in self._queue if r.label.second_host != host), QUEUED_MAX)
 
-    def _enqueue(self, record: Record) -> None:
+    def _enqueue(self, record: RankLocalState) -> None:
         if record.label.second_host >= 0 and record.label.host == self._me():
             with self._changed:
                 self._queue.append(record)
                 self._changed.notify()
 
-    def _send(self, host: int, record: Record) -> None:
+    def _send(self, host: int, record: RankLocalState) -> None:
         label = record.label
         for other, link in list(self._links.items()):  # In a new generation, a host may have another address.
             if link.generation < label.generation or has_ended(link.channel.sock):

@@ -25,7 +25,7 @@ from .stripe_reader import Sources, StripeShard
 
 
 @dataclass(frozen=True, slots=True)
-class Holder:
+class SnapshotHost:
     """A host that holds a slot's snapshot at the surveyed step."""
 
     host: int
@@ -39,8 +39,8 @@ class Survey:
 
     step: int
     me: int
-    slots: dict[int, list[Holder]] = field(default_factory=dict)
-    parity: dict[int, list[Holder]] = field(default_factory=dict)
+    slots: dict[int, list[SnapshotHost]] = field(default_factory=dict)
+    parity: dict[int, list[SnapshotHost]] = field(default_factory=dict)
     """Keyed by placement number."""
     silent: dict[int, str] = field(default_factory=dict)
     avoid: set[int] = field(default_factory=set)
@@ -53,10 +53,10 @@ class Survey:
         for host, inventory in sorted(inventories.items(), key=lambda item: (item[0] != self.me, item[0])):
             for (slot, step), (token, _) in inventory.slots.items():
                 if step == self.step:
-                    self.slots.setdefault(slot, []).append(Holder(host, token))
+                    self.slots.setdefault(slot, []).append(SnapshotHost(host, token))
             for (number, step), token in inventory.parity.items():
                 if step == self.step:
-                    self.parity.setdefault(number, []).append(Holder(host, token))
+                    self.parity.setdefault(number, []).append(SnapshotHost(host, token))
         return self
 
 
@@ -209,7 +209,7 @@ class SurveyedStripes:
             self.placement.k + index, host, PARITY_SLOT, record.step, holder.token, record.chunks[at], name
         )
 
-    def _parity_record(self, holder: Holder) -> SealRecord:
+    def _parity_record(self, holder: SnapshotHost) -> SealRecord:
         if holder.host == self.found.me:
             held = self.sources.local.find(PARITY_SLOT, self.found.step, token=holder.token)
             if held is None or held.record is None:

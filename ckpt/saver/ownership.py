@@ -51,7 +51,7 @@ _COPY_LAG: Final = 3
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Holder:
+class Claimant:
     """The content of a claim."""
 
     job: str
@@ -67,10 +67,10 @@ class Holder:
     """As its job names it. Earlier releases have stored none."""
 
     @staticmethod
-    def decode(content: bytes) -> Holder | None:
+    def decode(content: bytes) -> Claimant | None:
         """None for a file that is being written, or whose writer was killed meanwhile."""
         with contextlib.suppress(ValueError, TypeError):
-            return Holder(**json.loads(content))
+            return Claimant(**json.loads(content))
         return None
 
     def is_running(self) -> bool | None:
@@ -93,7 +93,7 @@ class Holder:
         with contextlib.suppress(OSError):
             if isinstance(folder, Path) and folder.samefile(self.folder):
                 return is_running
-            original = Holder.decode(Path(self.folder, name).read_bytes())
+            original = Claimant.decode(Path(self.folder, name).read_bytes())
             if original is not None and original.beat >= self.beat + _COPY_LAG:
                 return False
         return None
@@ -130,7 +130,7 @@ def await_free(folder: Place, launch: str, option: str, *, announces: bool = Tru
             before, since_s = changed.setdefault(name, (content, waited_s))
             if content != before:
                 changed[name] = content, waited_s
-            holder = Holder.decode(content)
+            holder = Claimant.decode(content)
             verdict = judge(
                 is_running=holder.is_running_in(folder, name) if holder else None,
                 is_ending=holder is None or holder.is_ending,
@@ -151,7 +151,7 @@ def await_free(folder: Place, launch: str, option: str, *, announces: bool = Tru
         waited_s += POLL_S
 
 
-def _in_use(holder: Holder | None) -> str:
+def _in_use(holder: Claimant | None) -> str:
     if holder is None:
         return "is in use by another job"
     since = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(holder.since))
@@ -208,7 +208,7 @@ class Claim:
         self._on_lost = on_lost
         self._name = f"{PREFIX}{launch}-{os.urandom(4).hex()}"
         pid = os.getpid()
-        self._holder = Holder(
+        self._holder = Claimant(
             job=job,
             host=socket.gethostname(),
             machine=_machine(),
@@ -281,7 +281,7 @@ class Claim:
 
     def _why_lost(self, names: list[str]) -> str:
         was_removed = self._renewed_s is not None and self._name not in names
-        for holder in map(Holder.decode, _read(self._folder, names, self._launch).values()):
+        for holder in map(Claimant.decode, _read(self._folder, names, self._launch).values()):
             if holder is None or holder.is_running() is False:
                 continue
             if was_removed or (holder.since < self._holder.since and not holder.is_ending):
@@ -293,7 +293,7 @@ class Claim:
     def _remove_predecessors(self, names: list[str]) -> None:
         """Remove the claims of this job's savers that were killed on this machine."""
         for name in names:
-            holder = Holder.decode((self._folder / name).read_bytes()) if name != self._name else None
+            holder = Claimant.decode((self._folder / name).read_bytes()) if name != self._name else None
             if holder is not None and holder.is_running() is False:
                 _remove(self._folder / name)
 

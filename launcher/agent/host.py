@@ -398,7 +398,7 @@ class HostServices:
             duty = SaveDuty.STOPPING if self.shutdown.awaits_ranks else duty
         if self._parts.daemons.parity_service is None and not duty.trains:
             duty = SaveDuty.NONE  # Nothing can be decoded.
-        is_early = duty is SaveDuty.WAITING and self.supervisor.awaits_rescue(time.monotonic() - since_s)
+        is_early = duty is SaveDuty.WAITING and self.supervisor.awaits_last_snapshot(time.monotonic() - since_s)
         if saver is not None and not is_early:
             saver.set_duty(duty)
         self._parts.loop.later(DUTY_S, partial(self._pass_save_duty, since_s))

@@ -118,7 +118,7 @@ def _next_request(listener: socket.socket, timeout_s: float) -> LaunchRequest | 
     return None
 
 
-class Handover:
+class LauncherRestart:
     """Takes the request of a command's first run, and starts the command again."""
 
     def __init__(self, command: UserCommand) -> None:

@@ -54,7 +54,7 @@ from ..agent.services.checkpoint_options import check_history, plan_saving
 from ..event_log import EventLog
 from ..option_table import OPTIONS
 from .arguments import job_options, parse_on_cluster, plan_admission, tls_variables, unused_run_options
-from .handover import Handover
+from .handover import LauncherRestart
 from .inner_command import UserCommand, check_conflicts, unwrap
 from .run_help import arrange_help
 
@@ -489,7 +489,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     try:
         INTERPRETER.require(features.RUN)
         command = resolve_command(sys.argv[1:] if argv is None else argv)
-        argv, handover = command.argv, Handover(command)
+        argv, handover = command.argv, LauncherRestart(command)
         # With a shared store, ranks that torchrun restarts read the dead ranks' addresses and fail with gloo.
         ranks_open_store = os.environ.get(UNSHARED_STORE) == "1"
         os.environ.setdefault(UNSHARED_STORE, "1")

@@ -29,7 +29,6 @@ from holdfast.proto.messages.rank import (
     Committed,
     EpochEnd,
     Goodbye,
-    Holds,
     Join,
     NonFinite,
     Pace,
@@ -38,6 +37,7 @@ from holdfast.proto.messages.rank import (
     Ready,
     ReplayDiffers,
     Restored,
+    SnapshotReport,
     Suspect,
     WhereAre,
 )
@@ -92,7 +92,7 @@ def on_rank_message(  # noqa: C901
             return elastic.on_ready(job, now_ns, rank)
         case Goodbye(_, step, ledger):
             return rank_events.on_goodbye(job, now_ns, rank, incarnation, step, ledger)
-        case Holds():
+        case SnapshotReport():
             actions = job.recoveries.on_fingerprint(now_ns, rank, message.fingerprint) if message.fingerprint else []
             return [*actions, *rank_events.on_holds(job, rank, message), *job.recoveries.amended_keep()]
         case Compared():

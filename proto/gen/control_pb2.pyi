@@ -34,7 +34,7 @@ class RankMessage(_message.Message):
     committed: Committed
     suspect: Suspect
     goodbye: Goodbye
-    holds: Holds
+    holds: SnapshotReport
     ready: Ready
     where_are: WhereAre
     pace: Pace
@@ -47,7 +47,7 @@ class RankMessage(_message.Message):
     drill_report: DrillReport
     epoch_end: EpochEnd
     replay_differs: ReplayDiffers
-    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., join: _Optional[_Union[Join, _Mapping]] = ..., address: _Optional[_Union[Address, _Mapping]] = ..., restored: _Optional[_Union[Restored, _Mapping]] = ..., committed: _Optional[_Union[Committed, _Mapping]] = ..., suspect: _Optional[_Union[Suspect, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., holds: _Optional[_Union[Holds, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., where_are: _Optional[_Union[WhereAre, _Mapping]] = ..., pace: _Optional[_Union[Pace, _Mapping]] = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ..., compared: _Optional[_Union[Compared, _Mapping]] = ..., step_redone: _Optional[_Union[StepRedone, _Mapping]] = ..., non_finite: _Optional[_Union[NonFinite, _Mapping]] = ..., can_stay: _Optional[_Union[CanStay, _Mapping]] = ..., cannot_stay: _Optional[_Union[CannotStay, _Mapping]] = ..., drill_report: _Optional[_Union[DrillReport, _Mapping]] = ..., epoch_end: _Optional[_Union[EpochEnd, _Mapping]] = ..., replay_differs: _Optional[_Union[ReplayDiffers, _Mapping]] = ...) -> None: ...
+    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., join: _Optional[_Union[Join, _Mapping]] = ..., address: _Optional[_Union[Address, _Mapping]] = ..., restored: _Optional[_Union[Restored, _Mapping]] = ..., committed: _Optional[_Union[Committed, _Mapping]] = ..., suspect: _Optional[_Union[Suspect, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., holds: _Optional[_Union[SnapshotReport, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., where_are: _Optional[_Union[WhereAre, _Mapping]] = ..., pace: _Optional[_Union[Pace, _Mapping]] = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ..., compared: _Optional[_Union[Compared, _Mapping]] = ..., step_redone: _Optional[_Union[StepRedone, _Mapping]] = ..., non_finite: _Optional[_Union[NonFinite, _Mapping]] = ..., can_stay: _Optional[_Union[CanStay, _Mapping]] = ..., cannot_stay: _Optional[_Union[CannotStay, _Mapping]] = ..., drill_report: _Optional[_Union[DrillReport, _Mapping]] = ..., epoch_end: _Optional[_Union[EpochEnd, _Mapping]] = ..., replay_differs: _Optional[_Union[ReplayDiffers, _Mapping]] = ...) -> None: ...
 
 class HostMessages(_message.Message):
     __slots__ = ("messages",)
@@ -104,7 +104,7 @@ class Hello(_message.Message):
     def __init__(self, rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., pid: _Optional[int] = ..., host: _Optional[int] = ..., world_size: _Optional[int] = ..., generation: _Optional[int] = ..., live_step: _Optional[int] = ..., inexact_since: _Optional[int] = ..., trainer: _Optional[int] = ..., policy: _Optional[int] = ...) -> None: ...
 
 class Join(_message.Message):
-    __slots__ = ("rank", "live_step", "peers", "held", "disk", "generation", "incarnation", "plan", "compute", "until", "image_bytes", "parity", "trainer", "inexact_since", "partitions", "held_under", "before", "holds_steps", "of_trainer", "of_script", "drill", "code", "is_outdated", "libraries")
+    __slots__ = ("rank", "live_step", "peers", "held", "disk", "generation", "incarnation", "plan", "compute", "until", "image_bytes", "parity", "trainer", "inexact_since", "partitions", "held_under", "before", "defers_steps", "of_trainer", "of_script", "drill", "code", "is_outdated", "libraries")
     RANK_FIELD_NUMBER: _ClassVar[int]
     LIVE_STEP_FIELD_NUMBER: _ClassVar[int]
     PEERS_FIELD_NUMBER: _ClassVar[int]
@@ -122,7 +122,7 @@ class Join(_message.Message):
     PARTITIONS_FIELD_NUMBER: _ClassVar[int]
     HELD_UNDER_FIELD_NUMBER: _ClassVar[int]
     BEFORE_FIELD_NUMBER: _ClassVar[int]
-    HOLDS_STEPS_FIELD_NUMBER: _ClassVar[int]
+    DEFERS_STEPS_FIELD_NUMBER: _ClassVar[int]
     OF_TRAINER_FIELD_NUMBER: _ClassVar[int]
     OF_SCRIPT_FIELD_NUMBER: _ClassVar[int]
     DRILL_FIELD_NUMBER: _ClassVar[int]
@@ -146,14 +146,14 @@ class Join(_message.Message):
     partitions: _containers.RepeatedCompositeFieldContainer[Partition]
     held_under: int
     before: Earlier
-    holds_steps: bool
+    defers_steps: bool
     of_trainer: TrainerJoin
     of_script: ScriptJoin
     drill: DrillState
     code: str
     is_outdated: bool
     libraries: str
-    def __init__(self, rank: _Optional[int] = ..., live_step: _Optional[int] = ..., peers: _Optional[_Union[Ranks, _Mapping]] = ..., held: _Optional[_Union[Slots, _Mapping]] = ..., disk: _Optional[_Iterable[int]] = ..., generation: _Optional[int] = ..., incarnation: _Optional[int] = ..., plan: _Optional[str] = ..., compute: _Optional[str] = ..., until: _Optional[int] = ..., image_bytes: _Optional[int] = ..., parity: _Optional[_Union[Chunks, _Mapping]] = ..., trainer: _Optional[int] = ..., inexact_since: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[Partition, _Mapping]]] = ..., held_under: _Optional[int] = ..., before: _Optional[_Union[Earlier, _Mapping]] = ..., holds_steps: bool = ..., of_trainer: _Optional[_Union[TrainerJoin, _Mapping]] = ..., of_script: _Optional[_Union[ScriptJoin, _Mapping]] = ..., drill: _Optional[_Union[DrillState, _Mapping]] = ..., code: _Optional[str] = ..., is_outdated: bool = ..., libraries: _Optional[str] = ...) -> None: ...
+    def __init__(self, rank: _Optional[int] = ..., live_step: _Optional[int] = ..., peers: _Optional[_Union[Ranks, _Mapping]] = ..., held: _Optional[_Union[Slots, _Mapping]] = ..., disk: _Optional[_Iterable[int]] = ..., generation: _Optional[int] = ..., incarnation: _Optional[int] = ..., plan: _Optional[str] = ..., compute: _Optional[str] = ..., until: _Optional[int] = ..., image_bytes: _Optional[int] = ..., parity: _Optional[_Union[Chunks, _Mapping]] = ..., trainer: _Optional[int] = ..., inexact_since: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[Partition, _Mapping]]] = ..., held_under: _Optional[int] = ..., before: _Optional[_Union[Earlier, _Mapping]] = ..., defers_steps: bool = ..., of_trainer: _Optional[_Union[TrainerJoin, _Mapping]] = ..., of_script: _Optional[_Union[ScriptJoin, _Mapping]] = ..., drill: _Optional[_Union[DrillState, _Mapping]] = ..., code: _Optional[str] = ..., is_outdated: bool = ..., libraries: _Optional[str] = ...) -> None: ...
 
 class TrainerJoin(_message.Message):
     __slots__ = ("ready_step", "partial_step", "reported_step", "layers", "all_layers", "recovery", "stages", "costs", "replicates", "sharded", "by_hand", "has_initial", "rejected", "tensor_parallel", "one_stage", "loop_step", "left_step", "passed_step", "can_start", "fewest_ranks", "address", "links", "address_since", "last_form")
@@ -641,8 +641,8 @@ class Compared(_message.Message):
     data_sources: _containers.RepeatedScalarFieldContainer[str]
     def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., equal: _Optional[_Iterable[str]] = ..., different: _Optional[_Iterable[str]] = ..., equal_state: _Optional[_Iterable[str]] = ..., other_state: _Optional[_Iterable[str]] = ..., data_sources: _Optional[_Iterable[str]] = ...) -> None: ...
 
-class Holds(_message.Message):
-    __slots__ = ("generation", "step", "steps", "placement", "parity", "due", "protected", "last", "fingerprint", "stalled", "every", "unheld")
+class SnapshotReport(_message.Message):
+    __slots__ = ("generation", "step", "steps", "placement", "parity", "due", "protected", "last", "fingerprint", "stalled", "every", "count_only")
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     STEPS_FIELD_NUMBER: _ClassVar[int]
@@ -654,7 +654,7 @@ class Holds(_message.Message):
     FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     STALLED_FIELD_NUMBER: _ClassVar[int]
     EVERY_FIELD_NUMBER: _ClassVar[int]
-    UNHELD_FIELD_NUMBER: _ClassVar[int]
+    COUNT_ONLY_FIELD_NUMBER: _ClassVar[int]
     generation: int
     step: int
     steps: _containers.RepeatedScalarFieldContainer[int]
@@ -666,8 +666,8 @@ class Holds(_message.Message):
     fingerprint: Fingerprint
     stalled: bool
     every: int
-    unheld: bool
-    def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., steps: _Optional[_Iterable[int]] = ..., placement: _Optional[int] = ..., parity: _Optional[int] = ..., due: _Optional[int] = ..., protected: _Optional[int] = ..., last: bool = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ..., stalled: bool = ..., every: _Optional[int] = ..., unheld: bool = ...) -> None: ...
+    count_only: bool
+    def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., steps: _Optional[_Iterable[int]] = ..., placement: _Optional[int] = ..., parity: _Optional[int] = ..., due: _Optional[int] = ..., protected: _Optional[int] = ..., last: bool = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ..., stalled: bool = ..., every: _Optional[int] = ..., count_only: bool = ...) -> None: ...
 
 class RankOrder(_message.Message):
     __slots__ = ("fence", "form", "addresses", "keep", "drill_order", "planned_end")
@@ -680,10 +680,10 @@ class RankOrder(_message.Message):
     fence: Fence
     form: Form
     addresses: Addresses
-    keep: Keep
+    keep: RetentionDecision
     drill_order: DrillOrder
     planned_end: PlannedEnd
-    def __init__(self, fence: _Optional[_Union[Fence, _Mapping]] = ..., form: _Optional[_Union[Form, _Mapping]] = ..., addresses: _Optional[_Union[Addresses, _Mapping]] = ..., keep: _Optional[_Union[Keep, _Mapping]] = ..., drill_order: _Optional[_Union[DrillOrder, _Mapping]] = ..., planned_end: _Optional[_Union[PlannedEnd, _Mapping]] = ...) -> None: ...
+    def __init__(self, fence: _Optional[_Union[Fence, _Mapping]] = ..., form: _Optional[_Union[Form, _Mapping]] = ..., addresses: _Optional[_Union[Addresses, _Mapping]] = ..., keep: _Optional[_Union[RetentionDecision, _Mapping]] = ..., drill_order: _Optional[_Union[DrillOrder, _Mapping]] = ..., planned_end: _Optional[_Union[PlannedEnd, _Mapping]] = ...) -> None: ...
 
 class DrillOrder(_message.Message):
     __slots__ = ("generation", "proceed")
@@ -804,8 +804,8 @@ class Addresses(_message.Message):
     values: _containers.ScalarMap[int, bytes]
     def __init__(self, generation: _Optional[int] = ..., values: _Optional[_Mapping[int, bytes]] = ...) -> None: ...
 
-class Keep(_message.Message):
-    __slots__ = ("generation", "decided", "steps", "sealed", "protected", "placement", "due", "inexact_since", "replicas_differ", "every", "awaited", "unheld")
+class RetentionDecision(_message.Message):
+    __slots__ = ("generation", "decided", "steps", "sealed", "protected", "placement", "due", "inexact_since", "replicas_differ", "every", "awaited", "count_only")
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     DECIDED_FIELD_NUMBER: _ClassVar[int]
     STEPS_FIELD_NUMBER: _ClassVar[int]
@@ -817,7 +817,7 @@ class Keep(_message.Message):
     REPLICAS_DIFFER_FIELD_NUMBER: _ClassVar[int]
     EVERY_FIELD_NUMBER: _ClassVar[int]
     AWAITED_FIELD_NUMBER: _ClassVar[int]
-    UNHELD_FIELD_NUMBER: _ClassVar[int]
+    COUNT_ONLY_FIELD_NUMBER: _ClassVar[int]
     generation: int
     decided: int
     steps: _containers.RepeatedScalarFieldContainer[int]
@@ -829,8 +829,8 @@ class Keep(_message.Message):
     replicas_differ: bool
     every: int
     awaited: int
-    unheld: bool
-    def __init__(self, generation: _Optional[int] = ..., decided: _Optional[int] = ..., steps: _Optional[_Iterable[int]] = ..., sealed: _Optional[int] = ..., protected: _Optional[int] = ..., placement: _Optional[int] = ..., due: _Optional[int] = ..., inexact_since: _Optional[int] = ..., replicas_differ: bool = ..., every: _Optional[int] = ..., awaited: _Optional[int] = ..., unheld: bool = ...) -> None: ...
+    count_only: bool
+    def __init__(self, generation: _Optional[int] = ..., decided: _Optional[int] = ..., steps: _Optional[_Iterable[int]] = ..., sealed: _Optional[int] = ..., protected: _Optional[int] = ..., placement: _Optional[int] = ..., due: _Optional[int] = ..., inexact_since: _Optional[int] = ..., replicas_differ: bool = ..., every: _Optional[int] = ..., awaited: _Optional[int] = ..., count_only: bool = ...) -> None: ...
 
 class AgentMessage(_message.Message):
     __slots__ = ("hello", "planned_end", "started", "exited", "beat", "failed", "promised", "acknowledged", "leaving", "retired", "warm", "stalls")

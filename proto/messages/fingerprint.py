@@ -38,7 +38,7 @@ _CAUSES: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Fingerprint:
-    """Digests of what a rank of a `protect()` script computed in a step. For a snapshotted step it is sent in Holds."""
+    """Digests of what a rank of a `protect()` script computed in a step. A SnapshotReport may carry it."""
 
     generation: int
     step: int

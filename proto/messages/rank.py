@@ -186,7 +186,7 @@ class Join:
     held_under: int = 0
     """Number of the partition under which the snapshots in `held` were made."""
     before: tuple[HeldBefore, ...] = ()
-    holds_steps: bool = False  # whether it snapshots steps just in time
+    defers_steps: bool = False  # whether it snapshots steps just in time
     of_trainer: TrainerJoin = TrainerJoin()
     of_script: ScriptJoin = ScriptJoin()
     drill: DrillState | None = None  # from rank 0: the pass of an earlier launch, if it still applies
@@ -319,7 +319,7 @@ class Goodbye:
 
 
 @dataclass(frozen=True, slots=True)
-class Holds:
+class SnapshotReport:
     """The snapshots of a rank of a `protect()` script. Sent whenever a snapshot is due, or might be needed."""
 
     generation: int
@@ -335,16 +335,15 @@ class Holds:
     protected: int = NO_STEP
     """Newest step that is confirmed to be protected on all hosts under that placement."""
     last: bool = False
-    """Whether all steps are done. The rank then repeats this message after every Keep until its last step is decided.
-    """
+    """Whether all steps are done. The rank then repeats this after every decision until its last step is decided."""
     fingerprint: Fingerprint | None = None
     """The fingerprint of the step after `step`, which has just been committed."""
     stalled: bool = False
     """Whether its host's parity has stopped making progress."""
     every: int = 0
     """The interval between snapshots that it proposes; 0 for none."""
-    unheld: bool = False
-    """Whether it proposes to neither hold nor record the steps between them."""
+    count_only: bool = False
+    """Whether it proposes to only count the steps between them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -430,7 +429,18 @@ class ReplayDiffers:
 
 
 _Notice = DrillReport | EpochEnd | ReplayDiffers
-_Progress = Restored | Committed | Pace | Holds | Fingerprint | Compared | StepRedone | NonFinite | CanStay | CannotStay
+_Progress = (
+    Restored
+    | Committed
+    | Pace
+    | SnapshotReport
+    | Fingerprint
+    | Compared
+    | StepRedone
+    | NonFinite
+    | CanStay
+    | CannotStay
+)
 RankMessage = Hello | Ready | Join | Address | WhereAre | Suspect | Goodbye | _Notice | _Progress
 
 
@@ -565,7 +575,7 @@ class Addresses:
 
 
 @dataclass(frozen=True, slots=True)
-class Keep:
+class RetentionDecision:
     """The retention decision for a `protect()` script: of the steps up to `decided`, only `steps` are still needed."""
 
     generation: int = 0
@@ -587,8 +597,8 @@ class Keep:
     awaited: int = NO_STEP
     """With an automatic interval, the newest step that any rank has reported."""
     ranks: tuple[int, ...] = local(())
-    unheld: bool = False
-    """Whether all ranks propose to neither hold nor record the steps between snapshots."""
+    count_only: bool = False
+    """Whether all ranks propose to only count the steps between snapshots."""
 
     @property
     def is_pending(self) -> bool:
@@ -605,4 +615,4 @@ class DrillOrder:
     ranks: tuple[int, ...] = local(())
 
 
-RankOrder = Fence | Form | Addresses | Keep | DrillOrder | PlannedEnd
+RankOrder = Fence | Form | Addresses | RetentionDecision | DrillOrder | PlannedEnd

@@ -1,6 +1,6 @@
 """Derives from all ranks' snapshots which steps a recovery can rely on, and which must not be overwritten. No I/O.
 
-    Holdings of every rank ──▶ Durability.of() ──▶ decide_keep(): the steps whose snapshots are retained
+    Holdings of every rank ──▶ Durability.of() ──▶ decide_retention(): the steps whose snapshots are retained
 
 A Trainer's ranks exchange their holdings in the step's barrier (parallel/step_barrier.py). For a `protect()`
 script, the coordinator collects them (launcher/coordinator/script/retention.py), or under another launcher the ranks
@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from ..ids import NO_STEP
-from ..messages.rank import Keep
+from ..messages.rank import RetentionDecision
 
 STEP_MAX: Final = 1 << 52
 """A step limit that a float64 represents exactly. It marks a host that has no parity to store."""
@@ -158,9 +158,9 @@ def reserved(steps: Collection[int], durability: Durability) -> int:
     return min((held for held in steps if durability.due <= held <= durability.sealed), default=NO_STEP)
 
 
-def decide_keep(
+def decide_retention(
     held: Collection[int], decided: int, durability: Durability, *, must: bool = False, generation: int = 0
-) -> Keep:
+) -> RetentionDecision:
     """Decide which of the `held` steps to retain, once all ranks are past step `decided`.
 
     A snapshot is retained for as long as its parity makes progress on any host, however many steps that takes. With
@@ -177,6 +177,6 @@ def decide_keep(
         if protected == NO_STEP:
             found.update(held)  # parity may be in progress for any of them
     steps = frozenset({*found, reserved(held, durability)} - {NO_STEP})
-    return Keep(
+    return RetentionDecision(
         generation, decided, steps, sealed, protected, durability.placement, durability.due, every=durability.every
     )

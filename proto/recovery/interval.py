@@ -69,7 +69,7 @@ def best_interval(step_s: float, snapshot_s: float, rate: float) -> int:
     return max(INTERVALS, key=partial(_steps_per_second, step_s, snapshot_s, rate)) if step_s > 0 else 1
 
 
-def records_gain_time(
+def deferring_gains_time(
     *, step_s: float, record_s: float, snapshot_s: float, rate: float, returning: float, search_s: float = 0.0
 ) -> bool:
     """Whether to spend `record_s` in each step, so that only the fraction `returning` of failures repeat steps.

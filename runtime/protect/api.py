@@ -11,6 +11,7 @@ from typing import Any, Literal, SupportsFloat
 
 from holdfast.proto.errors import ConfigError
 
+from .assembly import start_loop
 from .deprecated import DeprecatedMembers
 from .loop import ProtectedLoop
 from .snapshot.checkpointing import CheckpointRequest
@@ -232,6 +233,4 @@ def protect(
     """
     protected = {**labelled(objects), **named}
     disk = CheckpointRequest(checkpoint_dir, checkpoint_every, checkpoint_compression)
-    loop = ProtectedLoop(protected, every=every, disk=disk, skip=skip_nonfinite)
-    loop.look_for_unprotected(protected.values())
-    return handle_for(loop)
+    return handle_for(start_loop(protected, every=every, by_script=True, disk=disk, skip=skip_nonfinite))

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final
 
+from .assembly import start_loop
 from .data.loop_state import LoopState
 from .loop import ProtectedLoop
 from .restorer import Restorer
@@ -73,7 +74,7 @@ class DeprecatedMembers(metaclass=_HidesDeprecated):
         def __init__(self, objects: dict[str, Any], *, every: int, disk: CheckpointRequest | None = None) -> None:
             """Deprecated: call holdfast.protect()."""
             _warn("()", "call holdfast.protect()")
-            self._implementation = ProtectedLoop(objects, every=every, disk=disk)
+            self._implementation = start_loop(objects, every=every, by_script=True, disk=disk)
 
         def __getattr__(self, name: str) -> Any:
             attributes = vars(self._implementation) if "_implementation" in vars(self) else {}

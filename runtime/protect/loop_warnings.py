@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Callable
 from typing import Final
@@ -9,7 +10,10 @@ from typing import Final
 import torch
 import torch.distributed as dist
 
+from holdfast.proto.log import terminal
+
 from ..base.device.backend import Device
+from ..base.rank.session import Session
 from .state import differences
 from .state.objects import tensors_in
 from .state.script_state import ScriptState
@@ -19,6 +23,12 @@ UNCOMMITTED: Final = 100
 UNHOOKED: Final = 100
 """A loop on an accelerator that commits this many steps in a row without an optimizer hook gets a warning."""
 NCCL_ERRORS: Final = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
+
+
+def notify(session: Session, text: str, level: int = logging.WARNING) -> None:
+    """Print a message for the user, on rank 0 only."""
+    if not session.identity.rank:
+        terminal.log(level, text)
 
 
 class LoopWarnings:

@@ -23,6 +23,7 @@ from ..base.rank.session import Session
 from ..base.recovery.disk import Checkpoints
 from ..base.recovery.memory import Memory
 from ..base.recovery.settings import ResumeReport
+from ..base.snapshot.writer import Snapshots
 from ..base.state.reserved_memory import release_reserved
 from . import startup
 from .data.epoch_loader import Epochs
@@ -33,8 +34,9 @@ from .restart.import_reporter import ImportReporter
 from .restart.keeper import RankKeeper
 from .restart.pipelining import hide_shape_inference
 from .resume_check import RateCheck, ResumeCheck
+from .snapshot.comparison import StepComparison
 from .snapshot.external_launcher import ExternalLauncher
-from .snapshot.retention import ScriptRetention
+from .snapshot.snapshotter import Snapshotter
 from .state.ddp_buckets import fix_buckets
 from .state.registration import OWN_NAME, Registration
 
@@ -52,10 +54,13 @@ class Restorer:
 
     def __init__(
         self,
+        *,
         session: Session,
         registered: Registration,
         device: Device,
-        retention: ScriptRetention,
+        snapshots: Snapshots,
+        snapshotter: Snapshotter,
+        comparison: StepComparison,
         guard: Guard,
         keeper: RankKeeper,
         notify: Callable[[str], None],
@@ -70,8 +75,9 @@ class Restorer:
         self._built = registered.built
         self._loop: LoopState = state.others[OWN_NAME]
         self._device = device
-        self._retention = retention
-        self._snapshots = retention.snapshots
+        self._snapshotter = snapshotter
+        self._comparison = comparison
+        self._snapshots = snapshots
         self._guard = guard
         self._keeper = keeper
         self._notify = notify
@@ -180,7 +186,7 @@ class Restorer:
             image_bytes=snapshots.arenas.image_bytes(),
             parity=snapshots.arenas.held_parity(),
             trainer=self._session.trainer,
-            holds_steps=snapshots.schedule.auto,
+            defers_steps=snapshots.schedule.auto,
             of_script=ScriptJoin(
                 snapshot_every=(1 if snapshots.schedule.auto else snapshots.schedule.every) if snapshots.enabled else 0
             ),
@@ -207,8 +213,7 @@ class Restorer:
         self._check = ResumeCheck(self._state, assumed) if assumed and is_foreign else None
         self._watch_rates()
         self._session.lease.joined(formed.generation, formed.resume_step)
-        self._retention.resume_from_step(formed.resume_step, formed.kept.number)
-        self._retention.suspect_step = formed.suspect_step
+        self._snapshotter.resumed(formed.resume_step, partition=formed.kept.number, suspect_step=formed.suspect_step)
         self._guard.entered(formed)
         kinds = {source.kind for source in sources}
         local = "memory" if self.step else "fresh"
@@ -218,7 +223,7 @@ class Restorer:
         if formed.partition.number and self._loop.ranks_before != ranks:
             note = f"the world size is now {ranks}, so batches, random numbers and sums of gradients differ"
             self._loop.inexact_since = self._loop.inexact_since or self.step + 1
-        compares = self._retention.reporter.comparison.resume(formed)
+        compares = self._comparison.resume(formed)
         since = self._loop.inexact_since
         return Restored(formed.generation, formed.resume_step, tuple(sources), note, since, compares=compares)
 

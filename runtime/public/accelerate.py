@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
+from functools import partial
 from typing import TYPE_CHECKING, Any, Literal
 
 from holdfast.ckpt.deprecated import install_aliases
@@ -17,6 +18,7 @@ from holdfast.runtime.base.compat.framework_tables import ACCELERATE
 from holdfast.runtime.base.data.stream import END
 from holdfast.runtime.base.device import rng
 from holdfast.runtime.protect.api import Protected, handle_for
+from holdfast.runtime.protect.assembly import start_loop
 from holdfast.runtime.protect.data.accelerate_loaders import follow, position_in
 from holdfast.runtime.protect.data.epoch_loader import Epochs
 from holdfast.runtime.protect.data.numbered_batches import Steps
@@ -83,20 +85,24 @@ def protect(
     disk = CheckpointRequest.taken_from(named)
     kept = {**labelled([*prepared, *objects]), **named}
     kept = held_by(lambda: variables_of_hooks(accelerator), list(kept.values())) | kept
-    loop = _AcceleratorLoop(accelerator, kept, every=every, disk=disk, skip=skip_nonfinite)
-    loop.look_for_unprotected([*kept.values(), *accelerator._optimizers])
+    counters = _Counter(accelerator)
+    kept["accelerator"] = counters
+    loop_class = partial(_AcceleratorLoop, accelerator, counters)
+    loop = start_loop(kept, every=every, by_script=True, disk=disk, skip=skip_nonfinite, loop_class=loop_class)
+    loop.cover(*accelerator._optimizers)
     return handle_for(loop)
 
 
 class _AcceleratorLoop(ProtectedLoop):
     """A loop whose steps are the Accelerator's: with gradient accumulation, one step has several batches."""
 
-    def __init__(self, accelerator: Accelerator, objects: dict[str, Any], **options: Any) -> None:
-        self._accelerator, self._counter = accelerator, _Counter(accelerator)
+    def __init__(self, accelerator: Accelerator, passes: _Counter, **parts: Any) -> None:
+        self._accelerator = accelerator
+        self._passes = passes
         self._epochs: Epochs | None = None
         self._in_batch = False
         self._restored_generators: Any = None
-        super().__init__({**objects, "accelerator": self._counter}, **options)
+        super().__init__(**parts)
 
     @property
     def batch(self) -> int:
@@ -106,7 +112,7 @@ class _AcceleratorLoop(ProtectedLoop):
     def _until(self, loader: Any, until: int) -> Steps:
         epochs = self._follow(loader)
         self._resume()
-        self._session.lease.describe(until)
+        self._counter.ends_at(until)
         while self.step < until:
             yield from self._epoch_of(loader, epochs, until)
             if self.step < until:
@@ -134,7 +140,7 @@ class _AcceleratorLoop(ProtectedLoop):
                 self._accelerator.gradient_accumulation_steps,
             )
             if self.progress.position is not None:
-                loader.iteration = self.epoch if self._counter.iteration is None else self._counter.iteration
+                loader.iteration = self.epoch if self._passes.iteration is None else self._passes.iteration
         return self._epochs
 
     def _restore_generators(self) -> None:
@@ -144,7 +150,7 @@ class _AcceleratorLoop(ProtectedLoop):
 
     def _epoch_of(self, loader: Any, epochs: Epochs, until: int | None) -> Iterator[tuple[int, Any]]:
         """Iterate over the rest of the epoch, stopping early at step `until`."""
-        self._counter.iteration = loader.iteration
+        self._passes.iteration = loader.iteration
         given = iter(loader)
         # Only this iterator follows the position: the script may also read the loader itself, for an evaluation.
         base, loader.base_dataloader = loader.base_dataloader, epochs.loader
@@ -161,7 +167,7 @@ class _AcceleratorLoop(ProtectedLoop):
             yield step, self.note_batch(batch)
             self._use_batch()
             if self._accelerator.sync_gradients and self.step == step:
-                self._commit(math.nan, keep=self._updated)  # The script may accumulate gradients itself.
+                self._commit(math.nan, updated=self._updated)  # The script may accumulate gradients itself.
             if until is not None and self.step >= until:
                 return
             batch = next(given, END)

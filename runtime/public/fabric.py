@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from functools import partial
 from typing import Any, Literal
 
 from holdfast.runtime.base.compat import features
 from holdfast.runtime.protect.api import Protected, handle_for
+from holdfast.runtime.protect.assembly import start_loop
 from holdfast.runtime.protect.data.introspection import is_fabrics
 from holdfast.runtime.protect.data.numbered_batches import NumberedBatches, Steps
 from holdfast.runtime.protect.frameworks.lightning.table import LIGHTNING_PACKAGES
@@ -55,9 +57,9 @@ def protect(
     scaler = getattr(fabric.strategy.precision, "scaler", None)
     given = [*objects, *([] if scaler is None else [scaler])]
     kept = labelled(map(_unwrapped, given)) | {name: _unwrapped(one) for name, one in named.items()}
-    loop = _FabricLoop(kept, every=every, disk=disk, skip=skip_nonfinite)
-    loop.fabric = fabric
-    loop.look_for_unprotected([*kept.values(), *given, *named.values()])
+    loop_class = partial(_FabricLoop, fabric)
+    loop = start_loop(kept, every=every, by_script=True, disk=disk, skip=skip_nonfinite, loop_class=loop_class)
+    loop.cover(*given, *named.values())
     return handle_for(loop)
 
 
@@ -71,7 +73,9 @@ def _unwrapped(thing: Any) -> Any:
 class _FabricLoop(ProtectedLoop):
     """Reads the DataLoader inside Fabric's wrapper, so that a restart skips the used batches without loading them."""
 
-    fabric: Any
+    def __init__(self, fabric: Any, **parts: Any) -> None:
+        super().__init__(**parts)
+        self.fabric = fabric
 
     def batches(self, loader: Any, until: int | None = None) -> Iterator[tuple[int, Any]]:
         """See Protected.batches()."""
@@ -81,8 +85,9 @@ class _FabricLoop(ProtectedLoop):
         batches = super().batches(loader._dataloader, until)
         if loader.device is None:
             return batches
-        self._loop = NumberedBatches(self._on_device(batches), loader, until, self._left.hold)
-        return self._loop
+        numbered = NumberedBatches(self._on_device(batches), loader, until, self._left.defer)
+        self._search.steps = numbered
+        return numbered
 
     def _on_device(self, batches: Iterable[tuple[int, Any]]) -> Steps:
         for step, batch in batches:

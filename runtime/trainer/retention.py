@@ -17,7 +17,8 @@ from holdfast.proto.recovery.durability import Durability, Holdings
 
 from ..base.device.determinism import is_repeatable
 from ..base.rank.session import Session
-from ..base.snapshot.double_buffer import barrier_keep, former
+from ..base.snapshot.commit_decision import COPIES, DEFERS, Action, Commit, decide
+from ..base.snapshot.double_buffer import barrier_decision, former
 from ..base.snapshot.writer import Snapshots
 from .comm.group import Group
 
@@ -49,39 +50,48 @@ class BarrierRetention:
         self._is_fresh = False
 
     def begin(self, step: int, *, must: bool = False) -> None:
-        """Start copying the state after `step` into a buffer that recovery does not need. Never blocks.
-
-        Only the scheduled steps are copied, unless `must` is set, as for the resume step and the last step.
-        """
+        """Copy, defer or count the state after `step`. `must` is set for the resume step and the last. Never blocks."""
         snapshots = self._snapshots
         steps = self._arenas.steps()
         snapshots.saver.publish(self._session.identity.rank, steps, snapshots.durability)
-        if self._is_incomplete(step):
+        commit = Commit(
+            can_snapshot=snapshots.enabled and not self._is_incomplete(step),
+            is_in_drill=snapshots.paused and not must,
+            is_automatic=snapshots.schedule.auto,
+            is_scheduled=snapshots.is_scheduled(step),
+            is_required=must,
+            is_stopping=snapshots.poll_stop(),
+            needs_nan_check=snapshots.needs_nan_check,
+            is_too_large=not snapshots.defers_steps,
+        )
+        action = decide(commit)
+        if action is Action.SKIP:
             snapshots.just_in_time.nothing_to_save()
             return
-        if snapshots.paused and not must:
-            keep = barrier_keep(steps, step, snapshots.durability, must=True)
-            snapshots.hold_paused(snapshots.capture(step), keep)
+        if action is Action.DEFER_FOR_STOP:
+            decision = barrier_decision(steps, step, snapshots.durability, must=True)
+            snapshots.defer_paused(snapshots.capture(step), decision)
             return
-        if not snapshots.enabled or not ((due := snapshots.committed(step, must=must)) or snapshots.schedule.auto):
-            return
-        keep = barrier_keep(steps, step, snapshots.durability, must=must, former=self._arenas.table.former)
-        if due and not snapshots.submit(snapshots.describe(snapshots.capture(step)), keep) and not snapshots.has_spare:
-            snapshots.count_skipped()
-        if snapshots.schedule.auto:
-            held = snapshots.held_state(step) if due or snapshots.holds_steps else None
-            snapshots.hold(step, held, keep, recorded=self._needs_records())
+        snapshots.committed(step, copies=action in COPIES)
+        decision = barrier_decision(steps, step, snapshots.durability, must=must, former=self._arenas.table.former)
+        if action in COPIES:
+            has_started = snapshots.submit(snapshots.describe(snapshots.capture(step)), decision)
+            if not (has_started or snapshots.has_spare):
+                snapshots.count_skipped()
+        if commit.is_automatic:
+            deferred = snapshots.take_deferred(step) if action in DEFERS else None
+            snapshots.defer(step, deferred, decision, recorded=self._needs_records())
 
-    def rescue(self, step: int) -> None:
+    def save_just_in_time(self, step: int) -> None:
         """Snapshot the live state after `step` for a host that stops, or lost replicas that no peer can restore."""
         snapshots = self._snapshots
         if self._is_incomplete(step):
             return
-        if step > 0 and snapshots.enabled and snapshots.holds_steps and (self._needs_records() or snapshots.is_ending):
-            snapshots.hold(
-                step, snapshots.held_state(step), snapshots.just_in_time.keep, recorded=self._needs_records()
+        if step > 0 and snapshots.enabled and snapshots.defers_steps and (self._needs_records() or snapshots.is_ending):
+            snapshots.defer(
+                step, snapshots.take_deferred(step), snapshots.just_in_time.decision, recorded=self._needs_records()
             )
-            snapshots.rescue(wait=True)
+            snapshots.save_just_in_time(wait=True)
 
     def _needs_records(self) -> bool:
         """Whether the replicas have state of their own. Otherwise a lost rank gets all of it from a live peer."""

@@ -302,7 +302,7 @@ class Worker:
             self._migration = None
             migration.end()
         elif not self._candidates.unfinished:
-            self._retention.rescue(self.step)
+            self._retention.save_just_in_time(self.step)
         self._state_check.discard()
         if self._candidates.unfinished:
             engine.forget()
@@ -324,7 +324,7 @@ class Worker:
             partitions=self._divisions,
             held_under=under,
             before=tuple(HeldBefore(partition, slots) for partition, slots in held.items()),
-            holds_steps=snapshots.schedule.auto,
+            defers_steps=snapshots.schedule.auto,
             of_trainer=TrainerJoin(
                 ready_step=self._if_complete(engine.roll_forward.ready_step),
                 partial_step=engine.roll_forward.partial_step,

@@ -24,9 +24,9 @@ from holdfast.runtime.base.compat import features, framework_tables
 from holdfast.runtime.base.compat.framework_tables import ACCELERATE, DATASETS, DEEPSPEED
 from holdfast.runtime.base.compat.library import INSTANCE, Library, Use, minor_version
 from holdfast.runtime.base.compat.torch_table import TORCH
+from holdfast.runtime.protect.assembly import _check_torch
 from holdfast.runtime.protect.frameworks.lightning.table import LIGHTNING_PACKAGES
 from holdfast.runtime.protect.frameworks.transformers.table import TRANSFORMERS, TRL
-from holdfast.runtime.protect.loop import _check_torch
 from holdfast.runtime.protect.restart.groups.rebuildable import OPERATIONS
 from holdfast.runtime.protect.restart.keeper import RankKeeper
 from holdfast.runtime.protect.state.deepspeed_engine import engine_among

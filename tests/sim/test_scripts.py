@@ -17,7 +17,7 @@ from holdfast.launcher.coordinator.script import retention
 from holdfast.launcher.coordinator.script.kept_ranks import KeptRanks
 from holdfast.launcher.coordinator.script.redo import ScriptRedo
 from holdfast.launcher.coordinator.script.restart import ScriptRestart
-from holdfast.proto.recovery.durability import decide_keep
+from holdfast.proto.recovery.durability import decide_retention
 
 from support.simhosts.network import MS, S
 from support.simhosts.play import seeds, simulate
@@ -107,8 +107,8 @@ def test_a_transient_bad_step_is_redone_and_one_that_repeats_is_skipped() -> Non
 
 
 def retaining(rule: Any) -> Any:
-    """Return decide_keep() with another `rule` for the retained steps."""
-    return lambda held, *rest, **named: replace(decide_keep(held, *rest, **named), steps=frozenset(rule(held)))
+    """Return decide_retention() with another `rule` for the retained steps."""
+    return lambda held, *rest, **named: replace(decide_retention(held, *rest, **named), steps=frozenset(rule(held)))
 
 
 MUTANTS: dict[str, tuple[Any, str, Any]] = {
@@ -119,8 +119,8 @@ MUTANTS: dict[str, tuple[Any, str, Any]] = {
     "ranks are kept whatever has happened": (KeptRanks, "why_not", lambda *_, moves: ""),
     "a redo waits for a report from every rank": (script_redo, "GATHER_NS", 1000 * S),
     "the redone step is forgotten": (ScriptRedo, "suspect_step", 0),
-    "no snapshot is retained": (retention, "decide_keep", retaining(lambda held: ())),
-    "every snapshot is retained": (retention, "decide_keep", retaining(lambda held: held)),
+    "no snapshot is retained": (retention, "decide_retention", retaining(lambda held: ())),
+    "every snapshot is retained": (retention, "decide_retention", retaining(lambda held: held)),
 }
 
 

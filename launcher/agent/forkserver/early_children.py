@@ -1,6 +1,6 @@
 """Keeps a program that the script starts during its setup from joining the job in the script's place.
 
-A script that has not imported Holdfast may be a wrapper, whose child is the rank. See runtime/base/rank/ownership.py.
+A script that has not imported Holdfast may be a wrapper, whose child is the rank. See base/rank/rank_process.py.
 The file guard also learns of each command here.
 """
 

@@ -37,7 +37,7 @@ from dataclasses import dataclass, replace
 from enum import Enum, IntEnum
 from typing import Final
 
-from holdfast.proto.lease import FLUSH_S, RESCUE_S, Finding, LeasePage, Phase, Word
+from holdfast.proto.lease import FLUSH_S, JUST_IN_TIME_S, Finding, LeasePage, Phase, Word
 from holdfast.proto.messages.stalls import GPU_HUNG, Activity, RankStall, Whereabouts
 
 from ...options import Limits
@@ -384,9 +384,9 @@ FENCE_S: Final = 2.0
 """The news that a generation is over reaches a rank within this time of an order to restart it."""
 
 
-def awaits_rescue(page: LeasePage, waited_s: float) -> bool:
+def awaits_last_snapshot(page: LeasePage, waited_s: float) -> bool:
     """Whether a restart must wait, because this rank is about to snapshot its last step or a dead replica's."""
-    return bool(page.get(Word.LIVE_STEP)) and waited_s < (RESCUE_S if page.get(Word.RESCUING) else FENCE_S)
+    return bool(page.get(Word.LIVE_STEP)) and waited_s < (JUST_IN_TIME_S if page.get(Word.JUST_IN_TIME) else FENCE_S)
 
 
 def awaits_flush(page: LeasePage, waited_s: float) -> bool:

@@ -25,7 +25,7 @@ from typing import Any, Final
 from holdfast.ckpt.memory.memfd import room
 from holdfast.proto.errors import ConfigError, HoldfastError, JobFailed
 from holdfast.proto.faults import FaultKind
-from holdfast.proto.lease import LET_GO, Word
+from holdfast.proto.lease import MAY_EXIT, Word
 from holdfast.proto.log import job_log
 from holdfast.proto.messages.agent import Adopt, AgentFailed, Announce, InjectOrder, JobDone, Retire, StopJob
 from holdfast.proto.messages.drill import DrillPhase, DrillState
@@ -40,7 +40,7 @@ from ..control.protocol import NO_LEADER_S
 from ..event_loop import Loop
 from ..exit_code import JobInterrupted
 from .devices import HostDevices
-from .failure_detector import awaits_flush, awaits_rescue
+from .failure_detector import awaits_flush, awaits_last_snapshot
 from .job_status import JobStatus, JobView
 from .process_table import ProcessTable
 from .rank_socket import AgentSocket, Welcome
@@ -50,7 +50,7 @@ from .spawner import Program, Spawner
 from .watcher import TICK_S, Slot, SlotState, Watcher
 
 HOUSEKEEPING_S: Final = 1.0
-RESCUE_POLL_S: Final = 0.002
+JUST_IN_TIME_POLL_S: Final = 0.002
 REFUSAL_S: Final = 30.0
 """How long a host that refuses the job waits for the coordinator to stop all hosts."""
 JOINED_TWICE: Final = (
@@ -154,7 +154,7 @@ class Supervisor:
         """Make ranks ignore the stop signal if they received it together with the agent, which ends them later."""
         with self.lock:
             for slot in self.watcher.slots.values():
-                slot.page.lease.set(Word.HOLD, LET_GO)
+                slot.page.lease.set(Word.STOP_REQUEST, MAY_EXIT)
 
     def close(self) -> None:
         """Kill the remaining processes and free everything. Call it after the ranks and the loop have ended."""
@@ -186,10 +186,10 @@ class Supervisor:
         """The ranks whose processes the kernel reports as stopped."""
         return [slot.rank for slot in list(self.watcher.slots.values()) if slot.is_stopped()]
 
-    def awaits_rescue(self, waited_s: float) -> bool:
+    def awaits_last_snapshot(self, waited_s: float) -> bool:
         """Whether a local rank may still snapshot its last step, `waited_s` after a failure."""
         with self.lock:
-            return any(awaits_rescue(slot.page.lease, waited_s) for slot in self.watcher.running())
+            return any(awaits_last_snapshot(slot.page.lease, waited_s) for slot in self.watcher.running())
 
     def on_order(self, order: HostOrder) -> None:
         """Queue an order of the coordinator for the loop thread."""
@@ -282,19 +282,19 @@ class Supervisor:
             elif isinstance(order, (Adopt, Retire)) and self.replacer.policy.coordinated and not self._frozen:
                 self._restarts.append(order)
                 if len(self._restarts) == 1:
-                    self._restart_after_rescue(time.monotonic())
+                    self._restart_after_snapshots(time.monotonic())
             elif not self._frozen or isinstance(order, StopJob):
                 self._execute(order)
             elif not self.attached:
                 self._deferred.append(order)
 
-    def _restart_after_rescue(self, since_s: float) -> None:
+    def _restart_after_snapshots(self, since_s: float) -> None:
         """Carry out the orders that end or start a script's processes, once no local rank has anything to save."""
         with self.lock:
             waited_s = time.monotonic() - since_s
             flushes = any(awaits_flush(slot.page.lease, waited_s) for slot in self.watcher.running())
-            if not self._frozen and (flushes or self.awaits_rescue(waited_s)):
-                self._loop.later(RESCUE_POLL_S, lambda: self._restart_after_rescue(since_s))
+            if not self._frozen and (flushes or self.awaits_last_snapshot(waited_s)):
+                self._loop.later(JUST_IN_TIME_POLL_S, lambda: self._restart_after_snapshots(since_s))
                 return
             for slot in () if self._frozen else self.watcher.running():
                 slot.page.lease.set(Word.LIVE_STEP, 0)  # the next orders of this restart must not wait again

@@ -29,7 +29,7 @@ from typing import Final
 from holdfast.proto import exit_lock
 from holdfast.proto.faults import FaultKind
 from holdfast.proto.gen import control_pb2 as pb
-from holdfast.proto.lease import HELD, LET_GO, ON_CPU, ON_GPU, PAGE_BYTES, LeasePage, Phase, Word
+from holdfast.proto.lease import MAY_EXIT, MUST_WAIT, ON_CPU, ON_GPU, PAGE_BYTES, LeasePage, Phase, Word
 from holdfast.proto.linux import ProcessHandle, memory_file
 from holdfast.proto.messages.agent import Beat, RankExited
 from holdfast.proto.messages.stalls import KillRank, RankStall, Stalls, Whereabouts
@@ -511,7 +511,7 @@ class Watcher:
         over = (SlotState.FINISHED, SlotState.RETIRED)
         slots = [slot for slot in self.slots.values() if slot.state not in over]
         for slot in slots:
-            slot.page.lease.set(Word.HOLD, HELD)
+            slot.page.lease.set(Word.STOP_REQUEST, MUST_WAIT)
 
         def standing(slot: Slot) -> Standing:
             lives = slot.state is SlotState.RUNNING and slot.proc.poll() is None
@@ -529,7 +529,7 @@ class Watcher:
         for slot in slots if number is not signal.SIGINT else ():
             if slot.page.lease.get(Word.OWN_END) >> (number - 1) & 1:
                 # The script's handler may only set a flag, so its loop must run on to see it.
-                slot.page.lease.set(Word.HOLD, LET_GO)
+                slot.page.lease.set(Word.STOP_REQUEST, MAY_EXIT)
             elif slot.hello:
                 slot.kill()
                 killed += 1

@@ -5,7 +5,7 @@ from __future__ import annotations
 from holdfast.proto.messages.agent import Announce, JobDone, RankExited, StopJob
 from holdfast.proto.messages.bad_steps import StepRedone
 from holdfast.proto.messages.drill import DrillPhase, DrillReport
-from holdfast.proto.messages.rank import CannotStay, CanStay, Fence, Hello, Holds, Join, Restored
+from holdfast.proto.messages.rank import CannotStay, CanStay, Fence, Hello, Join, Restored, SnapshotReport
 
 from ..generation import forming, start
 from ..generation.trainer_sequence import catch_up
@@ -215,7 +215,7 @@ def _establish_host(job: Job, rank: int) -> list[Action]:
     return [job.publisher.publish()]
 
 
-def on_holds(job: Job, rank: int, holds: Holds) -> list[Action]:
+def on_holds(job: Job, rank: int, holds: SnapshotReport) -> list[Action]:
     """A rank of a `protect()` script reports its snapshots. The protected step is derived from these reports."""
     keep = job.recoveries.on_holds(rank, holds, job.parity.number, job.parity.fallback_step)
     if keep is None:

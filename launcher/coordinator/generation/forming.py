@@ -287,7 +287,7 @@ def _form(job: Job, now_ns: int, division: Division, *, solo: bool) -> list[Acti
         skipped_steps=job.recoveries.redo.skipped,
         store=job.restart.kept.store,
         drill=job.drill.state if starts_over or (job.drill.state.number and not solo) else None,
-        host_spans=host_spans(members) if any(joined.holds_steps for joined in joins.values()) else {},
+        host_spans=host_spans(members) if any(joined.defers_steps for joined in joins.values()) else {},
         last_step=max(joined.of_trainer.left_step for joined in joins.values()),
         replays=any(joined.of_trainer.loop_step > decision.step + LAG_STEPS for joined in joins.values()),
     )

@@ -11,7 +11,15 @@ from dataclasses import replace
 from holdfast.proto.messages.agent import Announce
 from holdfast.proto.messages.drill import listed
 from holdfast.proto.messages.fingerprint import BATCH, Compared, Fingerprint
-from holdfast.proto.messages.rank import Committed, Holds, Join, Keep, NonFinite, PlannedEnd, Restored
+from holdfast.proto.messages.rank import (
+    Committed,
+    Join,
+    NonFinite,
+    PlannedEnd,
+    Restored,
+    RetentionDecision,
+    SnapshotReport,
+)
 from holdfast.proto.recovery.fallback import stages
 from holdfast.proto.recovery.resume_step import Reachable, Resume, decide_before
 from holdfast.proto.trace import users_names
@@ -48,7 +56,7 @@ class RecoveryTracker:
         self._resumed: Resumed | None = None  # committed, but not reported yet
         self._verifier = Verifier()
         self._retention: Retention | None = None
-        self._keep: Keep | None = None  # the last one of this generation
+        self._keep: RetentionDecision | None = None  # the last one of this generation
         self._lost_before: dict[str, int] = {}  # name -> the first step of the last recovery that has lost it
         self._named: set[str] = set()  # by the lines of recoveries
         self._announced: set[str] = set()
@@ -206,7 +214,7 @@ class RecoveryTracker:
         difference = difference_in(rank, compared)
         return self._report_late(difference) if difference is not None and not self.exactness.differed else []
 
-    def on_holds(self, rank: int, holds: Holds, placement: int, fallback: int) -> Keep | None:
+    def on_holds(self, rank: int, holds: SnapshotReport, placement: int, fallback: int) -> RetentionDecision | None:
         """Record the snapshots of a rank of a `protect()` script. Returns what all must retain, once it is decided."""
         membership = self._membership
         if not membership.is_running(holds.generation):
@@ -230,7 +238,7 @@ class RecoveryTracker:
         self._keep = keep
         return [keep]
 
-    def _amended(self, keep: Keep) -> Keep:
+    def _amended(self, keep: RetentionDecision) -> RetentionDecision:
         if keep.every and self._retention is not None:
             keep = replace(keep, awaited=self._retention.newest)
         return replace(keep, inexact_since=self.exactness.since, replicas_differ=self._verifier.replicas_differ)

@@ -40,10 +40,10 @@ from holdfast.proto.messages.rank import (
     Fence,
     Form,
     Hello,
-    Keep,
     PlannedEnd,
     RankMessage,
     RankOrder,
+    RetentionDecision,
 )
 from holdfast.proto.messages.stalls import CheckDevice, KillRank
 
@@ -466,7 +466,7 @@ class CoordinatorProtocol:
     def _do(self, actions: Iterable[Action]) -> None:
         for action in actions:
             match action:
-                case Fence() | Form() | Addresses() | Keep() | DrillOrder() | PlannedEnd():
+                case Fence() | Form() | Addresses() | RetentionDecision() | DrillOrder() | PlannedEnd():
                     there = [rank for rank in action.ranks if rank in self._ranks]
                     self._out.append(Send(action, tuple(self._ranks[rank].stream for rank in there), tuple(there)))
                 case StopJob():

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from holdfast.proto.messages.agent import Adopt, AgentWelcome, Announce, JobDone, Retire, StopJob
-from holdfast.proto.messages.rank import Addresses, DrillOrder, Fence, Form, Keep, PlannedEnd
+from holdfast.proto.messages.rank import Addresses, DrillOrder, Fence, Form, PlannedEnd, RetentionDecision
 from holdfast.proto.messages.stalls import CheckDevice, KillRank
 
 from ...messages import ClusterState, Topology
@@ -46,7 +46,7 @@ Action = (
     Fence
     | Form
     | Addresses
-    | Keep
+    | RetentionDecision
     | DrillOrder
     | PlannedEnd
     | StopJob

@@ -30,7 +30,7 @@ from holdfast.proto import exit_lock
 from holdfast.proto.errors import ConfigError, Fenced, PeerLost
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.gen import control_pb2_grpc
-from holdfast.proto.lease import HELD, PAGE_BYTES, LeasePage, Word
+from holdfast.proto.lease import MUST_WAIT, PAGE_BYTES, LeasePage, Word
 from holdfast.proto.messages.drill import DrillReport
 from holdfast.proto.messages.rank import (
     Addresses,
@@ -41,13 +41,13 @@ from holdfast.proto.messages.rank import (
     Goodbye,
     Hello,
     Join,
-    Keep,
     PlannedEnd,
     RankMessage,
     RankOrder,
     Ready,
     RestartPolicy,
     Restored,
+    RetentionDecision,
 )
 from holdfast.proto.net.channel import LEADER_HEADER, VIA, Outbox
 from holdfast.proto.net.codec import body_of, envelope
@@ -144,7 +144,7 @@ class Member:
         self._call: Any = None
         self._lease = lease
         self.interrupt: Callable[[], None] = lambda: None
-        self.on_keep: Callable[[Keep], None] = lambda keep: None
+        self.on_retention: Callable[[RetentionDecision], None] = lambda keep: None
         self.on_replaced: Callable[[], object] = lambda: None
         """Called when a generation of which this rank was a member has ended. It must not block."""
         for target in (lambda: link.listen(lease, self._moved), self._session):
@@ -214,7 +214,9 @@ class Member:
         """Report a pass of the drill, and wait for the answer. None if a fence or a stop comes first."""
         with self._lock:
             self.send(report)
-            while not (self._protocol.drill_order or self.fenced or self.agent.page.get(Word.HOLD) == HELD):
+            while not (
+                self._protocol.drill_order or self.fenced or self.agent.page.get(Word.STOP_REQUEST) == MUST_WAIT
+            ):
                 self._lock.wait(STOP_POLL_S)  # If another rank never reports, the job's hang detection ends this wait.
             return self._protocol.drill_order
 
@@ -298,7 +300,7 @@ class Member:
                     group.abort(Fenced(generation, reason))
             case Addresses(generation, values) if group is not None:
                 group.deliver(generation, values)
-            case Keep():
-                self.on_keep(news)
+            case RetentionDecision():
+                self.on_retention(news)
             case PlannedEnd():
                 self._lease.on_planned_end()

@@ -19,7 +19,7 @@ import torch.distributed as dist
 
 from holdfast.proto.faults import FaultKind
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.lease import HELD, ON_CPU, ON_GPU, LeasePage, Phase, StepCommit, Word
+from holdfast.proto.lease import MUST_WAIT, ON_CPU, ON_GPU, LeasePage, Phase, StepCommit, Word
 from holdfast.proto.net.codec import to_proto
 
 from .device_progress import DeviceProgress
@@ -45,7 +45,7 @@ class Lease:
         self._device: DeviceProgress | None = None
         self.own_end: Callable[[], int] = lambda: 0
         self.on_planned_end: Callable[[], None] = lambda: None
-        self.on_hold: Callable[[], None] = lambda: None
+        self.on_stop_request: Callable[[], None] = lambda: None
         """Called on every heartbeat while the job is being stopped."""
         self._read_timeouts()
 
@@ -123,8 +123,8 @@ class Lease:
         """Send a heartbeat from the monitor thread, and diagnose the training thread if it is stalled."""
         self.page.set(Word.OWN_END, self.own_end())
         self.page.set(Word.BEAT_NS, time.monotonic_ns())
-        if self.page.get(Word.HOLD) == HELD:
-            self.on_hold()
+        if self.page.get(Word.STOP_REQUEST) == MUST_WAIT:
+            self.on_stop_request()
         self._witness.look()
         if (device := self._device) is not None:
             device.poll(time.monotonic_ns(), awaits_peer=self.locator.device_awaits_peer)

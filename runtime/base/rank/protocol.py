@@ -32,12 +32,12 @@ from holdfast.proto.messages.rank import (
     Goodbye,
     Hello,
     Join,
-    Keep,
     Pace,
     PlannedEnd,
     RankMessage,
     RankOrder,
     Restored,
+    RetentionDecision,
 )
 
 
@@ -86,7 +86,7 @@ class RankProtocol:
         holds = [one for one in self._holds.values() if one.generation >= self.target or isinstance(one, Goodbye)]
         return [self._hello, *holds, *(one for one in unsent if isinstance(one, (Restored, Committed, StepRedone)))]
 
-    def on_order(self, order: RankOrder) -> Fence | Addresses | Keep | PlannedEnd | None:
+    def on_order(self, order: RankOrder) -> Fence | Addresses | RetentionDecision | PlannedEnd | None:
         """Handle an order, and return it if the caller must act on it.
 
         That is the case for the end of the generation, the members' addresses, and snapshot retention decisions.
@@ -98,7 +98,7 @@ class RankProtocol:
                 return order
             case Addresses(generation) | PlannedEnd(generation) if generation == self.current:
                 return order
-            case Keep(generation, inexact_since=since) if generation == self.current:
+            case RetentionDecision(generation, inexact_since=since) if generation == self.current:
                 self._hello = replace(self._hello, inexact_since=since)
                 return order
             case DrillOrder(generation) if generation == self.current:

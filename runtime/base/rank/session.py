@@ -35,10 +35,10 @@ from holdfast.proto.messages.rank import (
     Committed,
     Form,
     Join,
-    Keep,
     Participant,
     RankMessage,
     Restored,
+    RetentionDecision,
     Source,
     Suspect,
 )
@@ -48,7 +48,7 @@ from holdfast.proto.recovery.interval import AUTO, MTBF_S
 from holdfast.proto.trace import users_names
 
 from ..repeat import code, launch, setup
-from . import excepthook, ownership
+from . import excepthook, rank_process
 from .api_options import as_implemented, ignored_options
 from .client import AgentLink, Member
 from .config import Identity
@@ -94,7 +94,7 @@ class StatefulRank(Protocol):
 
 def identity_from_environment(*, own_loop: bool = False) -> Identity:
     """Read the identity from the environment. Raises ConfigError for several ranks without agent or `own_loop`."""
-    ownership.drop_inherited_identity()
+    rank_process.drop_inherited_identity()
     get = os.environ.get
     world_size = int(get("WORLD_SIZE", "1"))
     agent = get(env.AGENT, "")
@@ -167,7 +167,7 @@ class Seat:
         setup.joining()
         launch.begin(os.environ.get(env.SEED) or identity.job)
         link = AgentLink(identity)
-        ownership.claim()
+        rank_process.claim()
         if not (identity.rank or identity.incarnation) and (ignored := ignored_options(identity, os.environ)):
             terminal.warning(f"warning: {ignored}")
         self.injector = Injector(identity.rank, faults, link.page)
@@ -218,7 +218,7 @@ class Session:
         self._seat = seat
         self._asks = False
         self._interrupt: Callable[[], None] = lambda: None
-        self._on_keep: Callable[[Keep], None] = lambda keep: None
+        self._on_retention: Callable[[RetentionDecision], None] = lambda keep: None
         self.identity = identity
         self.lease = lease
         self.injector = injector
@@ -283,9 +283,9 @@ class Session:
         """Set the callback with which another thread interrupts the main thread's waits outside the group."""
         self._interrupt = call
 
-    def on_keep(self, call: Callable[[Keep], None]) -> None:
+    def on_retention(self, call: Callable[[RetentionDecision], None]) -> None:
         """Set the callback that receives snapshot retention decisions. It is called from another thread."""
-        self._on_keep = call
+        self._on_retention = call
 
     def on_uncaught(self, call: Callable[[BaseException], None]) -> None:
         """Set the callback that sees a protected script's uncaught exception before the agent does."""
@@ -362,7 +362,11 @@ class Session:
             self.generation, self._asks = self._member.next_trainer(self.trainer), True
         elif self.trainer > 1:
             self._member.next_trainer(self.trainer)
-        self._seat.training, self._member.interrupt, self._member.on_keep = self, self._interrupt, self._on_keep
+        self._seat.training, self._member.interrupt, self._member.on_retention = (
+            self,
+            self._interrupt,
+            self._on_retention,
+        )
 
     def redone(self, redone: StepRedone) -> None:
         """Report a suspicious step that was computed again. Never blocks."""
@@ -464,10 +468,10 @@ class Session:
 
     def hand_over(self) -> None:
         """Like goodbye(), for a `protect()` script that continues. Its ranks must still restart together."""
-        self._interrupt, self._on_keep = lambda: None, lambda keep: None
+        self._interrupt, self._on_retention = lambda: None, lambda keep: None
         if self._seat is not None and self._member is not None:
             self._seat.late = self.solo and self._overtaken
-            self._member.interrupt, self._member.on_keep = self._interrupt, self._on_keep
+            self._member.interrupt, self._member.on_retention = self._interrupt, self._on_retention
 
     @staticmethod
     def pass_over() -> None:

@@ -1,7 +1,7 @@
 """Graceful shutdown: a rank exits only after its last reported step is snapshotted.
 
-    SIGTERM to all processes ──▶ the rank continues; the agent, which got it too, sets HOLD in the lease page
-    HOLD ──▶ no rank starts or reports a step; each waits between two steps to be terminated
+    SIGTERM to all processes ──▶ the rank continues; the agent, which got it too, sets STOP_REQUEST in the lease page
+    STOP_REQUEST ──▶ no rank starts or reports a step; each waits between two steps to be terminated
     the agent terminates the ranks once the state of the last barrier is copied everywhere
     (launcher/agent/ranks/failure_detector.py)
 
@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterable
 from types import FrameType
 from typing import Any, Final
 
-from holdfast.proto.lease import HELD, LeasePage, Word
+from holdfast.proto.lease import MUST_WAIT, LeasePage, Word
 
 ALONE_S: Final = 2.0
 """A signal sent to the entire job reaches the agent within this time, even on a busy machine."""
@@ -103,7 +103,9 @@ class Stopping:
 
     def _end_if_alone(self, number: int) -> None:
         pause, since = threading.Event(), time.monotonic()
-        while not self._page.get(Word.HOLD):  # before the deadline, which this thread may have been stalled past
+        while not self._page.get(
+            Word.STOP_REQUEST
+        ):  # before the deadline, which this thread may have been stalled past
             age_s = time.monotonic() - since
             if age_s >= ALONE_S and not (self._page.get(Word.OWED) and age_s < COPY_S):
                 return die_of(number)
@@ -126,21 +128,21 @@ class Stopping:
             try:
                 raises(number, frame)
             except RuntimeError as error:
-                if not any(word in str(error) for word in words) or not self._held_soon():
+                if not any(word in str(error) for word in words) or not self._stop_follows():
                     raise
 
         signal.signal(signal.SIGCHLD, on_child_exit)
 
-    def _held_soon(self) -> bool:
+    def _stop_follows(self) -> bool:
         """Whether the agent has received the signal too."""
         pause, limit = threading.Event(), time.monotonic() + ALONE_S
-        while not self._page.get(Word.HOLD) and time.monotonic() < limit:
+        while not self._page.get(Word.STOP_REQUEST) and time.monotonic() < limit:
             pause.wait(POLL_S)
-        return bool(self._page.get(Word.HOLD))
+        return bool(self._page.get(Word.STOP_REQUEST))
 
     def is_under_way(self) -> bool:
         """Whether the job is being stopped. A script's own handler may react to the signal before the agent does."""
-        return self._held_soon() if self.own_end() else bool(self._page.get(Word.HOLD))
+        return self._stop_follows() if self.own_end() else bool(self._page.get(Word.STOP_REQUEST))
 
     def own_end(self) -> int:
         """The stop signals that the script handles itself, as the value of Word.OWN_END (any thread)."""
@@ -148,8 +150,8 @@ class Stopping:
 
     def border(self) -> None:
         """Call between steps. While the job is being stopped, block until the rank is released to exit by itself."""
-        if self._page.get(Word.HOLD) == HELD and not self.own_end():
+        if self._page.get(Word.STOP_REQUEST) == MUST_WAIT and not self.own_end():
             self.before_parking()
-        while self._page.get(Word.HOLD) == HELD:
+        while self._page.get(Word.STOP_REQUEST) == MUST_WAIT:
             self._page.set(Word.PARKED, 1)
             threading.Event().wait(POLL_S)

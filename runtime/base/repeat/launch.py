@@ -28,7 +28,7 @@ _NAMED_MAX: Final = 4
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Record:
+class LaunchRecord:
     """What a snapshot says of its launch. An earlier release has stored none, which reads as the default."""
 
     id: str = ""
@@ -42,16 +42,16 @@ class Record:
     """The training's fingerprint (experiment/fingerprint.py)."""
 
     @staticmethod
-    def of(origin: Mapping[str, Any]) -> Record:
+    def of(origin: Mapping[str, Any]) -> LaunchRecord:
         """The record in a state's origin."""
         stored = json.loads(origin.get("launch", "{}"))
-        return Record(**{one.name: stored[one.name] for one in fields(Record) if one.name in stored})
+        return LaunchRecord(**{one.name: stored[one.name] for one in fields(LaunchRecord) if one.name in stored})
 
 
 @dataclass
 class _Process:
     id: str = ""
-    restored: Record | None = None
+    restored: LaunchRecord | None = None
     runs: dict[str, Any] = field(default_factory=dict)
     training: Mapping[str, Any] = field(default_factory=dict)
     started: Counter[str] = field(default_factory=Counter)
@@ -92,7 +92,7 @@ def origin() -> dict[str, str]:
     """The entry for the origin of a snapshot. It is cheap unless something has been imported since the last call."""
     key = (_process.id, len(sys.modules), len(_process.runs))
     if _process.id and _process.encoded[0] != key:
-        record = Record(
+        record = LaunchRecord(
             id=_process.id,
             folder=os.environ.get(env.CHECKPOINTS, ""),
             files=_not_imported_yet() | code.files(),
@@ -120,7 +120,7 @@ def restored(state_origin: Mapping[str, Any]) -> None:
     if _process.id and "launch" in state_origin and state_origin["launch"] == origin()["launch"]:
         _process.restored = None
     elif _process.id:
-        _process.restored = Record.of(state_origin)
+        _process.restored = LaunchRecord.of(state_origin)
         _process.encoded = None, {}
 
 
@@ -166,7 +166,7 @@ def is_branch() -> bool:
 
 
 @functools.cache
-def _ancestor() -> Record | None:
+def _ancestor() -> LaunchRecord | None:
     """This rank's record in the launch that this one continues. None if there is no such launch."""
     if not resumes_in_own_folder():
         return None
@@ -178,10 +178,10 @@ def _ancestor() -> Record | None:
     with contextlib.suppress(HoldfastError, OSError):
         later = sorted(trainer_folders(folder), key=lambda path: (len(path.name), path.name))
         newest = [path for one in (folder, *later) for path in committed_steps(one, 1).values()]
-        record = _record_in(str(newest[-1])) if newest else Record()
+        record = _record_in(str(newest[-1])) if newest else LaunchRecord()
         is_elsewhere = bool(record.folder) and not _is_same_place(record.folder, str(folder))
         return None if is_elsewhere and _has_checkpoints(record.folder) else record
-    return Record()
+    return LaunchRecord()
 
 
 @functools.cache
@@ -210,14 +210,14 @@ def _has_checkpoints(folder: str) -> bool:
     return False
 
 
-def _record_in(path: str) -> Record:
+def _record_in(path: str) -> LaunchRecord:
     from holdfast.ckpt.memory import metadata
     from holdfast.ckpt.universal.open import open_checkpoint
 
     slots: Any = open_checkpoint(path).metadata.get("slots") or {}
     if (slot := slots.get(os.environ.get("RANK", "0"))) is None:
-        return Record()
-    return Record.of(metadata.decode(slot["blob"], slot["extras"], expand=False)["origin"])
+        return LaunchRecord()
+    return LaunchRecord.of(metadata.decode(slot["blob"], slot["extras"], expand=False)["origin"])
 
 
 class Run:

@@ -98,7 +98,7 @@ class Arenas:
         buffer = self._buffers.get(index)
         if buffer is None or buffer.mapped.nbytes < nbytes:
             mapped = self.connect().arena(self._slot, index, nbytes, numa_node(self._device.device))
-            if buffer is not None:  # Unlocking may wait for the device, which a rescue must not.
+            if buffer is not None:  # Unlocking may wait for the device, which a just-in-time snapshot must not.
                 in_background(buffer.close, "holdfast-unmap")
             buffer = self._buffers[index] = SnapshotBuffer(mapped, self._device)
         return buffer

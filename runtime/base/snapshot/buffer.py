@@ -117,7 +117,8 @@ class SnapshotBuffer:
             self._require_unchanged(job)
         if self._fill < 0:
             populate(buffer.memory, 0, buffer.nbytes)
-        # Page-locking is slow, so it overlaps a step. In a rescue, it or its undoing could wait for a stuck collective.
+        # Page-locking is slow, so it overlaps a step. After a failure, it or its undoing could wait for a stuck
+        # collective.
         if not self._locked and not job.is_late:
             self._device.lock(buffer.memory)
             self._locked = True

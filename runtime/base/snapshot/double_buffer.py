@@ -27,8 +27,8 @@ from holdfast.ckpt.memory.arena import BUFFERS, SPARES
 from holdfast.ckpt.saver.shared_page import SaverPage
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.messages.rank import Keep
-from holdfast.proto.recovery.durability import STEP_MAX, Durability, decide_keep, reserved
+from holdfast.proto.messages.rank import RetentionDecision
+from holdfast.proto.recovery.durability import STEP_MAX, Durability, decide_retention, reserved
 
 log = logging.getLogger(__name__)
 
@@ -38,23 +38,25 @@ SILENT_NS: Final = 3_000_000_000
 """A live saver sends two heartbeats a second. Nothing is retained for one that is silent for this long."""
 
 
-def barrier_keep(
+def barrier_decision(
     steps: Sequence[int], step: int, durability: Durability, *, must: bool = False, former: int | None = None
-) -> Keep:
+) -> RetentionDecision:
     """What to retain for a snapshot of `step` after a barrier, at which no rank is ahead and every step is decided.
 
     `must`: recovery or the job's end needs the snapshot, which then comes before the saver. While a `former` buffer is
     retained, recovery needs no other.
     """
     if former is not None:
-        return Keep(decided=STEP_MAX)
-    keep = decide_keep(steps, step - 1, replace(durability, due=NO_STEP) if must else durability, must=must)
-    return Keep(decided=STEP_MAX, steps=keep.steps)
+        return RetentionDecision(decided=STEP_MAX)
+    decision = decide_retention(steps, step - 1, replace(durability, due=NO_STEP) if must else durability, must=must)
+    return RetentionDecision(decided=STEP_MAX, steps=decision.steps)
 
 
-def free_buffer(steps: Sequence[int], keep: Keep, former: int | None = None) -> int | None:
+def free_buffer(steps: Sequence[int], decision: RetentionDecision, former: int | None = None) -> int | None:
     """Return the main buffer to overwrite next, given each one's step, or None if all may still be needed."""
-    free = [i for i, step in enumerate(steps) if i != former and step <= keep.decided and step not in keep.steps]
+    free = [
+        i for i, step in enumerate(steps) if i != former and step <= decision.decided and step not in decision.steps
+    ]
     return min(free, key=lambda buffer: steps[buffer], default=None)
 
 

@@ -1,4 +1,4 @@
-"""Writes the snapshots of lost replicas, from this rank's held state and their records.
+"""Writes the snapshots of lost replicas, from this rank's deferred state and their records.
 
 The first surviving replica on a lost rank's host does that. If there is none, one on the next host does. Invariants:
 
@@ -22,7 +22,7 @@ from holdfast.ckpt.memory.records import Label
 from holdfast.proto import linux
 from holdfast.proto.errors import SnapshotError
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.messages.rank import Keep
+from holdfast.proto.messages.rank import RetentionDecision
 
 from ..device.backend import Device
 from ..device.write_tracking import WriteTracker
@@ -30,10 +30,10 @@ from ..rank.session import Session
 from ..state.tensor_views import arena_entry
 from .arenas import connect_manager
 from .buffer import CopyJob, SnapshotBuffer
+from .deferred import DeferredSnapshot
 from .double_buffer import free_buffer
 from .finite import is_faulty, is_watched
-from .held_state import HeldState
-from .rank_records import RankRecords
+from .local_state import LocalStateClient
 
 log = logging.getLogger(__name__)
 
@@ -49,10 +49,10 @@ class LostReplicas:
 
     session: Session
     device: Device
-    records: RankRecords
-    held: HeldState
+    records: LocalStateClient
+    deferred: DeferredSnapshot
     own: Label
-    keep: Keep
+    decision: RetentionDecision
 
     def save(self, remote: Collection[int], patience_s: float) -> None:
         """Save the dead replicas here, and the `remote` ones unless their host does so within `patience_s`."""
@@ -60,8 +60,8 @@ class LostReplicas:
         for rank in self._dead_here():
             self._save(rank)
         for rank in sorted(self._labels().keys() & set(remote)):
-            label = self._labels()[rank]._replace(step=self.held.step)
-            while (fate := self.records.store().fate(label, self.held.replicas)) == "pending":
+            label = self._labels()[rank]._replace(step=self.deferred.step)
+            while (fate := self.records.store().fate(label, self.deferred.replicas)) == "pending":
                 if time.monotonic() > deadline_s:
                     break
                 threading.Event().wait(ASK_S)
@@ -69,10 +69,12 @@ class LostReplicas:
                 self._save(rank)
 
     def _labels(self) -> dict[int, Label]:
-        """For each other replica, the label of the held step, or else its newest."""
+        """For each other replica, the label of the deferred step, or else its newest."""
         labels = sorted(self.records.store().labels(self.own.generation), key=lambda label: label.step == self.own.step)
         return {
-            label.rank: label for label in labels if label.rank in self.held.replicas and label.rank != self.own.rank
+            label.rank: label
+            for label in labels
+            if label.rank in self.deferred.replicas and label.rank != self.own.rank
         }
 
     def _dead_here(self) -> list[int]:
@@ -89,30 +91,30 @@ class LostReplicas:
         try:
             self._write(rank, self._state_of(rank))
         except SnapshotError as error:
-            log.warning("step %d of rank %d cannot be saved just in time: %s", self.held.step, rank, error)
+            log.warning("step %d of rank %d cannot be saved just in time: %s", self.deferred.step, rank, error)
 
-    def _state_of(self, rank: int) -> HeldState:
+    def _state_of(self, rank: int) -> DeferredSnapshot:
         deadline_s = time.monotonic() + EXIT_S
-        while (label := self._labels().get(rank)) is None or label.step != self.held.step:
+        while (label := self._labels().get(rank)) is None or label.step != self.deferred.step:
             if time.monotonic() > deadline_s:
                 raise SnapshotError("that rank was lost before it had committed the step")
             threading.Event().wait(POLL_S)
         if label.replicated != self.own.replicated:
             raise SnapshotError("its weights or optimizer state differ from those of its replica")
-        theirs = self.records.read(label, self.held)
-        with self.device.after(self.held.mark):
-            if (faulty := _faulty(theirs)) and not faulty <= _faulty(self.held):  # This rank has passed the check.
+        theirs = self.records.read(label, self.deferred)
+        with self.device.after(self.deferred.mark):
+            if (faulty := _faulty(theirs)) and not faulty <= _faulty(self.deferred):  # This rank has passed the check.
                 raise SnapshotError("its state is not finite")
         return theirs
 
-    def _write(self, rank: int, theirs: HeldState) -> None:
+    def _write(self, rank: int, theirs: DeferredSnapshot) -> None:
         job = replace(CopyJob.of(theirs.live(), rank), is_late=True)
         with connect_manager(self.session, self.session.trainer) as manager:
             there = {buffer.index: buffer for buffer in manager.list() if buffer.slot == rank and buffer.whole}
             steps = [there[index].step if index in there else NO_STEP for index in BUFFERS]
             if job.step in steps:
                 return
-            index = free_buffer(steps, self.keep)
+            index = free_buffer(steps, self.decision)
             if index is None or len({buffer.partition for buffer in there.values()}) > 1:
                 raise SnapshotError("both of its snapshots are still needed")
             nbytes = arena_bytes([arena_entry(entry) for entry in job.entries], job.metadata)
@@ -121,5 +123,7 @@ class LostReplicas:
             manager.copied(rank, index, job.step)
 
 
-def _faulty(held: HeldState) -> set[tuple[str, str]]:
-    return {(e.name, e.state) for e in (*held.copies, *held.extra) if e.early and is_watched(e) and is_faulty(e)}
+def _faulty(deferred: DeferredSnapshot) -> set[tuple[str, str]]:
+    return {
+        (e.name, e.state) for e in (*deferred.copies, *deferred.extra) if e.early and is_watched(e) and is_faulty(e)
+    }

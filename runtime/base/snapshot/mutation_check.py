@@ -3,7 +3,7 @@
 Real scripts do this: they clamp a critic, update a momentum encoder in the forward, or take SAM's ascent step. torch
 counts such writes in the tensor's version, which is cheap to read. Writes through `.data` are not counted, so some
 steps also compare checksums of the weights. The same check finds what a restarted script changes before its loop.
-protect/snapshot/retention.py and protect/api.py act on the result.
+protect/snapshot/snapshotter.py acts on the result.
 """
 
 from __future__ import annotations

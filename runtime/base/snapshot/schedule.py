@@ -1,4 +1,4 @@
-"""Decides which steps get a snapshot, and measures what a snapshot costs. No I/O: callers pass the time.
+"""Measures what snapshots and deferred steps cost, and chooses the interval. No I/O: callers pass the time.
 
     commits ──▶ step time, cost of a snapshot ──▶ proposal ──▶ all ranks' Holdings ──▶ the longest ──▶ agree()
 
@@ -21,15 +21,15 @@ from holdfast.proto.recovery.interval import (
     AUTO,
     Every,
     best_interval,
+    deferring_gains_time,
     failure_rate,
     fallback_fraction,
-    records_gain_time,
 )
 
 STEP_SAMPLES: Final = 32
 COST_SAMPLES: Final = 7
 TRIAL_STEPS: Final = 64
-"""Each generation holds this many steps, to measure what that costs once the start-up checks have ended."""
+"""Each generation defers this many steps, to measure what that costs once the start-up checks have ended."""
 EXPENSIVE: Final = 0.05
 WORTH_SAYING_S: Final = 10.0
 """A fixed interval is reported as expensive only once its snapshots have cost this much in total."""
@@ -91,9 +91,9 @@ class _ParityPace:
         )
 
 
-def _forecast(every: int, step_s: float, *, is_rescued: bool, has_replica: bool) -> str:
+def _forecast(every: int, step_s: float, *, is_saved_by_replica: bool, has_replica: bool) -> str:
     most = f"up to {every * step_s:,.1f} s ({every} steps between snapshots)"
-    if is_rescued:
+    if is_saved_by_replica:
         return f"a failure will usually repeat only the interrupted step ({step_s:.2g} s), and otherwise {most}"
     why = "; replicas no longer save the last step, because recording each step cost more" if has_replica else ""
     return f"a failure will repeat {most}{why}"
@@ -106,13 +106,13 @@ class Schedule:
         self.auto = every == AUTO
         self.every = every if isinstance(every, int) else 0
         """The interval that all ranks follow. 0 until a new process has learned it."""
-        self.is_holding = True
-        """Whether the steps without a snapshot are held and recorded."""
+        self.is_deferring = True
+        """Whether the steps without a snapshot are deferred."""
         self.typical_step_s = 0.0
-        self._records_gain_time = True
+        self._deferring_gains_time = True
         self._decided_at = 0  # the step at which that last changed
         self._forecast = ""
-        self._holds: deque[float] = deque(maxlen=STEP_SAMPLES)  # what each held step has cost
+        self._deferrals: deque[float] = deque(maxlen=STEP_SAMPLES)  # what each deferred step has cost
         self._searches: deque[float] = deque(maxlen=COST_SAMPLES)
         self._proposal = 0
         self._resumed = 0
@@ -144,9 +144,9 @@ class Schedule:
         return self._commits[1] >= self._resumed + TRIAL_STEPS
 
     @property
-    def holding_loses_time(self) -> bool:
-        """Whether holding and recording each step costs more than the repeated steps that it saves."""
-        return not self._records_gain_time and self.is_measured
+    def deferring_loses_time(self) -> bool:
+        """Whether deferring each step costs more than the repeated steps that it saves."""
+        return not self._deferring_gains_time and self.is_measured
 
     def agree(self, every: int) -> None:
         """Follow the longest proposal of all ranks (any thread)."""
@@ -163,7 +163,7 @@ class Schedule:
         self._committed_s = self._updating_s = self._window = None
 
     def is_due(self, step: int, durability: Durability, *, has_snapshot: bool) -> bool:
-        """Whether the step that is being committed gets a snapshot."""
+        """Whether the interval has passed at the step that is being committed, or a checkpoint is due."""
         if not self.auto:
             return not step % self.every
         # Steps that only accumulate gradients cannot be snapshotted, so the next one takes their place.
@@ -188,12 +188,12 @@ class Schedule:
         """Add time that the current snapshot has certainly taken from training (any thread)."""
         self._charged_s += seconds
 
-    def charge_hold(self, seconds: float) -> None:
-        """Note what a step without a snapshot has spent on being held and recorded."""
-        self._holds.append(seconds)
+    def charge_deferral(self, seconds: float) -> None:
+        """Note what a step without a snapshot has spent on being deferred."""
+        self._deferrals.append(seconds)
 
     def charge_search(self, seconds: float) -> None:
-        """Note the search for unprotected state that precedes the current snapshot, because its step was not held.
+        """Note the search for unprotected state that precedes the current snapshot, because its step was not deferred.
 
         The snapshots of the trial have none, so the median of the costs would hide it.
         """
@@ -253,7 +253,7 @@ class Schedule:
         self._proposal = min(self._choose(exposure), 2 * max(1, self.every))
 
     def _choose(self, exposure: Exposure) -> int:
-        """Decide whether records gain time, and return the best interval."""
+        """Decide whether deferring gains time, and return the best interval."""
         snapshot_s = median(self._costs)
         search_s = median_low(self._searches or [0.0])
         step_s = self.typical_step_s
@@ -261,25 +261,25 @@ class Schedule:
         returning = fallback_fraction(
             replicated=exposure.replicated, several_hosts=exposure.several_hosts, updating=fmean(self._updates)
         )
-        gains_time = not self._holds or records_gain_time(
+        gains_time = not self._deferrals or deferring_gains_time(
             step_s=step_s,
-            record_s=median(self._holds),
+            record_s=median(self._deferrals),
             snapshot_s=snapshot_s,
             rate=rate,
             returning=returning,
             search_s=search_s,
         )
-        if gains_time != self._records_gain_time:
-            self._records_gain_time = gains_time
+        if gains_time != self._deferring_gains_time:
+            self._deferring_gains_time = gains_time
             self._decided_at = self._commits[1]
-        is_rescued = exposure.replicated and self.is_holding
-        if not self.is_holding:
+        is_saved_by_replica = exposure.replicated and self.is_deferring
+        if not self.is_deferring:
             snapshot_s += search_s
-        best = best_interval(step_s, snapshot_s, rate * returning if is_rescued else rate)
+        best = best_interval(step_s, snapshot_s, rate * returning if is_saved_by_replica else rate)
         proposed_at = max(self._decided_at, self._resumed + TRIAL_STEPS)
-        if self._commits[1] >= proposed_at + TRIAL_STEPS:  # The ranks have agreed on holding by now.
+        if self._commits[1] >= proposed_at + TRIAL_STEPS:  # The ranks have agreed on deferring by now.
             self._forecast = _forecast(
-                max(best, self.every), step_s, is_rescued=is_rescued, has_replica=exposure.replicated
+                max(best, self.every), step_s, is_saved_by_replica=is_saved_by_replica, has_replica=exposure.replicated
             )
         return best
 

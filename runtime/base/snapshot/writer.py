@@ -6,9 +6,9 @@
 Parameters and optimizer state change only inside optimizer.step(), so a copy between two steps is consistent without
 copy-on-write. Each of n replicas copies 1/n of the replicated state, and then computes parity of the other shares from
 its own replica until that changes (replica_shards.py). A manager failure never reaches training: the snapshot is
-skipped and counted. A Keep decision says what may be overwritten: trainer/retention.py derives it from the barrier,
-and protect/snapshot/retention.py receives it. schedule.py chooses the steps, and just_in_time.py covers those
-in between. buffer.py copies, and recovery/memory.py reads. Invariants:
+skipped and counted. A RetentionDecision says what may be overwritten: trainer/retention.py derives it from the barrier,
+and protect/snapshot/retention.py receives it. commit_decision.py chooses the steps. buffer.py copies, and
+recovery/memory.py reads. Invariants:
 
 * The buffers with the newest step that all ranks hold, and the newest step with parity, are never overwritten. Only a
 host that is being stopped retains just one step that all ranks hold, to store its last step.
@@ -35,9 +35,9 @@ from holdfast.ckpt.memory.arena import BUFFERS, SPARES, arena_bytes
 from holdfast.ckpt.parity.replica_delivery import ParityWork
 from holdfast.proto.errors import PeerLost, SnapshotError
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.lease import HELD, LET_GO, RESCUE_S, Word
+from holdfast.proto.lease import JUST_IN_TIME_S, MAY_EXIT, MUST_WAIT, Word
 from holdfast.proto.log import terminal
-from holdfast.proto.messages.rank import Keep
+from holdfast.proto.messages.rank import RetentionDecision
 from holdfast.proto.recovery.durability import HELD_FOR_SAVER, Durability, Holdings
 from holdfast.proto.recovery.interval import Every
 
@@ -48,8 +48,8 @@ from ..state.owner import StateOwner
 from ..state.tensor_views import arena_entry
 from .arenas import Arenas
 from .buffer import CopyJob
+from .deferred import DEFERRED_BYTES, DeferredSnapshot, Deferrer, Listing
 from .double_buffer import SaverReservation, choose_buffer, choose_spare, free_buffer, handed_over
-from .held_state import HELD_BYTES, HeldState, Listing, StateHolder
 from .just_in_time import JustInTime
 from .parity_client import ParityClient
 from .replica_shards import LiveState, capture, images_of
@@ -58,8 +58,10 @@ from .schedule import Exposure, Schedule
 log = logging.getLogger(__name__)
 
 LOOK_STEPS: Final = 8
-"""Of the steps that are not held, one in so many looks for news from the daemons."""
-TOO_LARGE: Final = f"over {HELD_BYTES >> 20} MiB of buffers, weights or other state may change before the next update"
+"""Of the steps that are not deferred, one in so many looks for news from the daemons."""
+TOO_LARGE: Final = (
+    f"over {DEFERRED_BYTES >> 20} MiB of buffers, weights or other state may change before the next update"
+)
 
 
 def _competes(device: Device, local_ranks: int) -> bool:
@@ -88,7 +90,7 @@ class Snapshots:
         self.admits: Callable[[CopyJob], bool] = lambda job: True
         """Whether a state may become a snapshot. The copy thread asks before it touches a buffer."""
         self.paused = False
-        """Whether a drill will return to the newest snapshot. Steps are then only held, for a stop or an exit."""
+        """Whether a drill will return to the newest snapshot. Steps are then only deferred, for a stop or an exit."""
         self.skipped = 0
         self._copy_error = ""
         self.has_spare = False
@@ -104,9 +106,9 @@ class Snapshots:
         self._idle.set()
         self.submitted = NO_STEP
         """The newest step whose snapshot has been started in this generation, or that it resumed from."""
-        self.holds_steps = self.schedule.auto
+        self.defers_steps = self.schedule.auto
         """Whether steps without a snapshot are captured, so that they can get one just in time."""
-        self.holder = StateHolder(owner, device)
+        self.deferrer = Deferrer(owner, device)
         self.is_ending = False
         """With automatic snapshots, whether a stop or a planned change is about to end the generation."""
         self.on_exit: Callable[[], None] = lambda: None
@@ -125,6 +127,11 @@ class Snapshots:
         capture(owner, self._slot)  # reject unsupported state now, not when the first snapshot is due
         if self.enabled:
             threading.Thread(target=self._copy_loop, name="holdfast-snapshot", daemon=True).start()
+
+    @property
+    def safe_step(self) -> int:
+        """The newest step that is protected on all ranks."""
+        return self.durability.reached()
 
     def _reported_steps(self) -> list[int]:
         """The buffers' steps, or those that a stop overwrote: other hosts must retain them to decode this host's."""
@@ -167,32 +174,36 @@ class Snapshots:
         self.submitted = step if not step or step in self.arenas.steps() else NO_STEP
 
     @property
-    def is_suspect(self) -> bool:
+    def needs_nan_check(self) -> bool:
         """Whether a sample has had a NaN, so that a snapshot must check the state. Once, since it may be by design."""
         return self.just_in_time.saw_nan and not self._scanned_nan
 
-    def committed(self, step: int, *, must: bool = False) -> bool:
-        """Note the commit of a step that can be snapshotted, and return whether its snapshot is due."""
-        session = self._session
+    def poll_stop(self) -> bool:
+        """Look for a stop request, and return `is_ending`."""
+        page = self._session.lease.page
+        request = page.get(Word.STOP_REQUEST)
+        if request == MUST_WAIT or (request == MAY_EXIT and page.get(Word.OWN_END)):
+            self.is_ending = self.schedule.auto
+        return self.is_ending
+
+    def is_scheduled(self, step: int) -> bool:
+        """Whether the interval or a checkpoint calls for a snapshot of the step that is being committed."""
+        return self.schedule.is_due(step, self.durability, has_snapshot=max(self.arenas.steps()) != NO_STEP)
+
+    def committed(self, step: int, *, copies: bool) -> None:
+        """Measure the commit of a step that can be snapshotted."""
         schedule = self.schedule
-        hold = session.lease.page.get(Word.HOLD)
-        if hold == HELD or (hold == LET_GO and session.lease.page.get(Word.OWN_END)):
-            self.is_ending = schedule.auto
-        is_suspect = self.is_suspect
-        self._scanned_nan |= is_suspect
-        due = must or is_suspect or self.is_ending
-        due = due or schedule.is_due(step, self.durability, has_snapshot=max(self.arenas.steps()) != NO_STEP)
-        schedule.committed(step, time.monotonic(), self.durability.reached(), self._exposure, snapshot=due)
+        self._scanned_nan |= copies and self.needs_nan_check
+        schedule.committed(step, time.monotonic(), self.durability.reached(), self._exposure, snapshot=copies)
         if self._advises and (line := schedule.advice()):
             self._advises = False
             terminal.warning(line)
         if self._forecasts and (line := schedule.forecast()):
             self._forecasts = False
             terminal.info(line)
-        if due and self._resumed is not None and self.durability.reached() > self._resumed and self.settled:
+        if copies and self._resumed is not None and self.durability.reached() > self._resumed and self.settled:
             self._resumed = None
             self.arenas.drop_foreign(self.durability.reached())
-        return due
 
     def _exposure(self) -> Exposure:
         identity = self._session.identity
@@ -212,9 +223,9 @@ class Snapshots:
             live = LiveState.of(self.owner, step, clone=True, devices=self._device.devices)
             return replace(live, mark=self._device.mark())
 
-    def held_state(self, step: int) -> HeldState | None:
-        """Describe the live state for hold(), if only its early entries change before the next update."""
-        return self.holder.take(step, Listing.of(self.owner.entries()), self.owner.metadata())
+    def take_deferred(self, step: int) -> DeferredSnapshot | None:
+        """Describe the live state for defer(), if only its early entries change before the next update."""
+        return self.deferrer.take(step, Listing.of(self.owner.entries()), self.owner.metadata())
 
     def describe(self, live: LiveState) -> CopyJob:
         """Describe this rank's copy of a state (any thread). Raises ConfigError."""
@@ -222,43 +233,47 @@ class Snapshots:
         with self.charged():
             return CopyJob.of(live, self._slot, exact=self.exact)
 
-    def hold(self, step: int, held: HeldState | None, keep: Keep, *, recorded: bool) -> None:
-        """See JustInTime.hold(). Call it after submit(), if a snapshot is due."""
-        self._follow(keep)
-        self.holds_steps = held is not None
+    def defer(
+        self, step: int, deferred: DeferredSnapshot | None, decision: RetentionDecision, *, recorded: bool
+    ) -> None:
+        """See JustInTime.defer(). Call it after submit(), if a snapshot is due."""
+        self._follow(decision)
+        self.defers_steps = deferred is not None
         status = self.just_in_time.status
-        if held is None:
+        if deferred is None:
             status.unprotected(TOO_LARGE)
-        elif len(held.replicas) == 1:
+        elif len(deferred.replicas) == 1:
             status.unreplicated()
         elif not recorded:
-            status.protected(covers_hosts=len(set(map(self._session.hosts.get, held.replicas))) > 1)
-        self._session.lease.on_hold = self._stopped
-        self.just_in_time.hold(step, held, recorded=recorded and held is not None and len(held.replicas) > 1)
+            status.protected(covers_hosts=len(set(map(self._session.hosts.get, deferred.replicas))) > 1)
+        self._session.lease.on_stop_request = self._stopped
+        self.just_in_time.defer(
+            step, deferred, recorded=recorded and deferred is not None and len(deferred.replicas) > 1
+        )
         if self.is_ending:  # The news may have arrived during this commit.
             self.just_in_time.save_own()
 
-    def pass_over(self, step: int, keep: Keep) -> None:
-        """Call instead of hold() for a step that is not worth holding. A stop then waits for a later commit."""
+    def pass_over(self, step: int, decision: RetentionDecision) -> None:
+        """Call instead of defer() for a step that is not worth deferring. A stop then waits for a later commit."""
         if not step % LOOK_STEPS:
-            self._follow(keep)
-        self.just_in_time.hold(step, None, recorded=False)
+            self._follow(decision)
+        self.just_in_time.defer(step, None, recorded=False)
 
-    def _follow(self, keep: Keep) -> None:
+    def _follow(self, decision: RetentionDecision) -> None:
         with self._lock:
-            self.just_in_time.keep = keep
+            self.just_in_time.decision = decision
             if self.settled:  # a restarted manager must not wait an entire interval for the buffers
                 with suppress(PeerLost, SnapshotError):
                     self.arenas.connect()
 
-    def hold_paused(self, live: LiveState, keep: Keep) -> None:
-        """Hold a step that is committed while snapshots are paused."""
-        self.just_in_time.keep = keep
-        self._session.lease.on_hold = self._stopped
-        self.just_in_time.hold(live.step, self.holder.of_captured(live), recorded=False)
+    def defer_paused(self, live: LiveState, decision: RetentionDecision) -> None:
+        """Defer a step that is committed while snapshots are paused."""
+        self.just_in_time.decision = decision
+        self._session.lease.on_stop_request = self._stopped
+        self.just_in_time.defer(live.step, self.deferrer.of_captured(live), recorded=False)
 
     def unpause(self) -> None:
-        """End the pause, and let go of the held step."""
+        """End the pause, and let go of the deferred step."""
         if self.paused:
             self.paused = False
             self.just_in_time.release()
@@ -271,37 +286,41 @@ class Snapshots:
         yield
         self.schedule.charge(time.monotonic() - began)
 
-    def submit(self, job: CopyJob, keep: Keep) -> bool:
-        """Start the copy if `keep` leaves a main buffer free, and return whether it does. Never blocks.
+    def submit(self, job: CopyJob, decision: RetentionDecision) -> bool:
+        """Start the copy if `decision` leaves a main buffer free, and return whether it does. Never blocks.
 
         Otherwise the job waits for a later decision or a stop. If parity lags, it goes to a spare in the meantime.
         """
         with self._lock:
             self._waiting = job
             self.has_spare = False
-            if not (started := self._start_if_free(keep)):
-                self._session.lease.on_hold = self._stopped
+            if not (started := self._start_if_free(decision)):
+                self._session.lease.on_stop_request = self._stopped
             return started
 
-    def apply(self, keep: Keep) -> bool:
+    def apply(self, decision: RetentionDecision) -> bool:
         """Follow a later decision (any thread). Returns whether the waiting job has got a main buffer."""
         with self._lock:
-            self.set_durability(Durability(keep.sealed, keep.protected, keep.placement, keep.due, every=keep.every))
-            self.just_in_time.keep = keep
+            self.set_durability(
+                Durability(decision.sealed, decision.protected, decision.placement, decision.due, every=decision.every)
+            )
+            self.just_in_time.decision = decision
             self.saver.publish(self._slot, self.arenas.steps(), self.durability)
-            return self._start_if_free(keep)
+            return self._start_if_free(decision)
 
-    def _start_if_free(self, keep: Keep) -> bool:
+    def _start_if_free(self, decision: RetentionDecision) -> bool:
         job = self._waiting
-        if job is None or (keep.replicas_differ and job.replicas):  # shares of differing replicas restore none of them
+        if job is None or (
+            decision.replicas_differ and job.replicas
+        ):  # shares of differing replicas restore none of them
             return False
         former = handed_over(self._table.contents(), self.owner.partition, self.handover_step, self._table.former)
-        if (buffer := free_buffer(self.arenas.steps(), keep, former)) is not None:
+        if (buffer := free_buffer(self.arenas.steps(), decision, former)) is not None:
             self._waiting = None
             self._start(buffer, job)
             return True
         spare = choose_spare(self._table.spares, self.durability)
-        if spare is not None and not self.has_spare and keep.decided >= job.step - 1:
+        if spare is not None and not self.has_spare and decision.decided >= job.step - 1:
             self.has_spare = True
             self._start(spare, replace(job, replicas={}))
         return False
@@ -371,8 +390,8 @@ class Snapshots:
     def discard(self, step: int, among: Sequence[int] = (*BUFFERS, *SPARES)) -> None:
         """Clear those of the buffers whose step in the table is `step`, unless a copy is in progress."""
         with self._lock:
-            for index, held in (self._table.main | self._table.spares).items() if self._idle.is_set() else ():
-                if held == step and index in among:
+            for index, stored in (self._table.main | self._table.spares).items() if self._idle.is_set() else ():
+                if stored == step and index in among:
                     self.arenas.discard(index)
 
     def leave(self) -> None:
@@ -385,39 +404,39 @@ class Snapshots:
 
     # ---- just in time -------------------------------------------------------------------------------
 
-    def rescue(self, *, wait: bool) -> None:
-        """Snapshot the held state for this rank and its dead replicas, because the generation is over (any thread).
+    def save_just_in_time(self, *, wait: bool) -> None:
+        """Snapshot the deferred state for this rank and its dead replicas, because the generation is over (any thread).
 
         With `wait` the caller does it. Otherwise a new thread does, and lets an update in progress finish first.
         """
-        if self.just_in_time.begin_rescue():
-            rescue = partial(self.just_in_time.rescue, self.save, awaits_update=not wait)
+        if self.just_in_time.begin_save():
+            save = partial(self.just_in_time.save, self.save, awaits_update=not wait)
             if wait:
-                rescue()
+                save()
             else:
-                threading.Thread(target=rescue, name="holdfast-rescue", daemon=True).start()
+                threading.Thread(target=save, name="holdfast-just-in-time", daemon=True).start()
         if wait:
-            self.just_in_time.await_rescue(RESCUE_S)
+            self.just_in_time.await_save(JUST_IN_TIME_S)
 
     def _on_planned_end(self) -> None:
         self.is_ending = self.schedule.auto
         self.just_in_time.save_own()
 
-    def _submit_once(self, held: HeldState) -> None:
+    def _submit_once(self, deferred: DeferredSnapshot) -> None:
         with self._lock:
-            if self.submitted != held.step:
-                self.submit(replace(self.describe(held.live()), is_late=True), self.just_in_time.keep)
+            if self.submitted != deferred.step:
+                self.submit(replace(self.describe(deferred.live()), is_late=True), self.just_in_time.decision)
 
-    def save(self, held: HeldState) -> bool:
+    def save(self, deferred: DeferredSnapshot) -> bool:
         """Snapshot the state unless that has been done, and return whether the snapshot is complete (any thread)."""
-        self._submit_once(held)
+        self._submit_once(deferred)
         self.wait_for_copy()
-        return held.step in self.arenas.steps()
+        return deferred.step in self.arenas.steps()
 
     def _at_exit(self, process: int) -> None:
         """Complete the snapshot of the last committed step. A forked child has no copy thread to wait for."""
         if os.getpid() == process:
-            self.rescue(wait=True)
+            self.save_just_in_time(wait=True)
             self.on_exit()
             self.wait_for_copy()
 

@@ -34,6 +34,18 @@ class LoopState:
         self.inexact_since = 0  # The first step known to differ from an uninterrupted run; 0 for none.
         self.by_design: ByDesign | None = None  # None if it is not known.
 
+    @property
+    def epoch(self) -> int:
+        """The epoch of the most recent batch."""
+        if self.batches is not None:
+            return self.batches.epoch
+        return int(self.position["epoch"]) if self.position is not None else 0
+
+    @property
+    def batch(self) -> int:
+        """The index of that batch in its epoch, or -1."""
+        return self.batches.taken - 1 if self.batches is not None else -1
+
     def state_dict(self) -> dict[str, Any]:
         """Return the state to snapshot."""
         return {

@@ -28,8 +28,8 @@ from ...base.device import rng
 from ...base.rank.session import Session
 from ...base.repeat import launch
 from .. import startup
+from ..assembly import start_loop
 from ..data.epoch_loader import Epochs
-from ..loop import ProtectedLoop
 from ..snapshot.sequence import repeats_script
 from .attributes import ProgramAttributes
 from .flags import Training
@@ -96,9 +96,10 @@ class Driver:
         watched = training if parts.roster is not None else None  # Only callbacks have hooks that flags can guard.
         objects = with_held(parts.objects, self._settings.extra, parts.owners, parts.elsewhere, watched)
         self._attributes: ProgramAttributes = objects[ATTRIBUTES]
-        self._run = run = ProtectedLoop(objects, every=self._settings.every, skip=self._settings.skip_nonfinite)
-        run.readers = self._readers
-        run.promise_end()
+        self._run = run = start_loop(
+            objects, every=self._settings.every, by_script=False, skip=self._settings.skip_nonfinite
+        )
+        run.cover(*self._readers)
         run.experiment.reads(parts.loader)
         run.experiment.has_settings(lambda: parts.settings)
         run.experiment.ends_at(parts.limit)
@@ -227,7 +228,10 @@ class Driver:
 
     def reads_through(self, iterator: object) -> None:
         """Declare an iterator over protected objects, which has no position of its own."""
-        self._readers.append(iterator)
+        if self.has_begun:
+            self._run.cover(iterator)
+        else:
+            self._readers.append(iterator)
 
     def inexact(self, why: str) -> None:
         """Report that the steps after the restored one may differ from an uninterrupted run."""

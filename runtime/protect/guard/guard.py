@@ -34,13 +34,14 @@ from holdfast.proto.messages.rank import Form, NonFinite
 from ...base.rank.session import Session
 from ...base.snapshot.buffer import CopyJob
 from ...base.snapshot.finite import FiniteCheck, is_faulty, label, metadata_entries, must_be_finite
+from ...base.snapshot.writer import Snapshots
 from ...base.state.dtensor import is_sharded
 from ...base.state.owner import Entry
 from ..data.epoch_loader import Epochs
 from ..data.loader import Batches
 from ..data.loop_state import LoopState
 from ..snapshot.checkpointing import fail_at_exit
-from ..snapshot.retention import ScriptRetention
+from ..snapshot.snapshotter import Snapshotter
 from ..state.registration import OWN_NAME
 from ..state.script_state import ScriptState
 from .corruption import Corruptions
@@ -77,20 +78,28 @@ class Guard:
     """Checks one rank's state. Main thread only, except for `_admits`."""
 
     def __init__(
-        self, session: Session, state: ScriptState, retention: ScriptRetention, objects: list[Any], *, skip: bool
+        self,
+        session: Session,
+        state: ScriptState,
+        snapshots: Snapshots,
+        snapshotter: Snapshotter,
+        objects: list[Any],
+        *,
+        skip: bool,
     ) -> None:
         """Begin to guard the state of these objects. `skip` is the script's `skip_nonfinite`. Raises ConfigError."""
         self.interrupt: Callable[[], None] = lambda: None
         """Raises if this rank must rejoin the job instead of waiting to be ended."""
         self._session = session
         self._state = state
-        self._retention = retention
+        self._snapshots = snapshots
+        self._snapshotter = snapshotter
         self._loop: LoopState = state.others[OWN_NAME]
         bookkeeping = [name for name, one in state.others.items() if type(one).__module__.startswith("holdfast.")]
         self._finite = FiniteCheck(self._describe, logs=tuple(f"user.{name}." for name in bookkeeping))
         self._skips = SkipCount(session, objects)
         state.keep("skipped updates", self._skips)
-        can_redo = self._finite.enabled and session.managed and retention.snapshots.enabled
+        can_redo = self._finite.enabled and session.managed and snapshots.enabled
         modules = [one for one in objects if isinstance(one, torch.nn.Module)]
         self._parameters = [parameter for module in modules for parameter in module.parameters()]
         self._skipper = Skipper(state, by_gradients=skip and not can_redo)
@@ -102,7 +111,7 @@ class Guard:
         self._last_position = self._template.epoch, self._template.batch  # For a report about the last commit.
         self._was_computed = False
         if self._finite.enabled:
-            retention.snapshots.admits = self._admits
+            snapshots.admits = self._admits
         if can_redo:
             session.explains_error = self._explains_error
 
@@ -178,7 +187,7 @@ class Guard:
 
     def ends(self) -> None:
         """Call after the last step. Does not return if the final state is non-finite."""
-        self._retention.snapshots.wait_for_copy()
+        self._snapshots.wait_for_copy()
         if self._finite.enabled and self._state.step > self._finite.finite_step:
             self._check(self._state.step, self._entries())
         self._halt_if_found()
@@ -214,7 +223,7 @@ class Guard:
         if (found := self._finite.scan(step, entries, self._loop.by_design, mark, partial=partial)) is None:
             self._updates = self._updates if partial else 0
         else:
-            self._retention.snapshots.just_in_time.give_up()
+            self._snapshots.just_in_time.give_up()
             self._session.send(found)
 
     def _describe(self, step: int, entry: Entry) -> NonFinite:
@@ -228,21 +237,21 @@ class Guard:
         """Under an agent, wait until this process is ended. Raises JobFailed."""
         if self._finite.found is None:
             return
-        self._retention.wait_before_update()
+        self._snapshotter.wait_before_update()
         until = time.monotonic() + END_S
         while self._session.managed and time.monotonic() < until:
             self._session.lease.renew(Phase.WAITING)
             self._session.stopping.border()
             self.interrupt()
             threading.Event().wait(POLL_S)
-        kept = "; no snapshot or checkpoint contains that state" if self._retention.snapshots.enabled else ""
+        kept = "; no snapshot or checkpoint contains that state" if self._snapshots.enabled else ""
         raise JobFailed(self._finite.found.describe() + kept)
 
     def _explains_error(self) -> bool:
         """A script that uses non-finite weights may raise before any snapshot has shown them."""
         if self._session.over or self._session.fenced:
             return False
-        self._retention.snapshots.wait_for_copy()
+        self._snapshots.wait_for_copy()
         is_updated = self._state.gradients.has_uncommitted_update
         self._updates += is_updated
         if is_updated and self._position is not None:
@@ -251,8 +260,8 @@ class Guard:
             # The step that has raised may have changed the buffers, so they are left to the check of a snapshot.
             self._check(self._state.step + is_updated, self._state.listed, partial=True)
         if self._finite.found is None:
-            self._retention.snapshots.just_in_time.save_own()
-            self._retention.snapshots.wait_for_copy()
+            self._snapshots.just_in_time.save_own()
+            self._snapshots.wait_for_copy()
         return self._finite.found is not None
 
     def _at_exit(self, process: int) -> None:

@@ -41,7 +41,9 @@ from ...base.rank.excepthook import follows_loss
 from ...base.rank.session import Session
 from ...base.requirements import torch_classes_in
 from ...base.snapshot.buffer import CopyJob
+from ...base.snapshot.writer import Snapshots
 from ..snapshot.retention import ScriptRetention
+from ..snapshot.snapshotter import Snapshotter
 from ..state.script_state import ScriptState
 from .groups.registry import GroupAborted, ProcessGroups
 from .initial_state import InitialState
@@ -83,11 +85,21 @@ class RankKeeper:
         self._superseded = NO_STEP
         self._buffers = BroadcastBuffers()
 
-    def attach(self, state: ScriptState, retention: ScriptRetention, objects: list[Any], *, traced: bool) -> None:
+    def attach(
+        self,
+        state: ScriptState,
+        snapshots: Snapshots,
+        snapshotter: Snapshotter,
+        retention: ScriptRetention,
+        objects: list[Any],
+        *,
+        traced: bool,
+    ) -> None:
         """Begin to follow the fences. Call before session.begin(), and after `snapshots.admits` is set."""
         self._state = state
         self._retention = retention
-        self._snapshots = snapshots = retention.snapshots
+        self._snapshots = snapshots
+        self._snapshotter = snapshotter
         self._objects = objects
         if self._groups is None:
             return
@@ -147,7 +159,7 @@ class RankKeeper:
     # ---- other threads --------------------------------------------------------------------------------
 
     def _on_fence(self) -> None:
-        self._retention.on_fence()
+        self._snapshotter.on_fence()
         if self._groups is not None and self.active and self._session.fenced:
             self._session.notify_agent(rejoining=True)  # An exit would now be a consequence of the other loss.
             if self._snapshots.durability.sealed < self._superseded:
@@ -326,7 +338,7 @@ class RankKeeper:
             self.give_up("has added a parameter group to an optimizer")
         if self._buffers.are_replaced():
             self.give_up(CHANGED_BUFFER)
-        self._retention.abandon()
+        self._snapshotter.abandon()
         discard_step(self._objects)
         self._state.gradients.next_step()
         self._state.unmark()

@@ -44,8 +44,8 @@ from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import PAGE_BYTES, LeasePage
 from holdfast.proto.linux import ProcessHandle
 from holdfast.proto.log import terminal
-from holdfast.proto.messages.rank import Holds, Keep
-from holdfast.proto.recovery.durability import Durability, decide_keep, reserved
+from holdfast.proto.messages.rank import RetentionDecision, SnapshotReport
+from holdfast.proto.recovery.durability import Durability, decide_retention, reserved
 
 from ...base.rank.fault_injection import Injector
 from ...base.rank.fork_hooks import install_fork_hooks
@@ -118,7 +118,7 @@ class ExternalLauncher:
         """Meet the other ranks. `disk` applies if the identity has a checkpoint folder. Raises ConfigError."""
         self.copied: Callable[[float], bool] = lambda patience_s: True
         """Waits up to the given time for the copy in progress, and returns whether it is complete."""
-        self.on_keep: Callable[[Keep], None] = lambda keep: None
+        self.on_retention: Callable[[RetentionDecision], None] = lambda decision: None
         self._launcher, self._name = ProcessHandle(launcher), name
         grouped = dist.is_initialized()
         self._rank, self._world_size = (dist.get_rank(), dist.get_world_size()) if grouped else (0, 1)
@@ -148,7 +148,7 @@ class ExternalLauncher:
         session.identity = replace(session.identity, job=name, manager_socket=name, token=name)
         if session.injector.faults:
             session.injector = Injector(self._rank, session.injector.faults, self._lasting_page(name))
-        self._reports: SimpleQueue[Holds] = SimpleQueue()
+        self._reports: SimpleQueue[SnapshotReport] = SimpleQueue()
         self._past = NO_STEP
         self._every = 0
         self._ending = False
@@ -189,41 +189,43 @@ class ExternalLauncher:
         threading.Thread(target=self._collect, args=(step,), name="holdfast-keeping", daemon=True).start()
         return step
 
-    def holds(self, holds: Holds) -> None:
+    def send(self, snapshot_report: SnapshotReport) -> None:
         """Report that this rank is past a step. Blocks only if the process is about to exit."""
         if self._ending:
             threading.Event().wait()  # the saver is reading the buffers, so no further step may overwrite one
-        if holds.step > self._past:  # a repeated report only waits for other hosts or for the saver
-            self._past = holds.step
-            self._reports.put(holds)
+        if snapshot_report.step > self._past:  # a repeated report only waits for other hosts or for the saver
+            self._past = snapshot_report.step
+            self._reports.put(snapshot_report)
 
     def _collect(self, due: int) -> None:
         """Deliver a retention decision once all ranks are past a step. All ranks see the same steps in order."""
         sealed, before, saving = due or NO_STEP, NO_STEP, NO_STEP
         try:
             while True:
-                holds = self._reports.get()
-                held, wanted = self._count(holds, held=due in holds.steps)
+                snapshot_report = self._reports.get()
+                held, wanted = self._count(snapshot_report, held=due in snapshot_report.steps)
                 sealed = due if held else sealed
-                durability = Durability(sealed, due=wanted, every=self._store.add("every", 0) if holds.every else 0)
+                durability = Durability(
+                    sealed, due=wanted, every=self._store.add("every", 0) if snapshot_report.every else 0
+                )
                 saving = reserved({saving, sealed}, durability)
                 if self._rank == 0:
                     # every rank that counted this step is done with the previous one
                     self._store.delete_key(f"step {before}")
-                before, due = holds.step, holds.step + 1
-                self.on_keep(decide_keep({saving, sealed}, holds.step, durability))
+                before, due = snapshot_report.step, snapshot_report.step + 1
+                self.on_retention(decide_retention({saving, sealed}, snapshot_report.step, durability))
         except dist.DistError as error:  # the store's host process has exited, so the job or this attempt is ending
             log.info("lost contact with the other ranks: %s", error)
-            self.on_keep(Keep(0, holds.step, holds.steps, sealed))
+            self.on_retention(RetentionDecision(0, snapshot_report.step, snapshot_report.steps, sealed))
 
-    def _count(self, holds: Holds, *, held: bool) -> tuple[bool, int]:
+    def _count(self, snapshot_report: SnapshotReport, *, held: bool) -> tuple[bool, int]:
         """Wait until all ranks are past the step. Returns whether all `held` it, and rank 0's due checkpoint step.
 
         This polls, because a thread blocked in torch at interpreter exit crashes the process.
         """
-        what, due = f"step {holds.step}", min(holds.due, DUE_MOST) + 1 if self._rank == 0 else 0
-        if self._rank == 0 and holds.every != self._every:  # rank 0 proposes the interval for all
-            self._every = self._store.add("every", holds.every - self._every)
+        what, due = f"step {snapshot_report.step}", min(snapshot_report.due, DUE_MOST) + 1 if self._rank == 0 else 0
+        if self._rank == 0 and snapshot_report.every != self._every:  # rank 0 proposes the interval for all
+            self._every = self._store.add("every", snapshot_report.every - self._every)
         counted = self._store.add(what, 1 + (held << RANK_BITS) + (due << 2 * RANK_BITS))
         pause, pause_s = threading.Event(), POLL_FIRST_S
         while counted % (1 << RANK_BITS) < self._world_size:

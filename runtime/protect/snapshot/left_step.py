@@ -15,9 +15,10 @@ from typing import Final
 from holdfast.proto.errors import ConfigError
 
 from ...base.repeat import setup
-from ...base.snapshot.held_state import HeldState
+from ...base.snapshot.deferred import DeferredSnapshot
+from ...base.snapshot.writer import Snapshots
 from ..state.script_state import ScriptState
-from .retention import ScriptRetention
+from .deferral import ScriptDeferrer
 
 SAVED: Final = "step {} was not committed, and is saved as the loop has left it: call run.commit() before `break`"
 
@@ -25,13 +26,15 @@ SAVED: Final = "step {} was not committed, and is saved as the loop has left it:
 class LeftStep:
     """The context of a loop's body."""
 
-    def __init__(self, state: ScriptState, retention: ScriptRetention, notify: Callable[[str], None]) -> None:
+    def __init__(
+        self, state: ScriptState, snapshots: Snapshots, deferrer: ScriptDeferrer, notify: Callable[[str], None]
+    ) -> None:
         self._state = state
-        self._retention = retention
-        self._snapshots = retention.snapshots
+        self._deferrer = deferrer
+        self._snapshots = snapshots
         self._notify = notify
         self._runner: tuple[int, int] | None = None  # The garbage collector may close a loop anywhere.
-        self._held: HeldState | None = None
+        self._deferred: DeferredSnapshot | None = None
         self._snapshots.on_exit = self._save
 
     def __enter__(self) -> None:
@@ -39,11 +42,11 @@ class LeftStep:
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         if kind is GeneratorExit:
-            self.hold()
+            self.defer()
         else:
             self.forget()
 
-    def hold(self) -> None:
+    def defer(self) -> None:
         """Call when the loop is left."""
         state = self._state
         is_own = self._runner == (os.getpid(), threading.get_ident())
@@ -53,15 +56,20 @@ class LeftStep:
             state.step += 1
             try:
                 with suppress(RuntimeError, ConfigError):  # An exception also leaves the loop, in any state.
-                    self._held = self._retention.holder.take_uncommitted()
+                    self._deferred = self._deferrer.take_uncommitted()
             finally:
                 state.step -= 1
 
     def forget(self) -> None:
         """Call when the loop continues, or a later one begins."""
-        self._held = self._runner = None
+        self._deferred = self._runner = None
 
     def _save(self) -> None:
-        held = self._held
-        if held is not None and held.step > self._state.step and setup.has_succeeded() and self._snapshots.save(held):
-            self._notify(SAVED.format(held.step))
+        deferred = self._deferred
+        if (
+            deferred is not None
+            and deferred.step > self._state.step
+            and setup.has_succeeded()
+            and self._snapshots.save(deferred)
+        ):
+            self._notify(SAVED.format(deferred.step))

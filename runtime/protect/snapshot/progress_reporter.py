@@ -15,7 +15,7 @@ from typing import Any
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.messages.fingerprint import COMPARED_STEPS, INDICES, REPLICATED, SAMPLES, Fingerprint
-from holdfast.proto.messages.rank import Holds
+from holdfast.proto.messages.rank import SnapshotReport
 
 from ...base.device.backend import Device
 from ...base.rank.session import Session
@@ -38,7 +38,13 @@ class Reporter:
     """Reports one rank's snapshots and fingerprints. Main thread only, unless noted."""
 
     def __init__(
-        self, state: ScriptState, session: Session, device: Device, send: Callable[[Holds], None], *, passive: bool
+        self,
+        state: ScriptState,
+        session: Session,
+        device: Device,
+        send: Callable[[SnapshotReport], None],
+        *,
+        passive: bool,
     ) -> None:
         """`send` must not block. With `passive`, no step is recomputed only to verify it. Raises ConfigError."""
         self._state, self._session, self._send = state, session, send
@@ -91,22 +97,24 @@ class Reporter:
         self.comparison.is_wanted = True
         self._fingerprinter.skip()
 
-    def holds(self, holds: Holds) -> None:
+    def send(self, report: SnapshotReport) -> None:
         """Report the snapshots without a fingerprint (any thread)."""
-        self._in_order(lambda: self._send(holds))
+        self._in_order(lambda: self._send(report))
 
-    def snapshotted(self, holds: Holds, entries: Iterable[Entry]) -> None:
+    def snapshotted(self, report: SnapshotReport, entries: Iterable[Entry]) -> None:
         """Report the step that has just been committed, whose snapshot has these entries."""
         self._updates = 0
         self.comparison.is_wanted = True
         if not self.verifies:
-            self.holds(holds)
+            self.send(report)
             return
-        fingerprint = self._take(holds.step + 1, entries)
-        self._in_order(lambda: self._send(replace(holds, fingerprint=fingerprint())))
+        fingerprint = self._take(report.step + 1, entries)
+        self._in_order(lambda: self._send(replace(report, fingerprint=fingerprint())))
 
-    def updated(self, step: int, holds: Holds | None, sample: Sample | None, *, compares: bool = False) -> None:
-        """Report a step that gets no snapshot, with `holds` if there are any to report.
+    def updated(
+        self, step: int, report: SnapshotReport | None, sample: Sample | None, *, compares: bool = False
+    ) -> None:
+        """Report a step that gets no snapshot, with `report` if there are any to report.
 
         It gets a fingerprint if it is among the first steps that a recovery would recompute, or if that
         `compares` the replicas. Otherwise a `sample` is reported for their comparison.
@@ -119,10 +127,10 @@ class Reporter:
             taken = self._take(step, (), lambda: {REPLICATED: sample.digest()})
         else:
             self._fingerprinter.skip()
-            if holds is not None:
-                self.holds(holds)
+            if report is not None:
+                self.send(report)
             return
-        self._in_order(lambda: self._session.send(taken() if holds is None else replace(holds, fingerprint=taken())))
+        self._in_order(lambda: self._session.send(taken() if report is None else replace(report, fingerprint=taken())))
 
     def _take(self, step: int, entries: Iterable[Entry], sampled: Digests | None = None) -> Callable[[], Fingerprint]:
         state, generation = self._state, self._session.generation

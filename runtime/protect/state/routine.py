@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from holdfast.ckpt.memory.metadata import Constant
 
-from ...base.snapshot.held_state import Listing
+from ...base.snapshot.deferred import Listing
 from ...base.snapshot.mutation_check import Watch
 from ...base.state.owner import Entry
 from .module_flags import probed

@@ -268,6 +268,11 @@ class ScriptState:
         for wrapper in self._named.flattened:
             torch_compat.reshard_fsdp1(wrapper)
 
+    def note_update(self) -> None:
+        """Record that all optimizers have stepped without calling their hooks."""
+        for optimizer in self.optimizers:
+            self.gradients.note_update(optimizer)
+
     def admits_snapshot(self) -> bool:
         """Whether a snapshot would be complete now. It is not while an engine holds accumulated gradients."""
         return True

@@ -15,7 +15,7 @@ from .traced_layout import Key
 
 
 @dataclass(frozen=True, slots=True)
-class Handover:
+class StageHeader:
     """The first tensor that a stage sends."""
 
     notes: list[Description]
@@ -31,9 +31,9 @@ class Handover:
         return torch.frombuffer(bytearray(text, "ascii"), dtype=torch.uint8)
 
     @staticmethod
-    def decoded(tensor: torch.Tensor) -> Handover:
+    def decoded(tensor: torch.Tensor) -> StageHeader:
         """Undo encoded()."""
-        return Handover(*json.loads(tensor.numpy().tobytes()))
+        return StageHeader(*json.loads(tensor.numpy().tobytes()))
 
 
 class SeparatedViews:
@@ -42,7 +42,7 @@ class SeparatedViews:
     The trace refuses this in advance. This class finds it in a microbatch that has left the trace.
     """
 
-    def __init__(self, handover: Handover, received: Mapping[Key, torch.Tensor]) -> None:
+    def __init__(self, handover: StageHeader, received: Mapping[Key, torch.Tensor]) -> None:
         self.copies = dict(handover.copies)
         """A tensor -> the others that had its memory."""
         self._outdated = {*handover.outdated}

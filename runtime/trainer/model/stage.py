@@ -27,7 +27,7 @@ from holdfast.proto.errors import Fenced, PeerLost
 
 from ..comm.activations import Tensors, as_if_transferred
 from .components import position_of_call, position_of_weight
-from .handover import Handover, SeparatedViews
+from .handover import SeparatedViews, StageHeader
 from .loss_terms import MeanEntropy
 from .nested_tensors import replace_tensors
 from .partial_forward import LeaveForward, Recording, autograd_clock, in_autograd_function, version
@@ -100,7 +100,7 @@ class StageForward(Recording):
         self._began = time.perf_counter()
         self._with_grad = torch.is_grad_enabled()
         self._laid_out: dict[Key, Any] = {}
-        self._views = SeparatedViews(Handover([]), {})
+        self._views = SeparatedViews(StageHeader([]), {})
         self._earlier_nodes = range(clock := autograd_clock(), clock)
         self._untraced_calls = 0
         self._skipped_for = ""  # the weight that has last caused a skip to its layer
@@ -125,7 +125,7 @@ class StageForward(Recording):
     def run(self, prepare: Prepare, inputs: Tensors) -> tuple[Tensors, Any]:
         """Return (tensors for the next stage, None) or, on the last stage, (no tensors, the model's result)."""
         if self.first:
-            handover = Handover.decoded(inputs[0])
+            handover = StageHeader.decoded(inputs[0])
             keys = self.trace.live[self.first] if handover.keys is None else handover.keys
             self.notes = handover.notes
             self.received = dict(zip(keys, inputs[1:], strict=True))
@@ -182,14 +182,14 @@ class StageForward(Recording):
         super().replay(done, arguments)
 
     def _outputs(self, prepare: Prepare) -> Tensors:
-        handover = Handover(self.notes)
+        handover = StageHeader(self.notes)
         keys: Sequence[Key] = self.trace.live[self.layer + 1]
         if self.off_trace:
             span = replace(self.span, first=self.span.last + 1, watch=None, enter=None)
             probe = _Probe(self.parts, self.trace, self.device, span, self._weights, off_trace=self._starts_off_trace)
             keys = [key for key in probe.referenced(prepare(), self.notes) if key in self.values]
             copies = {key: self._views.copies[key] for key in keys if key in self._views.copies}
-            handover = Handover(self.notes, keys, copies, [*filter(self._views.is_outdated, keys)])
+            handover = StageHeader(self.notes, keys, copies, [*filter(self._views.is_outdated, keys)])
         # Host tensors travel as such, like the notes, so that neither stage waits for its device.
         live = (self.values[key] for key in keys)
         return handover.encoded(), *(value.to(self.device) if value.requires_grad else value for value in live)

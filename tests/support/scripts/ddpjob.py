@@ -116,7 +116,7 @@ def main() -> None:  # noqa: C901
         run._implementation._session.injector.at(point, step)
         if (point, step) == (place, stays):
             print("stays", file=told, flush=True)
-            while arguments.patience and not run._implementation._session.lease.page.get(Word.HOLD):
+            while arguments.patience and not run._implementation._session.lease.page.get(Word.STOP_REQUEST):
                 time.sleep(0.02)
             threading.Event().wait(arguments.patience)
 

@@ -22,7 +22,7 @@ def stop_job(run):
     agent = next(parent for parent in psutil.Process().parents() if "--checkpoint-grace" in " ".join(parent.cmdline()))
     for process in [agent, *agent.children(recursive=True)] if sys.argv[1] == "all" else [agent]:
         process.send_signal(signal.SIGTERM)
-    wait_for(lambda: run._implementation._session.lease.page.get(Word.HOLD), 120, "the stop")
+    wait_for(lambda: run._implementation._session.lease.page.get(Word.STOP_REQUEST), 120, "the stop")
 
 
 torch.distributed.init_process_group("gloo")

@@ -190,7 +190,7 @@ class Oracle:
             silent += machine.agent is not None and not machine.agent.running  # no rank reports its parity
         placement = next((one for one in job.parity.recent if one.number == kept.placement), None)
         tolerated = min(survivable(placement, set()).values(), default=0) if placement is not None else 0
-        # A snapshot after a stall, and the job's last one, overwrite the buffer without parity (decide_keep).
+        # A snapshot after a stall, and the job's last one, overwrite the buffer without parity (decide_retention).
         late = kept.placement and (self.stalled_at == kept.sealed or self.newest_step == UNTIL)
         step = kept.sealed if not lost and not late else kept.protected if lost + silent <= tolerated else NO_STEP
         if self.scenario.protect and form.resume_step < step <= self.recoverable({*self.keeping}, []):

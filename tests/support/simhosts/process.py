@@ -25,7 +25,13 @@ from holdfast.proto.messages.rank import (
 from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition
 from holdfast.proto.recovery.durability import Durability, Holdings, ParityProgress
 from holdfast.runtime.base.rank.protocol import RankProtocol
-from holdfast.runtime.base.snapshot.double_buffer import barrier_keep, choose_spare, former, free_buffer, handed_over
+from holdfast.runtime.base.snapshot.double_buffer import (
+    barrier_decision,
+    choose_spare,
+    former,
+    free_buffer,
+    handed_over,
+)
 
 from .network import MS, Client, S
 
@@ -362,7 +368,7 @@ class Process(Client):
             self.handover_step = NO_STEP
 
     def snapshot(self, kept: Durability, *, must: bool = False) -> None:
-        keep = barrier_keep(self.steps(), self.live, kept, must=must, former=self.former)
+        keep = barrier_decision(self.steps(), self.live, kept, must=must, former=self.former)
         contents = list(zip(self.buffers, self.under, strict=True))
         retained = handed_over(contents, self.partition.number, self.handover_step, self.former)
         buffer = free_buffer(self.steps(), keep, retained)

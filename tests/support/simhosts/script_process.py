@@ -21,13 +21,13 @@ from holdfast.proto.messages.rank import (
     Committed,
     Fence,
     Form,
-    Holds,
     Join,
-    Keep,
     NonFinite,
     RestartPolicy,
     Restored,
+    RetentionDecision,
     ScriptJoin,
+    SnapshotReport,
 )
 from holdfast.proto.recovery.durability import Durability
 from holdfast.runtime.base.snapshot.double_buffer import free_buffer
@@ -35,7 +35,7 @@ from holdfast.runtime.protect.snapshot.retention import (
     FINISH_S,
     PAUSE_S,
     SOON_S,
-    first_keep,
+    first_decision,
     worth_waiting,
 )
 
@@ -58,12 +58,12 @@ class ScriptProcess(Process):
         self.aborted = False
         self.training = False
         self.stuck = False  # it will not get out of an aborted step
-        self.keep = Keep()
+        self.keep = RetentionDecision()
         self.waiting = False  # the snapshot of the live state has no buffer yet
         self.spared = False
         self.late = False
         self.superseded: list[int] = []
-        self.on_keep: Call | None = None
+        self.on_retention: Call | None = None
         super().__init__(agent, rank, incarnation)
 
     def later(self, delay_ns: int, call: Call) -> None:
@@ -105,19 +105,19 @@ class ScriptProcess(Process):
                 rebuilds = self.form and not self.training and self.form.sources[self.rank].kind == "parity"
                 self.broken = bool(self.broken or self.aborted or rebuilds)
                 self.soon(self.join, 5.0)
-            case Keep():
+            case RetentionDecision():
                 self.keep = order
                 self.kept = Durability(order.sealed, order.protected, order.placement)
                 self.start_if_free()
-                if self.on_keep is not None:
-                    self.later(int(PAUSE_S * S) if self.waiting else 0, self.on_keep)
-                    self.on_keep = None
+                if self.on_retention is not None:
+                    self.later(int(PAUSE_S * S) if self.waiting else 0, self.on_retention)
+                    self.on_retention = None
 
     def join(self) -> None:
         if not self.in_group() and not (self.stuck and self.aborted):
             self.waiting = False
             self.training = False
-            self.on_keep = None
+            self.on_retention = None
             super().join()
 
     def report(self, generation: int) -> Join:
@@ -157,7 +157,7 @@ class ScriptProcess(Process):
         self.superseded = [buffer for buffer, step in enumerate(self.buffers) if step > self.live]
         self.buffers = [step if step <= self.live else NO_STEP for step in self.buffers]
         self.clear_spares(lambda step: step > self.live)
-        self.keep = first_keep(self.live, self.buffers, form.placement)
+        self.keep = first_decision(self.live, self.buffers, form.placement)
         self.kept = Durability()
         self.late = False
         self.say(Restored(form.generation, self.live, restored_ns=self.world.now_ns))
@@ -207,10 +207,10 @@ class ScriptProcess(Process):
         self.start_if_free()
         self.step()
 
-    def holds(self, step: int, *, last: bool = False) -> Holds:
+    def holds(self, step: int, *, last: bool = False) -> SnapshotReport:
         now = self.keeps()
         steps = frozenset(now[:2]) - {NO_STEP}
-        holds = Holds(self.joined, step, steps, now.placement, now.parity, now.due, now.protected, last)
+        holds = SnapshotReport(self.joined, step, steps, now.placement, now.parity, now.due, now.protected, last)
         return replace(holds, stalled=bool(now.stalled))
 
     def start_if_free(self) -> None:
@@ -234,7 +234,7 @@ class ScriptProcess(Process):
         elif self.keep.decided >= UNTIL:
             self.goodbye()
         else:
-            self.on_keep = self.complete
+            self.on_retention = self.complete
             self.say(self.holds(UNTIL - self.waiting, last=True))
 
     def goodbye(self) -> None:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from holdfast.ckpt.memory.records import PART_BYTES, RETAINED, Label, Record, RecordClient
+from holdfast.ckpt.memory.records import PART_BYTES, RETAINED, Label, RankLocalState, RecordClient
 from holdfast.proto.errors import SnapshotIncomplete
 
 from support.protected import JOB, TOKEN
@@ -16,7 +16,7 @@ def test_records_outlive_their_writer_and_share_their_unchanged_parts(host):
     with RecordClient(host.manager_socket, **hello) as writer:
         for label in labels:
             history = b"not sent again" if label.step else bytes(PART_BYTES)
-            writer.write(Record(label, {"history": history, f"body {label.step}": bytes([label.step])}))
+            writer.write(RankLocalState(label, {"history": history, f"body {label.step}": bytes([label.step])}))
         assert (writer.labels(1), writer.labels(2)) == (labels[-RETAINED:], [])
     with RecordClient(host.manager_socket, **hello) as reader:
         assert reader.read(labels[7]).parts == {"history": bytes(PART_BYTES), "body 7": b"\x07"}

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from holdfast.ckpt.saver import ownership
-from holdfast.ckpt.saver.ownership import Claim, Holder, await_free
+from holdfast.ckpt.saver.ownership import Claim, Claimant, await_free
 from holdfast.ckpt.universal.errors import StorageError
 from holdfast.proto.errors import ConfigError
 
@@ -44,7 +44,7 @@ def claims(folder, monkeypatch):
 
 @pytest.fixture
 def other_machine(monkeypatch):
-    monkeypatch.setattr(Holder, "is_running", lambda self: None)
+    monkeypatch.setattr(Claimant, "is_running", lambda self: None)
 
 
 def names(folder):
@@ -80,7 +80,7 @@ def test_a_claim_holds_for_another_name_of_its_folder_but_not_for_a_copy(folder,
 def test_the_claim_of_a_process_that_has_exited_is_removed_without_a_wait(folder):
     with subprocess.Popen([sys.executable, "-S", "-c", ""]) as process:
         pass
-    holder = Holder(job="dead", host="here", machine=ownership._machine(), pid=process.pid, born="1", since=0.0)
+    holder = Claimant(job="dead", host="here", machine=ownership._machine(), pid=process.pid, born="1", since=0.0)
     (folder / ".owner-a-1").write_bytes(json.dumps(asdict(holder)).encode())
     assert not await_free(folder, "b", "--checkpoint-dir")
     assert names(folder) == []

@@ -163,7 +163,7 @@ page = LeasePage(memoryview(mmap.mmap(-1, PAGE_BYTES)))
 one = stopping.Stopping(page)
 if sys.argv[2] == "own":
     signal.signal(signal.SIGTERM, lambda number, frame: os._exit(7))
-page.set(Word.HOLD, int(sys.argv[2] == "held"))
+page.set(Word.STOP_REQUEST, int(sys.argv[2] == "held"))
 one.outlive(["SIGTERM"])
 if sys.argv[2] == "fork" and os.fork():
     os._exit(os.waitstatus_to_exitcode(os.wait()[1]) + 100)

@@ -27,7 +27,7 @@ def test_a_deleted_wandb_run_is_replaced_and_an_interrupted_one_is_no_success(mo
     assert wandb.init(project="p") is run
     init.assert_called_with(project="p")
     assert "cannot continue wandb's run old" in capsys.readouterr().err
-    assert list(launch.Record.of(launch.origin()).runs.values()) == [{"id": "new", "name": "second"}]
+    assert list(launch.LaunchRecord.of(launch.origin()).runs.values()) == [{"id": "new", "name": "second"}]
     trackers.flush(closes=True)
     run.finish.assert_called_once_with(exit_code=1)
 

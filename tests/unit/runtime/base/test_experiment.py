@@ -118,18 +118,18 @@ def test_another_training_gets_a_finished_state_only_by_its_path(start, monkeypa
         start(saved, **second)
     assert difference in str(refusal.value)
     monkeypatch.setenv(env.RESUME_NAMED, "1")
-    assert launch.Record.of(start(saved, **second)).id == "second"
+    assert launch.LaunchRecord.of(start(saved, **second)).id == "second"
 
 
 @pytest.mark.parametrize("kind", REQUEUES)
 def test_the_same_training_is_never_refused(start, kind):
     first, second = REQUEUES[kind]
-    assert launch.Record.of(start(start(**first), **second)).id == "second"
+    assert launch.LaunchRecord.of(start(start(**first), **second)).id == "second"
 
 
 @pytest.mark.parametrize("origin", [{"generation": 1}, {"launch": '{"id": "old"}'}])
 def test_a_checkpoint_without_a_fingerprint_is_accepted(start, origin):
-    assert launch.Record.of(start(origin, command="--alpha 0.5")).training["options"] == {"--alpha": 0.5}
+    assert launch.LaunchRecord.of(start(origin, command="--alpha 0.5")).training["options"] == {"--alpha": 0.5}
 
 
 def test_a_fold_does_not_continue_the_one_that_was_skipped_even_if_it_is_longer(start):
@@ -156,13 +156,13 @@ def test_a_loop_variable_that_is_the_limit_may_be_raised(start):
     saved = None
     for count in (20, 30):
         saved = start(saved, limits=(count,))
-    assert launch.Record.of(saved).training["position"] == {"count": 30}
+    assert launch.LaunchRecord.of(saved).training["position"] == {"count": 30}
 
 
 def test_arguments_are_stored_and_listed_without_secrets(start):
     origin = start(command="--hf-token MADEUP1 --out a --cfg a.json", files={"a.json": '{"login": "MADEUP2"}'})
     assert "MADEUP" not in json.dumps(origin)
-    saved = Fingerprint.of(launch.Record.of(origin).training)
+    saved = Fingerprint.of(launch.LaunchRecord.of(origin).training)
     assert changes(saved, Fingerprint.of(asdict(saved))) == []
     ours = replace(saved, arguments=[*saved.arguments, "--out", "b", "--fast"], data="other")
     assert changes(saved, ours) == ["--out (a to b)", "--fast (unset to set)", "the data"]

@@ -4,11 +4,11 @@ from dataclasses import replace
 
 import pytest
 
-from holdfast.proto.messages.rank import Holds, Keep
+from holdfast.proto.messages.rank import RetentionDecision, SnapshotReport
 from holdfast.runtime.protect.snapshot.quiet_steps import needs_decision
 
-HOLDS = Holds(1, 33, frozenset({16, 32}), every=32)
-KEEP = Keep(1, 33, frozenset({32}), sealed=32, every=32)
+HOLDS = SnapshotReport(1, 33, frozenset({16, 32}), every=32)
+KEEP = RetentionDecision(1, 33, frozenset({32}), sealed=32, every=32)
 
 
 @pytest.mark.parametrize(

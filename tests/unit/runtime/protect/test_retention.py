@@ -10,12 +10,12 @@ import pytest
 
 from holdfast.launcher.coordinator.script.retention import Retention
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.messages.rank import Holds, Keep
+from holdfast.proto.messages.rank import RetentionDecision, SnapshotReport
 from holdfast.runtime.base.snapshot.double_buffer import free_buffer
 
 
-def held(step: int, *steps: int) -> Holds:
-    return Holds(1, step, frozenset(steps))
+def held(step: int, *steps: int) -> SnapshotReport:
+    return SnapshotReport(1, step, frozenset(steps))
 
 
 def test_a_step_is_free_once_all_are_past_a_newer_one_that_all_hold() -> None:
@@ -38,13 +38,13 @@ def test_a_step_that_one_rank_skipped_is_not_retained_and_the_previous_one_is() 
 
 
 def test_a_rank_that_is_ahead_drops_nothing_that_was_not_decided_on() -> None:
-    assert free_buffer([7, 8], Keep(1, 6, frozenset({6}))) is None
-    assert free_buffer([NO_STEP, 8], Keep(1, 6, frozenset({6}))) == 0
+    assert free_buffer([7, 8], RetentionDecision(1, 6, frozenset({6}))) is None
+    assert free_buffer([NO_STEP, 8], RetentionDecision(1, 6, frozenset({6}))) == 0
 
 
 def test_the_step_that_the_saver_copies_stays() -> None:
     retention = Retention(1, 1, 0)
-    keep = retention.record(0, Holds(1, 9, frozenset({8, 9}), due=7))
+    keep = retention.record(0, SnapshotReport(1, 9, frozenset({8, 9}), due=7))
     assert keep is not None
     assert keep.steps == {8, 9}
 
@@ -52,7 +52,7 @@ def test_the_step_that_the_saver_copies_stays() -> None:
 def test_the_last_step_is_decided_again_once_all_ranks_have_repeated_their_report() -> None:
     """Here the ranks wait for the parity of step 8 while the saver copies step 9."""
     retention = Retention(1, 2, 1)
-    waiting = Holds(1, 9, frozenset({8, 9}), 1, 8, NO_STEP, 8)
+    waiting = SnapshotReport(1, 9, frozenset({8, 9}), 1, 8, NO_STEP, 8)
     assert retention.record(0, waiting) is None
     keep = retention.record(1, waiting)
     assert keep is not None
@@ -69,13 +69,13 @@ class Rank:
 
     def __init__(self) -> None:
         self.step, self.steps = 0, {0: 0, 1: NO_STEP}
-        self.keep = Keep(1, 0, frozenset({0}))
+        self.keep = RetentionDecision(1, 0, frozenset({0}))
         self.copying: int | None = None
 
-    def commit(self) -> Holds:
+    def commit(self) -> SnapshotReport:
         self.step += 1
         self.copying = None  # past the fence, a copy that has not started is skipped
-        return Holds(1, self.step - 1, frozenset(self.steps.values()) - {NO_STEP})
+        return SnapshotReport(1, self.step - 1, frozenset(self.steps.values()) - {NO_STEP})
 
     def copy(self) -> None:
         buffer = free_buffer([*self.steps.values()], self.keep)
@@ -90,8 +90,8 @@ def test_at_every_moment_some_step_is_held_by_all(lockstep: bool) -> None:
         chance = random.Random(seed)
         ranks = [Rank() for _ in range(chance.randint(2, 5))]
         retention = Retention(1, len(ranks), 0)
-        sent: list[deque[Holds]] = [deque() for _ in ranks]
-        heard: list[deque[Keep]] = [deque() for _ in ranks]
+        sent: list[deque[SnapshotReport]] = [deque() for _ in ranks]
+        heard: list[deque[RetentionDecision]] = [deque() for _ in ranks]
         for _ in range(600):
             index = chance.randrange(len(ranks))
             rank, slowest = ranks[index], min(rank.step for rank in ranks)

@@ -25,7 +25,7 @@ from torch.utils.data import (
 from torch.utils.data._utils import signal_handling
 
 from holdfast.proto.errors import ConfigError
-from holdfast.proto.lease import HELD, LET_GO, PAGE_BYTES, LeasePage, Word
+from holdfast.proto.lease import MAY_EXIT, MUST_WAIT, PAGE_BYTES, LeasePage, Word
 from holdfast.proto.linux import ProcessHandle
 from holdfast.runtime import Trainer
 from holdfast.runtime.base.rank import shutdown as stopping
@@ -230,7 +230,7 @@ def test_a_dataloader_gives_the_order_and_augmentation_of_the_job_with_any_numbe
     ]
 
 
-@pytest.mark.parametrize("stopped", [HELD, LET_GO, 0])
+@pytest.mark.parametrize("stopped", [MUST_WAIT, MAY_EXIT, 0])
 def test_a_signal_to_the_job_stops_the_data_workers_but_not_the_rank(
     stopped: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -238,7 +238,7 @@ def test_a_signal_to_the_job_stops_the_data_workers_but_not_the_rank(
     monkeypatch.setattr(stopping, "ALONE_S", 0.05)
     before, others = signal.getsignal(signal.SIGCHLD), set(multiprocessing.active_children())
     page = LeasePage(memoryview(bytearray(PAGE_BYTES)))
-    page.set(Word.HOLD, stopped)
+    page.set(Word.STOP_REQUEST, stopped)
     stopping.Stopping(page).excuse_workers(["SIGTERM"])
     source = loaded(DataLoader(Numbers(7), num_workers=1))
     (worker,) = set(multiprocessing.active_children()) - others

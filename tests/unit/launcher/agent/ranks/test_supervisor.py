@@ -93,14 +93,14 @@ def test_a_stopped_script_whose_handler_only_sets_a_flag_runs_on_to_its_own_exit
     pages[1].set(Word.OWN_END, 1 << (signal.SIGTERM - 1))
     between_steps = [threading.Thread(target=Stopping(page).border, daemon=True) for page in pages]
     for page in pages:
-        page.set(Word.HOLD, 1)
+        page.set(Word.STOP_REQUEST, 1)
     for thread in between_steps:
         thread.start()
     supervisor.watcher.settle(1.0, signal.SIGTERM)
     assert killed == [0]
     between_steps[1].join(60)
     assert [thread.is_alive() for thread in between_steps] == [True, False]
-    pages[0].set(Word.HOLD, 0)
+    pages[0].set(Word.STOP_REQUEST, 0)
 
 
 def test_a_fenced_host_without_ranks_gives_up_its_number_too() -> None:

@@ -10,7 +10,7 @@ from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.state.actions import Action
 from holdfast.launcher.messages import WarmRanks
 from holdfast.proto.messages.agent import Adopt, Beat, RankExited, RankStarted, Retire, StopJob
-from holdfast.proto.messages.rank import Fence, Form, Hello, Holds, Join, RestartPolicy
+from holdfast.proto.messages.rank import Fence, Form, Hello, Join, RestartPolicy, SnapshotReport
 
 from support.coordinator import (
     S,
@@ -153,7 +153,7 @@ def test_ranks_without_a_host_start_with_all_others_though_another_coordinator_w
 def test_a_coordinator_that_takes_over_continues_to_decide_which_snapshots_are_needed() -> None:
     script = Script()
     job = Job.from_cluster(3, published_state([script.job.publisher.publish()]), 2 * S, lease_ns=6 * S)
-    holds = Holds(job.membership.generation, 7, frozenset({6, 7}))
+    holds = SnapshotReport(job.membership.generation, 7, frozenset({6, 7}))
     assert [len(rank_events.on_holds(job, rank, holds)) for rank in range(3)] == [0, 0, 1]
 
 

@@ -16,13 +16,13 @@ from holdfast.proto.messages.rank import (
     Fingerprint,
     Form,
     Hello,
-    Holds,
     Join,
-    Keep,
     NonFinite,
     RestartPolicy,
     Restored,
+    RetentionDecision,
     ScriptJoin,
+    SnapshotReport,
 )
 from holdfast.runtime.base.device.backend import CpuDevice
 from holdfast.runtime.base.snapshot.double_buffer import free_buffer
@@ -99,7 +99,7 @@ class Script:
 
     def keep(self, step):
         """The answer when all ranks hold `step`."""
-        holds = Holds(self.coordinator.membership.generation, step, frozenset({step - 1, step}))
+        holds = SnapshotReport(self.coordinator.membership.generation, step, frozenset({step - 1, step}))
         (keep,) = [keep for rank in RANKS for keep in rank_events.on_holds(self.coordinator, rank, holds)]
         return keep
 
@@ -438,7 +438,7 @@ def test_ranks_that_ask_for_no_decision_still_learn_at_once_that_they_differ():
 @pytest.mark.parametrize("order", [(0, 1), (1, 0)])
 def test_one_ranks_news_is_decided_although_the_other_is_quiet_and_never_commits_again(order):
     """As at a stop: rank 0 has saved step 99 just in time, and needs that buffer for step 100."""
-    job, quiet, keeps, sent = Script().coordinator, [QuietSteps(), QuietSteps()], [Keep()], []
+    job, quiet, keeps, sent = Script().coordinator, [QuietSteps(), QuietSteps()], [RetentionDecision()], []
 
     def send(rank, holds):
         if holds is not None:
@@ -450,7 +450,12 @@ def test_one_ranks_news_is_decided_although_the_other_is_quiet_and_never_commits
     for step in range(64, 100):
         for rank in order:
             held = frozenset({64, 99 if (rank, step) == (0, 99) else 32})
-            send(rank, quiet[rank].filter(Holds(job.membership.generation, step, held, every=64), keeps[-1], max(held)))
+            send(
+                rank,
+                quiet[rank].filter(
+                    SnapshotReport(job.membership.generation, step, held, every=64), keeps[-1], max(held)
+                ),
+            )
         assert free_buffer([32, 64], keeps[-1]) == 0
     assert {64, 99} <= set(sent) <= {64, 98, 99}
     assert free_buffer([99, 64], keeps[-1]) == 0

@@ -23,7 +23,7 @@ from holdfast.runtime.base.snapshot.double_buffer import (
     HOLD_NS,
     SILENT_NS,
     SaverReservation,
-    barrier_keep,
+    barrier_decision,
     free_buffer,
     patient,
     reserved,
@@ -38,7 +38,7 @@ def kept(sealed: int, due: int = NO_STEP, protected: int = NO_STEP, placement: i
 
 
 def choose(steps: list[int], step: int, durability: Durability, *, must: bool = False) -> int | None:
-    return free_buffer(steps, barrier_keep(steps, step, durability, must=must))
+    return free_buffer(steps, barrier_decision(steps, step, durability, must=must))
 
 
 def test_without_a_due_step_nothing_changes() -> None:

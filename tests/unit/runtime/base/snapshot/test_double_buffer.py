@@ -17,7 +17,7 @@ from holdfast.ckpt.parity.store import CompleteParity as ParityBuffer
 from holdfast.ckpt.parity.store import choose_buffer as choose_parity_buffer
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.recovery.durability import STALL_S, Durability, Holdings, ParityProgress, newest_common
-from holdfast.runtime.base.snapshot.double_buffer import barrier_keep, choose_buffer, free_buffer
+from holdfast.runtime.base.snapshot.double_buffer import barrier_decision, choose_buffer, free_buffer
 
 NO = NO_STEP
 
@@ -26,7 +26,7 @@ def choose_protected_buffer(
     steps: list[int], step: int, *, sealed: int, protected: int, must: bool = False, stalled: bool = False
 ) -> int | None:
     durability = Durability(sealed, protected, placement=1, stalled=stalled)
-    return free_buffer(steps, barrier_keep(steps, step, durability, must=must))
+    return free_buffer(steps, barrier_decision(steps, step, durability, must=must))
 
 
 # ---- the rule -------------------------------------------------------------------------------------------------
@@ -101,7 +101,7 @@ def test_the_protected_step_is_never_overwritten_and_the_common_step_only_when_g
 def test_without_parity_the_newest_step_that_all_hold_stays(steps: list[int], data: st.DataObject) -> None:
     keep = data.draw(st.sampled_from([*steps, NO]))
     assert steps[choose_buffer(steps, keep)] in (NO, *(step for step in steps if step != keep))
-    assert free_buffer(steps, barrier_keep(steps, max(steps) + 1, Durability(keep))) == choose_buffer(steps, keep)
+    assert free_buffer(steps, barrier_decision(steps, max(steps) + 1, Durability(keep))) == choose_buffer(steps, keep)
 
 
 # ---- reports at the barrier --------------------------------------------------------------------------------

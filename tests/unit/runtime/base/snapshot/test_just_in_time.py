@@ -8,16 +8,17 @@ import pytest
 import torch
 from torch import nn
 
-from holdfast.launcher.agent.ranks.failure_detector import FENCE_S, Standing, awaits_rescue
+from holdfast.launcher.agent.ranks.failure_detector import FENCE_S, Standing, awaits_last_snapshot
 from holdfast.launcher.coordinator.script.verification import Verifier
 from holdfast.proto import linux
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.lease import RESCUE_S, Phase
-from holdfast.proto.messages.rank import Form, Keep, Participant, Source
+from holdfast.proto.lease import JUST_IN_TIME_S, Phase
+from holdfast.proto.messages.rank import Form, Participant, RetentionDecision, Source
 from holdfast.runtime.base.device.backend import CpuDevice
 from holdfast.runtime.base.rank.config import Identity
 from holdfast.runtime.base.recovery.memory import Memory
-from holdfast.runtime.base.snapshot.writer import HELD_BYTES, Snapshots
+from holdfast.runtime.base.snapshot.commit_decision import COPIES, Commit, decide
+from holdfast.runtime.base.snapshot.writer import DEFERRED_BYTES, Snapshots
 from holdfast.runtime.base.state.owner import Entry, StateOwner
 
 from support.protected import JOB, TOKEN
@@ -55,10 +56,13 @@ class Replica(StateOwner):
             self.running_mean += self.rank + 1
             self.seen.append((self.rank, self.step))
             after_update()
-            live, keep = self.snapshots.capture(self.step), Keep(decided=self.step - 1, steps=frozenset({PERIODIC}))
+            live, keep = (
+                self.snapshots.capture(self.step),
+                RetentionDecision(decided=self.step - 1, steps=frozenset({PERIODIC})),
+            )
             if self.step == PERIODIC:
                 self.snapshots.submit(self.snapshots.describe(live), keep)
-            self.snapshots.hold(self.step, self.snapshots.held_state(self.step), keep, recorded=True)
+            self.snapshots.defer(self.step, self.snapshots.take_deferred(self.step), keep, recorded=True)
             self.snapshots.just_in_time._records.store().labels(0)  # The store has then read the record.
 
     def replicas(self):
@@ -107,7 +111,7 @@ def test_the_dead_ranks_snapshot_has_its_own_part_and_the_survivors_weights(host
     dead.add(0)
     for survivor in (second, first):
         survivor.running_mean += 100  # the interrupted forward pass
-        survivor.snapshots.rescue(wait=True)
+        survivor.snapshots.save_just_in_time(wait=True)
         assert (LAST in held(survivor)[0]) == (survivor is first), "only one survivor writes to another's buffer"
     replacement = Replica(host, 0, 3, buffers=buffers)
     formed = Form(2, (Participant(0, 1, 0, Source("snapshot")),), LAST)
@@ -124,7 +128,7 @@ def test_a_rank_that_died_one_commit_ahead_still_has_the_record_of_the_survivors
     survivor, lost = trained(host)
     lost.train(LAST + 1)
     dead.add(1)
-    survivor.snapshots.rescue(wait=True)
+    survivor.snapshots.save_just_in_time(wait=True)
     assert held(survivor)[1] == [PERIODIC, LAST]
 
 
@@ -156,7 +160,7 @@ def test_in_doubt_only_the_periodic_snapshot_remains(host, dead, doubt):
     if doubt == "update has begun":
         survivor.snapshots.wait_before_update()
     survivor.snapshots.admits = lambda job: doubt != "check refuses"
-    survivor.snapshots.rescue(wait=True)
+    survivor.snapshots.save_just_in_time(wait=True)
     assert held(survivor)[1] == [PERIODIC]
     assert PERIODIC in held(survivor)[0]
 
@@ -165,8 +169,8 @@ def test_a_rescue_without_a_free_buffer_says_so(host, dead, caplog):
     survivor, _ = trained(host)
     just_in_time = survivor.snapshots.just_in_time
     just_in_time.status.protected(covers_hosts=False)
-    assert just_in_time.begin_rescue()
-    just_in_time.rescue(lambda state: False, awaits_update=True)
+    assert just_in_time.begin_save()
+    just_in_time.save(lambda state: False, awaits_update=True)
     assert "cannot be saved just in time: it has no free buffer" in caplog.text
 
 
@@ -174,21 +178,21 @@ def test_weights_that_were_swapped_through_data_are_not_saved_and_a_stop_waits_f
     (rank,) = trained(host, 1)
     rank.session.lease.renew(Phase.SCRIPT)
     rank.weights["c"].data.mul_(0.5)
-    rank.session.lease.on_hold()
+    rank.session.lease.on_stop_request()
     rank.snapshots.wait_for_copy()
     assert held(rank) == {0: [PERIODIC]}
     assert Standing.of(rank.session.lease.page).owes
-    assert rank.snapshots.committed(LAST + 1)
+    assert decide(Commit(is_automatic=True, is_stopping=rank.snapshots.poll_stop())) in COPIES
 
 
 def test_a_large_own_part_is_neither_held_nor_recorded(host, dead):
     survivor, lost = trained(host, until=LAST - 1)
     for replica in (survivor, lost):
-        replica.running_mean = torch.zeros(HELD_BYTES // 4)
+        replica.running_mean = torch.zeros(DEFERRED_BYTES // 4)
         replica.train(LAST)
-        assert not replica.snapshots.holds_steps
+        assert not replica.snapshots.defers_steps
     dead.add(1)
-    survivor.snapshots.rescue(wait=True)
+    survivor.snapshots.save_just_in_time(wait=True)
     assert held(survivor) == {0: [PERIODIC], 1: [PERIODIC]}
 
 
@@ -196,17 +200,17 @@ def test_no_update_begins_and_no_restart_happens_during_a_rescue(host, dead):
     survivor, _ = trained(host)
     dead.add(1)
     page, checking, proceed = survivor.session.lease.page, threading.Event(), threading.Event()
-    assert awaits_rescue(page, 0.0)
-    assert not awaits_rescue(page, FENCE_S), "the rank has not heard of any failure"
+    assert awaits_last_snapshot(page, 0.0)
+    assert not awaits_last_snapshot(page, FENCE_S), "the rank has not heard of any failure"
     survivor.snapshots.admits = lambda job: checking.set() or proceed.wait(60)
-    survivor.snapshots.rescue(wait=False)
+    survivor.snapshots.save_just_in_time(wait=False)
     assert checking.wait(60)
-    assert awaits_rescue(page, FENCE_S)
-    assert not awaits_rescue(page, RESCUE_S)
+    assert awaits_last_snapshot(page, FENCE_S)
+    assert not awaits_last_snapshot(page, JUST_IN_TIME_S)
     threading.Timer(0.05, proceed.set).start()
     survivor.train(LAST + 1)
     assert held(survivor) == {0: [PERIODIC, LAST], 1: [PERIODIC, LAST]}
-    assert not awaits_rescue(page, 0.0)
+    assert not awaits_last_snapshot(page, 0.0)
 
 
 def test_a_stop_waits_for_the_snapshot_of_the_held_step(host):
@@ -214,7 +218,7 @@ def test_a_stop_waits_for_the_snapshot_of_the_held_step(host):
     lease = rank.session.lease
     lease.renew(Phase.SCRIPT)
     assert Standing.of(lease.page).owes
-    lease.on_hold()
+    lease.on_stop_request()
     rank.snapshots.wait_for_copy()
     assert not Standing.of(lease.page).owes
     assert held(rank) == {0: [PERIODIC, LAST]}

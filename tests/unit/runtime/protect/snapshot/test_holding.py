@@ -9,9 +9,9 @@ from torch import nn
 from holdfast.ckpt.memory import metadata as blob
 from holdfast.runtime.base.device.backend import CpuDevice
 from holdfast.runtime.base.snapshot import mutation_check
-from holdfast.runtime.base.snapshot.held_state import HELD_BYTES, StateHolder
+from holdfast.runtime.base.snapshot.deferred import DEFERRED_BYTES, Deferrer
 from holdfast.runtime.base.snapshot.replica_shards import LiveState
-from holdfast.runtime.protect.snapshot.holding import ScriptHolder
+from holdfast.runtime.protect.snapshot.deferral import ScriptDeferrer
 from holdfast.runtime.protect.state.script_state import ScriptState
 
 from support.protect_jobs import different
@@ -28,7 +28,7 @@ class Loop:
         self.optimizer = torch.optim.AdamW(self.model.parameters(), foreach=True)
         objects = {"model": self.model, "optimizer": self.optimizer, **others}
         self.state = ScriptState(objects, rank=0, world_size=1, device=torch.device("cpu"))
-        self.holder = ScriptHolder(self.state, StateHolder(self.state, CpuDevice()))
+        self.holder = ScriptDeferrer(self.state, Deferrer(self.state, CpuDevice()))
 
     def backward(self):
         self.model(torch.arange(3)).sum().backward()
@@ -103,7 +103,7 @@ def test_a_row_that_is_moved_for_a_second_pass_is_refused_and_then_copied():
 
 @pytest.mark.parametrize("is_module", [True, False])
 def test_a_large_average_is_held_without_a_copy_until_it_changes_before_an_update(is_module):
-    values = torch.zeros(HELD_BYTES // 4 + 1)
+    values = torch.zeros(DEFERRED_BYTES // 4 + 1)
     like = nn.Parameter(torch.zeros_like(values), requires_grad=False)
     loop = Loop(1, average=nn.Parameter(values, requires_grad=False) if is_module else values, like=like)
     live = loop.train(5, lambda _: values.add_(1)).live()

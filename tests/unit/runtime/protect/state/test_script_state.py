@@ -21,10 +21,15 @@ from torch.testing._internal.distributed.fake_pg import FakeStore
 
 from holdfast.ckpt.universal.open import open_checkpoint
 from holdfast.proto.errors import ConfigError
-from holdfast.proto.messages.rank import Keep
+from holdfast.proto.messages.rank import RetentionDecision
 from holdfast.proto.recovery.durability import Holdings
 from holdfast.runtime.base.device.backend import CpuDevice
+from holdfast.runtime.base.snapshot.commit_decision import SuddenEnds
+from holdfast.runtime.base.snapshot.writer import Snapshots
+from holdfast.runtime.protect.snapshot.deferral import ScriptDeferrer
+from holdfast.runtime.protect.snapshot.progress_reporter import Reporter
 from holdfast.runtime.protect.snapshot.retention import ScriptRetention
+from holdfast.runtime.protect.snapshot.snapshotter import Snapshotter
 from holdfast.runtime.protect.state.module_flags import WaitingGradients
 from holdfast.runtime.protect.state.script_state import ScriptState
 
@@ -325,6 +330,25 @@ def test_a_step_executes_only_a_few_lines_for_each_parameter() -> None:
 # ---- unsupported state ----------------------------------------------------------------------------------------
 
 
+def snapshot_parts(state, session):
+    device = CpuDevice()
+    snapshots = Snapshots(state, session, device, every=1, exact=True)
+    reporter = Reporter(state, session, device, lambda report: None, passive=False)
+    retention = ScriptRetention(session, snapshots, reporter)
+    snapshotter = Snapshotter(
+        state=state,
+        session=session,
+        device=device,
+        snapshots=snapshots,
+        retention=retention,
+        reporter=reporter,
+        deferrer=ScriptDeferrer(state, snapshots.deferrer),
+        sudden_ends=SuddenEnds(),
+        before_capture=lambda: None,
+    )
+    return snapshots, retention, snapshotter
+
+
 class Holds:
     def __init__(self, value: Any) -> None:
         self.state_dict = lambda: {"inner": [value]}
@@ -410,19 +434,18 @@ def test_a_change_before_the_optimizers_step_never_gets_into_the_snapshot_of_the
 ) -> None:
     script = Script(0)
     session: Any = Keeper(script.state, 0, 1, host.manager_socket).session
-    retention = ScriptRetention(script.state, session, CpuDevice(), every=1, send=lambda holds: None)
-    snapshots = retention.snapshots
+    snapshots, retention, snapshotter = snapshot_parts(script.state, session)
     for step in (1, 2):
         script.train(1)
         expected = bits(script.state)
-        retention.on_keep(Keep(decided=-2))  # no buffer is free, so the copy starts after the change
-        retention.begin(step)
+        retention.apply(RetentionDecision(decided=-2))  # no buffer is free, so the copy starts after the change
+        snapshotter.commit(step)
         with torch.no_grad():
             CHANGES[change](script)
-        retention.on_keep(Keep(decided=step - 1))
+        retention.apply(RetentionDecision(decided=step - 1))
         snapshots.wait_for_copy()
         assert (step in snapshots.arenas.steps()) == (step == 2), "the first one is dropped"
-        retention.wait_before_update()
+        snapshotter.wait_before_update()
     again = Script(1)
     Keeper(again.state, 0, 1, host.manager_socket).from_memory(2)
     torch.testing.assert_close(bits(again.state), expected, rtol=0, atol=0)
@@ -444,20 +467,19 @@ def test_the_loop_waits_for_a_free_buffer_only_if_that_helps(
     monkeypatch.setattr("holdfast.runtime.protect.snapshot.retention.SOON_S", 0.001)
     script = Script(0)
     session: Any = Keeper(script.state, 0, 1, host.manager_socket).session
-    retention = ScriptRetention(script.state, session, CpuDevice(), every=1, send=lambda holds: None)
-    snapshots = retention.snapshots
+    snapshots, retention, snapshotter = snapshot_parts(script.state, session)
     monkeypatch.setattr(snapshots, "holdings", lambda: now)
-    both = Keep(1, decided, frozenset({1, 2}), sealed=2, protected=1, placement=1)
-    for number, decision in ((1, Keep()), (2, Keep()), (3, both)):
-        retention.on_keep(decision)
-        retention.begin(number)
-        retention.wait_before_update()
+    both = RetentionDecision(1, decided, frozenset({1, 2}), sealed=2, protected=1, placement=1)
+    for number, decision in ((1, RetentionDecision()), (2, RetentionDecision()), (3, both)):
+        retention.apply(decision)
+        snapshotter.commit(number)
+        snapshotter.wait_before_update()
     assert (sorted(snapshots.arenas.steps()), snapshots.skipped, retention._late) == ([1, 2], int(decided < 2), waits)
     assert snapshots.arenas.held()[0][0] == ({1, 2} if decided < 2 else {1, 2, 3}), "a spare takes it"
     for number in (4, 5):
-        retention.begin(number)
-        session.lease.on_hold()
-        retention.wait_before_update()
+        snapshotter.commit(number)
+        session.lease.on_stop_request()
+        snapshotter.wait_before_update()
         assert sorted(snapshots.arenas.steps()) == [2, number], (
             "a stopped job keeps its last step, and the one that all have"
         )

@@ -15,7 +15,7 @@ from ..state.owner import Entry, StateOwner, mark_of
 from .replica_shards import LiveState
 from .state_samples import RotatingSampler, Sample
 
-HELD_BYTES: Final = 16 << 20
+DEFERRED_BYTES: Final = 16 << 20
 """The most that is copied in a step without a snapshot."""
 _NOTHING: Final = blob.Constant({})
 
@@ -37,7 +37,7 @@ class Listing:
 
 
 @dataclass(slots=True, kw_only=True)
-class HeldState:
+class DeferredSnapshot:
     """One rank's state after `step`. Only its creator changes the fields."""
 
     step: int
@@ -71,8 +71,8 @@ class HeldState:
         return self.changed() or (["a weight or its optimizer state"] if self.sample.has_changed() else [])
 
 
-class StateHolder:
-    """Creates the held states of one rank. Main thread only."""
+class Deferrer:
+    """Creates the deferred states of one rank. Main thread only."""
 
     def __init__(self, owner: StateOwner, device: Device) -> None:
         self._owner = owner
@@ -89,8 +89,8 @@ class StateHolder:
         lasts: Callable[[Sequence[tuple[str, torch.Tensor]]], Collection[str]] = lambda tensors: (),
         thorough: bool = True,
         compare_all: bool = True,
-    ) -> HeldState | None:
-        """Hold the owner's state, unless that would copy too much.
+    ) -> DeferredSnapshot | None:
+        """Defer the owner's state, unless that would copy too much.
 
         Args:
             step: The step that has been committed.
@@ -105,14 +105,14 @@ class StateHolder:
         coded, tensors = blob.encode(metadata, is_tensor=torch.is_tensor)
         lasting = lasts(tensors)
         copied = [entry.tensor for entry in listing.early] + [tensor for path, tensor in tensors if path not in lasting]
-        if sum([tensor.nbytes for tensor in copied]) > HELD_BYTES:
+        if sum([tensor.nbytes for tensor in copied]) > DEFERRED_BYTES:
             return None
         extra = [
             Entry(path, "extra", tensor.detach()) if path in lasting else self._copy(path, "extra", tensor)
             for path, tensor in tensors
         ]
         sampled = listing.lasting + [entry for entry in extra if not entry.early] if lasting else listing.lasting
-        return HeldState(
+        return DeferredSnapshot(
             step=step,
             plan=mark_of(owner),
             peers=owner.peers(),
@@ -125,10 +125,10 @@ class StateHolder:
             mark=self._device.mark(),
         )
 
-    def of_captured(self, live: LiveState) -> HeldState:
-        """Hold a state whose early entries are copies already, for this rank alone."""
+    def of_captured(self, live: LiveState) -> DeferredSnapshot:
+        """Defer a state whose early entries are copies already, for this rank alone."""
         lasting = [entry for entry in live.entries if not entry.early]
-        return HeldState(
+        return DeferredSnapshot(
             step=live.step,
             plan=live.plan,
             peers=live.peers,

@@ -15,7 +15,7 @@ CHECK_STEPS: Final = 64
 _WITHOUT: Final = "a failure repeats the steps since the last snapshot, because {}"
 
 
-class RescueStatus:
+class ReplicaStatus:
     """One rank's view. One thread at a time."""
 
     def __init__(self, *, announces: bool, is_restart: bool) -> None:

@@ -2,7 +2,7 @@
 
     | length | JSON: plan, tensors, metadata | the tensors' bytes |     and a part for each large, unchanged value
 
-A record has the copies and the metadata of a held state: buffers, generators, the data position and the script's
+A record has the copies and the metadata of a deferred state: buffers, generators, the data position and the script's
 objects. A replica combines it with its own weights and optimizer state (just_in_time.py). A daemon stores it
 (ckpt/memory/records.py).
 
@@ -23,14 +23,14 @@ import torch
 import xxhash
 
 from holdfast.ckpt.memory.metadata import Constant
-from holdfast.ckpt.memory.records import PART_BYTES, Label, Record, RecordClient
+from holdfast.ckpt.memory.records import PART_BYTES, Label, RankLocalState, RecordClient
 from holdfast.proto.errors import PeerLost, SnapshotCorrupt, SnapshotError
 
 from ..device.backend import Device
 from ..rank.config import Identity
 from ..state.owner import Entry
 from ..state.tensor_views import DTYPES, TORCH, tensor_of
-from .held_state import HeldState
+from .deferred import DeferredSnapshot
 
 RETRY_FACTOR: Final = 20
 """After a failure, no record is sent for this many times its duration."""
@@ -38,7 +38,7 @@ INLINE_BYTES: Final = 512
 _BODY: Final = "body"
 
 
-class RankRecords:
+class LocalStateClient:
     """Writes this rank's records, and reads those of other ranks. One thread at a time."""
 
     def __init__(self, identity: Identity, trainer: int, device: Device) -> None:
@@ -66,11 +66,11 @@ class RankRecords:
         name = identity.parity_service or identity.manager_socket
         return RecordClient(name, job=identity.job, token=identity.token, role="rank", trainer=self._trainer)
 
-    def write(self, held: HeldState, label: Label) -> None:
+    def write(self, deferred: DeferredSnapshot, label: Label) -> None:
         """Send the record of a step. Raises PeerLost or SnapshotError."""
         if time.monotonic() < self._retry_s:
             raise PeerLost("the store of records has not been answering")
-        record = Record(label, self._parts(held))
+        record = RankLocalState(label, self._parts(deferred))
         began_s = time.monotonic()
         try:
             self.store().write(record)
@@ -78,17 +78,17 @@ class RankRecords:
             self._retry_s = began_s + RETRY_FACTOR * (time.monotonic() - began_s)
             raise
 
-    def _parts(self, held: HeldState) -> dict[str, bytes]:
-        own = [*held.copies, *held.extra]
+    def _parts(self, deferred: DeferredSnapshot) -> dict[str, bytes]:
+        own = [*deferred.copies, *deferred.extra]
         table = [(e.name, e.state, e.early, DTYPES.get(e.tensor.dtype), e.tensor.shape) for e in own]
         tensors = [entry.tensor for entry in own if entry.early]
-        if held.mark is not None:
+        if deferred.mark is not None:
             sources = tensors
             tensors = [torch.empty(source.shape, dtype=source.dtype, device="cpu") for source in sources]
-            self._device.copy_to_host(tensors, sources, held.mark)
+            self._device.copy_to_host(tensors, sources, deferred.mark)
         self._previous = self._current
         self._current = {}
-        text = self._encode([held.plan.hex(), table, held.metadata]).encode()
+        text = self._encode([deferred.plan.hex(), table, deferred.metadata]).encode()
         data = [ctypes.string_at(tensor.data_ptr(), tensor.nbytes) for tensor in tensors]
         parts = {key: part for value in self._current.values() for key, part in value.items()}
         return parts | _split(b"".join([len(text).to_bytes(8), text, *data]), _BODY)
@@ -103,13 +103,13 @@ class RankRecords:
         self._current[value] = parts
         return {"parts": list(parts)}
 
-    def read(self, label: Label, held: HeldState) -> HeldState:
-        """Return `held` with the own part of another rank. Raises PeerLost or SnapshotError."""
+    def read(self, label: Label, deferred: DeferredSnapshot) -> DeferredSnapshot:
+        """Return `deferred` with the own part of another rank. Raises PeerLost or SnapshotError."""
         parts = self.store().read(label).parts
         body = _joined(parts, [key for key in parts if key.startswith(_BODY)])
         at = 8 + int.from_bytes(body[:8])
         plan, table, metadata = json.loads(body[8:at], object_hook=lambda to: json.loads(_joined(parts, to["parts"])))
-        lasting = {entry.name: entry for entry in held.extra if not entry.early}
+        lasting = {entry.name: entry for entry in deferred.extra if not entry.early}
         own = []
         for name, state, is_copy, dtype, shape in table:
             if dtype not in TORCH or not (is_copy or name in lasting):
@@ -119,9 +119,11 @@ class RankRecords:
             own.append(Entry(name, state, tensor_of(data, dtype, tuple(shape)), True) if is_copy else lasting[name])
             at += size
         copies = [entry for entry in own if entry.state != "extra"]
-        if plan != held.plan.hex() or {(e.name, e.state) for e in copies} != {(e.name, e.state) for e in held.copies}:
+        if plan != deferred.plan.hex() or {(e.name, e.state) for e in copies} != {
+            (e.name, e.state) for e in deferred.copies
+        }:
             raise SnapshotError("it has other tensors than its replica")
-        return replace(held, copies=copies, extra=own[len(copies) :], metadata=metadata)
+        return replace(deferred, copies=copies, extra=own[len(copies) :], metadata=metadata)
 
 
 def _split(data: bytes, prefix: str) -> dict[str, bytes]:

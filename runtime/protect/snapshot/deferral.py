@@ -1,4 +1,4 @@
-"""Holds a script's state between automatic snapshots, in constant time once its steps repeat each other.
+"""Defers a script's steps between automatic snapshots, in constant time once its steps repeat each other.
 
     describe all tensors ── the same changes several times ──▶ check a few in each commit, and all before a snapshot
             ▲──────────────── any deviation, a snapshot, or an audit ◀──────────┘
@@ -18,7 +18,7 @@ import torch
 
 from ...base.device.backend import is_capturing
 from ...base.snapshot import mutation_check
-from ...base.snapshot.held_state import HeldState, Listing, StateHolder
+from ...base.snapshot.deferred import DeferredSnapshot, Deferrer, Listing
 from ...base.snapshot.mutation_check import Watch
 from ...base.state.digest import checksum, hash_of
 from ..state.adapters import parameters_of
@@ -37,12 +37,12 @@ SMALL_BYTES: Final = 16 << 10
 """If the script's objects have more than COPIED_BYTES in larger tensors, such as averages, those are not copied."""
 
 
-class ScriptHolder:
-    """One rank's held states. Main thread only, except for the gradient hooks."""
+class ScriptDeferrer:
+    """One rank's deferred states. Main thread only, except for the gradient hooks."""
 
-    def __init__(self, state: ScriptState, holder: StateHolder) -> None:
+    def __init__(self, state: ScriptState, deferrer: Deferrer) -> None:
         self._state = state
-        self._holder = holder
+        self._deferrer = deferrer
         self._hooks: list[Any] = []
         self._passes: list[int] = []
         self._needed = STREAK
@@ -57,7 +57,7 @@ class ScriptHolder:
     def resumed(self, step: int) -> None:
         """Forget the steps so far, because a generation begins after `step`."""
         self.is_regular = False
-        """Whether the last steps that were held have repeated each other."""
+        """Whether the last steps that were deferred have repeated each other."""
         self._step = step
         self._commits = 0
         self._routine: Routine | None = None
@@ -68,8 +68,8 @@ class ScriptHolder:
         self._audited = 0
         self._doubts: set[str] = set()
 
-    def take(self, step: int, *, step_s: float, complete: bool) -> HeldState | None:
-        """Hold the state after `step`. With `complete`, nothing is taken over from earlier steps."""
+    def take(self, step: int, *, step_s: float, complete: bool) -> DeferredSnapshot | None:
+        """Defer the state after `step`. With `complete`, nothing is taken over from earlier steps."""
         period = mutation_check.PERIOD_STEPS
         is_early = step <= mutation_check.FIRST_STEPS or self._commits < FIRST_AUDITS
         all_audit = is_early or step // period > self._step // period
@@ -83,11 +83,11 @@ class ScriptHolder:
         skips = self.is_regular and not (complete or audits)
         if routine is not None and routine.advance() and skips:
             listing = Listing(routine.listing.entries, routine.listing.lasting, routine.early())
-            held = self._hold(listing, routine.metadata(), constant=routine.constant, thorough=thorough)
+            deferred = self._defer(listing, routine.metadata(), constant=routine.constant, thorough=thorough)
             checks: list[Callable[[], Collection[str]]] = [partial(routine.changed, routine.steps)]
             self._watches = []
         else:
-            held, watch = self._describe(audits=audits)
+            deferred, watch = self._describe(audits=audits)
             if all_audit and len(self._state.replicas()) > 1:
                 others = hash_of([repr([int(checksum(tensor)) for _, tensor in self._lasting]).encode()])
                 self._audited = others ^ (watch.digest() if self._state.may_differ else 0)
@@ -96,21 +96,21 @@ class ScriptHolder:
         self._state.gradients.probes = skips and not thorough
         self._passes = [0] * len(self._hooks)
         self._doubts = set()
-        if held is not None:
+        if deferred is not None:
             self._watches += [Watch(step, self._lasting, sums=False)] if self._lasting else []
-            held.changed = partial(_first_found, [*checks, *[w.changed for w in self._watches], self._doubts.copy])
-            held.audited = self._audited
-        return held
+            deferred.changed = partial(_first_found, [*checks, *[w.changed for w in self._watches], self._doubts.copy])
+            deferred.audited = self._audited
+        return deferred
 
-    def take_uncommitted(self) -> HeldState | None:
-        """Hold a state that has been updated but not committed. The loop may still continue."""
+    def take_uncommitted(self) -> DeferredSnapshot | None:
+        """Defer a state that has been updated but not committed. The loop may still continue."""
         routine = Routine(self._state, None, sums=True)
-        held = self._holder.take(self._state.step, routine.listing, routine.take_metadata(), lasts=self._lasts)
-        if held is not None:
-            held.changed = partial(_first_found, [routine.watch.changed, Watch(0, self._lasting).changed])
-        return held
+        deferred = self._deferrer.take(self._state.step, routine.listing, routine.take_metadata(), lasts=self._lasts)
+        if deferred is not None:
+            deferred.changed = partial(_first_found, [routine.watch.changed, Watch(0, self._lasting).changed])
+        return deferred
 
-    def _describe(self, *, audits: bool) -> tuple[HeldState | None, Watch]:
+    def _describe(self, *, audits: bool) -> tuple[DeferredSnapshot | None, Watch]:
         before = self._routine
         routine = self._routine = Routine(self._state, before, sums=audits)
         if not routine.repeats and self._streak >= self._needed:
@@ -120,10 +120,10 @@ class ScriptHolder:
         if before is None or routine.listed is not before.listed:
             self._count_passes()
             self._shapes = {entry.tensor.shape for entry in routine.listed if entry.state == "weight"}
-        return self._hold(routine.listing, routine.take_metadata()), routine.watch
+        return self._defer(routine.listing, routine.take_metadata()), routine.watch
 
-    def _hold(self, listing: Listing, metadata: dict[str, Any], **options: Any) -> HeldState | None:
-        return self._holder.take(
+    def _defer(self, listing: Listing, metadata: dict[str, Any], **options: Any) -> DeferredSnapshot | None:
+        return self._deferrer.take(
             self._step, listing, metadata, lasts=self._lasts, compare_all=self._state.may_differ, **options
         )
 

@@ -2,15 +2,15 @@
 
 from holdfast.launcher.coordinator.state.fanout import host_spans
 from holdfast.proto.messages.rank import LIVE, Form, Participant
-from holdfast.proto.recovery.rescuers import remote_rescuers
+from holdfast.proto.recovery.remote_replicas import remote_replicas
 
 HOSTS = {0: 4, 1: 4, 2: 1, 3: 1, 4: 7, 5: 4}
 
 
 def test_the_replicas_of_the_next_host_share_the_work():
-    assert remote_rescuers(range(6), HOSTS) == {0: 2, 1: 3, 5: 2, 2: 4, 3: 4, 4: 0}
-    assert remote_rescuers((1, 3), HOSTS) == {1: 3, 3: 1}
-    assert remote_rescuers((0, 1), HOSTS) == remote_rescuers((0, 2), {}) == {}
+    assert remote_replicas(range(6), HOSTS) == {0: 2, 1: 3, 5: 2, 2: 4, 3: 4, 4: 0}
+    assert remote_replicas((1, 3), HOSTS) == {1: 3, 3: 1}
+    assert remote_replicas((0, 1), HOSTS) == remote_replicas((0, 2), {}) == {}
 
 
 def test_a_form_gives_the_host_of_every_rank():

@@ -1,4 +1,4 @@
-"""Steps pass without being held only if that gains time, all ranks agree, and a planned end can still commit."""
+"""Which steps are copied, deferred or only counted."""
 
 from dataclasses import fields
 
@@ -6,11 +6,11 @@ import pytest
 
 from holdfast.launcher.coordinator.script.retention import Retention
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.messages.rank import Holds
+from holdfast.proto.messages.rank import SnapshotReport
 from holdfast.proto.recovery.durability import Durability
-from holdfast.proto.recovery.interval import records_gain_time
+from holdfast.proto.recovery.interval import deferring_gains_time
+from holdfast.runtime.base.snapshot.commit_decision import Action, Commit, CountOnlyProposal, SuddenEnds, decide
 from holdfast.runtime.base.snapshot.schedule import Exposure, Schedule
-from holdfast.runtime.protect.snapshot.unheld_steps import Lull, SuddenEnds, UnheldSteps
 
 
 @pytest.mark.parametrize(
@@ -20,7 +20,8 @@ from holdfast.runtime.protect.snapshot.unheld_steps import Lull, SuddenEnds, Unh
 )
 def test_records_are_kept_where_they_gain_time(step_s, mtbf_s, returning, gains):
     assert (
-        records_gain_time(step_s=step_s, record_s=0.004, snapshot_s=0.5, rate=1 / mtbf_s, returning=returning) is gains
+        deferring_gains_time(step_s=step_s, record_s=0.004, snapshot_s=0.5, rate=1 / mtbf_s, returning=returning)
+        is gains
     )
 
 
@@ -30,7 +31,7 @@ def test_records_are_kept_where_they_gain_time(step_s, mtbf_s, returning, gains)
 )
 def test_steps_are_held_if_a_planned_end_may_get_no_further_commit(obstacle):
     usual = {"gains_time": True, "step_s": 0.1, "sudden": SuddenEnds(), "is_ending": False}
-    steps = UnheldSteps()
+    steps = CountOnlyProposal()
     steps.committed(**usual | obstacle)
     assert (steps.is_proposed, steps.owes_step) == (False, False)
     steps.committed(**usual)
@@ -40,8 +41,8 @@ def test_steps_are_held_if_a_planned_end_may_get_no_further_commit(obstacle):
 @pytest.mark.parametrize("agrees", [False, True])
 def test_one_rank_that_holds_its_steps_makes_all_hold_them(agrees):
     retention = Retention(1, 2, 0)
-    retention.record(0, Holds(1, 70, frozenset({64}), unheld=agrees))
-    assert retention.record(1, Holds(1, 70, frozenset({64}), unheld=True)).unheld is agrees
+    retention.record(0, SnapshotReport(1, 70, frozenset({64}), count_only=agrees))
+    assert retention.record(1, SnapshotReport(1, 70, frozenset({64}), count_only=True)).count_only is agrees
 
 
 def test_the_decision_and_its_forecast_do_not_wait_for_a_distant_snapshot():
@@ -50,27 +51,38 @@ def test_the_decision_and_its_forecast_do_not_wait_for_a_distant_snapshot():
     for step in range(1, 129):
         assert not schedule.forecast()
         schedule.committed(step, step / 10, 1, lambda: exposure, snapshot=step == 1)
-        assert schedule.holding_loses_time == (step >= 64)
-        schedule.is_holding = not schedule.holding_loses_time
-        if schedule.is_holding and step > 1:
-            schedule.charge_hold(0.004)
+        assert schedule.deferring_loses_time == (step >= 64)
+        schedule.is_deferring = not schedule.deferring_loses_time
+        if schedule.is_deferring and step > 1:
+            schedule.charge_deferral(0.004)
     assert "replicas no longer save the last step" in schedule.forecast()
 
 
 @pytest.mark.parametrize(
-    ("change", "covers"),
+    ("facts", "fixed", "automatic", "agreed"),
     [
-        ({}, True),
-        ({"steps_left": 2}, True),
-        ({"step": 80}, False),
-        ({"stride": 2}, False),
-        ({"steps_left": 1}, False),
-        ({"steps_left": 0}, False),
-        ({"news": "a stop"}, False),
+        ({}, "COUNT_ONLY", "DEFER", "COUNT_ONLY"),
+        ({"is_scheduled": True}, "COPY", "COPY_AND_DEFER", "COPY"),
+        ({"is_required": True}, "COPY", "COPY_AND_DEFER", "COPY"),
+        ({"needs_nan_check": True}, "COPY", "COPY_AND_DEFER", "COPY"),
+        ({"is_stopping": True}, "COUNT_ONLY", "COPY_AND_DEFER", "COPY"),
+        ({"precedes_redo": True}, "COUNT_ONLY", "COPY_AND_DEFER", "COPY"),
+        ({"steps_left": 2}, "COUNT_ONLY", "DEFER", "COUNT_ONLY"),
+        ({"steps_left": 2, "stride": 2}, "COUNT_ONLY", "COPY_AND_DEFER", "COPY"),
+        ({"steps_left": 1}, "COUNT_ONLY", "COPY_AND_DEFER", "COPY"),
+        ({"steps_left": 0}, "COUNT_ONLY", "DEFER", "DEFER"),
+        ({"follows_epoch": True}, "COUNT_ONLY", "COPY_AND_DEFER", "COPY"),
+        ({"is_too_large": True}, "COUNT_ONLY", "COUNT_ONLY", "COUNT_ONLY"),
+        ({"is_too_large": True, "is_scheduled": True}, "COPY", "COPY_AND_DEFER", "COPY"),
+        ({"is_in_drill": True, "is_scheduled": True}, "DEFER_FOR_STOP", "DEFER_FOR_STOP", "DEFER_FOR_STOP"),
+        ({"can_snapshot": False, "is_required": True, "is_in_drill": True}, "SKIP", "SKIP", "SKIP"),
     ],
+    ids=str,
 )
-def test_a_lull_ends_with_any_news_and_before_the_end_of_an_epoch(change, covers):
-    assert Lull(80, "none").covers(**{"step": 79, "stride": 1, "steps_left": None, "news": "none"} | change) is covers
+def test_the_action_of_a_commit(facts, fixed, automatic, agreed):
+    assert decide(Commit(**facts)) is Action[fixed]
+    assert decide(Commit(is_automatic=True, **facts)) is Action[automatic]
+    assert decide(Commit(is_automatic=True, count_only_agreed=True, **facts)) is Action[agreed]
 
 
 @pytest.mark.parametrize(
@@ -89,18 +101,18 @@ def test_the_schedule_is_idle_only_until_the_next_snapshot_or_checkpoint(end, du
     ("earlier_s", "search_s", "every", "holds"),
     [(None, 0, 128, False), (None, 0.2, 512, False), (None, 20, 1024, True), (0.2, 20, 512, False)],
 )
-def test_the_search_before_an_unheld_snapshot_is_priced_by_its_usual_time(earlier_s, search_s, every, holds):
+def test_the_search_before_a_snapshot_is_priced_by_its_usual_time(earlier_s, search_s, every, holds):
     schedule = Schedule("auto")
     if earlier_s is not None:
         schedule.charge_search(earlier_s)
     schedule.agree(512)
     exposure = Exposure(mtbf_s=10800, failures=0, age_s=0, replicated=True, several_hosts=False)
     for step in range(1, 131):
-        schedule.is_holding = step <= 64
+        schedule.is_deferring = step <= 64
         now_s = step / 10 + search_s * (step > 128)
         schedule.committed(step, now_s, step - 1, lambda: exposure, snapshot=step.bit_count() == 1)
         schedule.charge(0.01)
-        schedule.charge_hold(0.004)
+        schedule.charge_deferral(0.004)
         if step == 128:
             schedule.charge_search(search_s)
-    assert (schedule.proposal, not schedule.holding_loses_time) == (every, holds)
+    assert (schedule.proposal, not schedule.deferring_loses_time) == (every, holds)

@@ -1,0 +1,306 @@
+"""Creates the parts of a protected loop, connects them, and joins the job.
+
+register the state ──▶ create the parts ──▶ agree on the newest step that all ranks have ──▶ restore it (restorer.py)
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial
+from typing import Any
+
+from torch.nn import Module
+from torch.nn.modules.module import register_module_module_registration_hook
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+
+from holdfast.proto.errors import ConfigError
+from holdfast.proto.messages.rank import RetentionDecision
+from holdfast.proto.recovery.interval import Every, checked_every
+
+from ..base.compat import features
+from ..base.compat.torch_table import TORCH
+from ..base.device.backend import device_of
+from ..base.drill.rehearsal import DrilledLoop, Rehearsal
+from ..base.experiment.check import ExperimentCheck
+from ..base.experiment.objects import of_own_loop, scheduler_settings
+from ..base.rank.session import Session
+from ..base.repeat import setup
+from ..base.requirements import torch_classes_in
+from ..base.snapshot.commit_decision import SuddenEnds
+from ..base.snapshot.writer import Snapshots
+from ..base.state.optimizer_wrappers import layers_of
+from ..base.trace.writer import Tracer
+from . import startup
+from .commit_checks import CommitChecks
+from .data.loop_state import LoopState
+from .data.worker_seeds import OtherLoaders
+from .guard.guard import Guard
+from .loop import ProtectedLoop
+from .loop_warnings import LoopWarnings, notify
+from .pace import ScriptPace
+from .refusal import refuse_unless_supported
+from .restart.import_reporter import ImportReporter
+from .restart.keeper import RankKeeper
+from .restart.pipelining import schedules
+from .restorer import Restorer
+from .snapshot.checkpointing import CheckpointRequest
+from .snapshot.deferral import ScriptDeferrer
+from .snapshot.external_launcher import connect, launch_of
+from .snapshot.left_step import LeftStep
+from .snapshot.progress_reporter import Reporter
+from .snapshot.retention import ScriptRetention
+from .snapshot.sequence import Turn
+from .snapshot.snapshotter import Snapshotter
+from .state.adapters import without_containers
+from .state.deepspeed_state import DeepSpeedState
+from .state.objects import tensors_in
+from .state.registration import OWN_NAME, Registration, register, register_in_advance
+from .state_search import StateSearch
+from .step_counter import StepCounter
+from .uneven_inputs import JoinWatch
+from .update_hooks import UpdateHooks
+
+
+def start_loop(
+    given: dict[str, Any],
+    *,
+    every: Every,
+    by_script: bool,
+    disk: CheckpointRequest | None = None,
+    skip: bool = False,
+    loop_class: Callable[..., ProtectedLoop] = ProtectedLoop,
+) -> ProtectedLoop:
+    """Join the job and restore the given objects. See holdfast.protect() for the arguments and errors.
+
+    `by_script` means that the script has chosen the objects, and may leave its loop anywhere. Otherwise a framework's
+    integration has, and calls end() after the last commit, before anything else changes the state.
+    """
+    objects = without_containers(given)
+    _check_torch(list(objects.values()))
+    early = startup.end_setup(given.values(), lambda: register_in_advance(objects))
+    turn = Turn(disk or CheckpointRequest())
+    try:
+        assembly = _Assembly(turn, objects, early, checked_every(every), by_script=by_script)
+        assembly.add_snapshots()
+        assembly.add_recovery(skip=skip)
+        loop = assembly.create_loop(loop_class)
+        loop.cover(*objects.values(), loop)
+        if by_script:
+            loop.cover(*given.values())
+        assembly.join()
+    except ConfigError as error:
+        turn.session.refuse(error)
+    return loop
+
+
+def _check_torch(objects: list[Any]) -> None:
+    """Refuse the script if torch lacks a private name for something that it trains with."""
+    layers = [layer for value in objects if isinstance(value, Optimizer) for layer in layers_of(value)]
+    refuse_unless_supported(features.PROTECT, TORCH, classes=torch_classes_in([*objects, *layers]))
+    if TORCH.missing(features.PIPELINING) and schedules():  # The search for schedules is slow.
+        refuse_unless_supported(features.PIPELINING, TORCH)
+
+
+def _refuse_later_wrapper(
+    session: Session, modules: list[Module], wrapper: Module, _: str, inner: Module | None
+) -> None:
+    """A DDP wrapper that is created later would overwrite restored buffers with rank 0's, and rebuild buckets."""
+    is_ours = isinstance(wrapper, DistributedDataParallel) and any(inner is module for module in modules)
+    if is_ours and not session.over:
+        session.refuse(
+            ConfigError("call protect() after DistributedDataParallel(model), and pass it the wrapped model")
+        )
+
+
+class _Assembly:
+    """The parts that exist so far. start_loop() calls the methods in their order. Each raises ConfigError."""
+
+    def __init__(
+        self, turn: Turn, objects: dict[str, Any], early: Registration | None, every: Every, *, by_script: bool
+    ) -> None:
+        self.turn = turn
+        self.session = session = turn.session
+        self.by_script = by_script
+        self.notify: Callable[[str], None] = partial(notify, session)
+        self.objects = list(objects.values())
+        self.modules = [value for value in self.objects if isinstance(value, Module)]
+        self.keeper = RankKeeper(session)
+        self.joins = JoinWatch(session)
+        self.other_loaders = OtherLoaders()
+        self.imports = ImportReporter(session)
+        self.release = ExitStack()  # The script's next loop releases everything but the final snapshot.
+        turn.begin(self.objects, self.release.close)
+        self.device = device_of(tensors_in(self.objects))
+        session.lease.watch(self.device.device)
+        self.launcher_resume = session.identity.resume
+        self._use_checkpoints(turn.disk)
+        self.external = None if session.managed else connect(session, self.device.device, turn.disk)
+        session.check_faults()
+        self.registered = early or register(objects, session.identity, self.external.near if self.external else None)
+        self.state = self.registered.state
+        self.progress = LoopState(self.device, session.identity.world_size, self.other_loaders)
+        self.state.keep(OWN_NAME, self.progress)
+        self.snapshots = Snapshots(self.state, session, self.device, every=every, exact=True)
+        self.release.callback(self.snapshots.leave)
+
+    def _use_checkpoints(self, disk: CheckpointRequest) -> None:
+        session = self.session
+        session.identity = disk.applied_to(session.identity, launch_of(session))
+        if folder := session.identity.checkpoints:
+            setup.checkpoints_to(folder)
+            session.notify_agent(checkpoints=[folder, disk.interval, disk.compression])
+
+    def add_snapshots(self) -> None:
+        session = self.session
+        state = self.state
+        snapshots = self.snapshots
+        identity = session.identity
+        send = session.send if self.external is None else self.external.send
+        self.reporter = Reporter(state, session, self.device, send, passive=snapshots.schedule.auto)
+        self.retention = ScriptRetention(session, snapshots, self.reporter)
+        self.search = StateSearch(
+            session=session,
+            state=state,
+            progress=self.progress,
+            schedule=snapshots.schedule,
+            turn=self.turn,
+            by_script=self.by_script,
+        )
+        deferrer = ScriptDeferrer(state, snapshots.deferrer)
+        sudden_ends = SuddenEnds(
+            resize=identity.elastic or identity.max_ranks > identity.world_size,
+            leaving=self.by_script and bool(identity.checkpoints),
+        )
+        self.snapshotter = Snapshotter(
+            state=state,
+            session=session,
+            device=self.device,
+            snapshots=snapshots,
+            retention=self.retention,
+            reporter=self.reporter,
+            deferrer=deferrer,
+            sudden_ends=sudden_ends,
+            before_capture=self.search.catch_up,
+        )
+        session.on_fence(self.snapshotter.on_fence)
+        snapshots.arenas.reserve()
+        self.left = LeftStep(state, snapshots, deferrer, self.notify)
+        self.release.callback(deferrer.detach)
+        self.release.callback(self.left.forget)
+
+    def add_recovery(self, *, skip: bool) -> None:
+        session = self.session
+        state = self.state
+        comparison = self.reporter.comparison
+        self.tracer = Tracer.from_environment(state, self.snapshots, session.trainer)
+        comparison.attach(self.modules, self.search.protection)
+        pace = ScriptPace(session, self.modules, self.device.device)
+        self.counter = StepCounter(session, state, self.snapshots, comparison, pace)
+        wrapper_hook = register_module_module_registration_hook(partial(_refuse_later_wrapper, session, self.modules))
+        self.hooks = UpdateHooks(state, self.objects)
+        self.guard = Guard(session, state, self.snapshots, self.snapshotter, self.objects, skip=skip)
+        for hook in (wrapper_hook, *self.hooks.handles):
+            self.release.callback(hook.remove)
+        for part in (comparison, pace, self.guard):
+            self.release.callback(part.detach)
+        self.restorer = Restorer(
+            session=session,
+            registered=self.registered,
+            device=self.device,
+            snapshots=self.snapshots,
+            snapshotter=self.snapshotter,
+            comparison=comparison,
+            guard=self.guard,
+            keeper=self.keeper,
+            notify=self.notify,
+        )
+        self.rehearsal = Rehearsal(session, self._drilled_loop())
+        self.restorer.on_entering = self.rehearsal.entering
+        if isinstance(state, DeepSpeedState):
+            self.keeper.refuse("trains with DeepSpeed")
+        self.keeper.attach(
+            state, self.snapshots, self.snapshotter, self.retention, self.objects, traced=self.tracer is not None
+        )
+        self.guard.interrupt = self.keeper.check
+        session.on_retention(self._on_retention)
+        if self.external is not None:
+            self.external.on_retention = self.retention.apply
+            self.external.copied = self.retention.copied
+        session.begin()
+
+    def _drilled_loop(self) -> DrilledLoop:
+        return DrilledLoop(
+            snapshots=self.snapshots,
+            device=self.device.device,
+            outside=lambda: self.state.outside,
+            protection=self.search.protection,
+            seal=self.snapshotter.complete,
+            snapshot=lambda: self.snapshotter.commit(self.state.step, must=True),
+            models=self.modules,
+            has_plain_weights=not isinstance(self.state, DeepSpeedState),
+        )
+
+    def _on_retention(self, decision: RetentionDecision) -> None:
+        """Handle the coordinator's reply to a snapshot, on any thread. Its verdict is stored in later checkpoints."""
+        self.progress.inexact_since = decision.inexact_since
+        self.retention.apply(decision)
+
+    def create_loop(self, loop_class: Callable[..., ProtectedLoop]) -> ProtectedLoop:
+        self.experiment = ExperimentCheck(self.session, lambda: of_own_loop(self.state.optimizers, self.modules))
+        self.experiment.has_settings(lambda: scheduler_settings(self.state.setup().settings))
+        warnings = LoopWarnings(self.state, self.device, self.notify)
+        if not self.session.identity.incarnation:
+            warnings.check_error_mode()
+        checks = CommitChecks(
+            session=self.session,
+            turn=self.turn,
+            joins=self.joins,
+            keeper=self.keeper,
+            restorer=self.restorer,
+            experiment=self.experiment,
+            imports=self.imports,
+            warnings=warnings,
+            modules=self.modules,
+            by_script=self.by_script,
+            has_hooks=bool(self.hooks.handles),
+        )
+        loop = loop_class(
+            session=self.session,
+            state=self.state,
+            device=self.device,
+            progress=self.progress,
+            other_loaders=self.other_loaders,
+            copy_hooks=self.hooks.handles,
+            snapshots=self.snapshots,
+            snapshotter=self.snapshotter,
+            reporter=self.reporter,
+            counter=self.counter,
+            left=self.left,
+            checks=checks,
+            guard=self.guard,
+            search=self.search,
+            joins=self.joins,
+            experiment=self.experiment,
+            restorer=self.restorer,
+            keeper=self.keeper,
+            rehearsal=self.rehearsal,
+            tracer=self.tracer,
+        )
+        self.hooks.before_update = loop.wait_for_copy
+        return loop
+
+    def join(self) -> None:
+        identity = self.session.identity
+        self.restorer.join(self.external, self.imports)
+        self.experiment.restored(self.state.step)
+        setup.at_success(partial(self.experiment.idle, is_final=True))  # A loop that only commits may end unseen.
+        if self.restorer.source == "disk" and identity.resume != self.launcher_resume:  # The launcher logs its own.
+            self.notify(f"resuming from step {self.state.step} in {identity.checkpoints}")
+        if self.tracer is not None:
+            self.tracer.await_forward()
+        self.rehearsal.restored()
+        if self.by_script:
+            self.state.outside.setup_ends()
+        self.counter.start()

@@ -1,0 +1,277 @@
+"""Carries out the decision for each of a script's commits (base/snapshot/commit_decision.py).
+
+Invariant: once wait_before_update() has returned, nothing reads the live state until the next commit.
+"""
+
+from __future__ import annotations
+
+import multiprocessing
+import signal
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Final
+
+from holdfast.proto.lease import Word
+
+from ...base.device.backend import Device
+from ...base.rank.session import Session
+from ...base.snapshot.commit_decision import (
+    COPIES,
+    DEFERS,
+    Action,
+    Commit,
+    CountOnlyProposal,
+    SuddenEnds,
+    decide,
+    wants_deferral,
+)
+from ...base.snapshot.deferred import DeferredSnapshot
+from ...base.snapshot.replica_shards import LiveState
+from ...base.snapshot.writer import LOOK_STEPS, Snapshots
+from ..state.script_state import ScriptState
+from .deferral import ScriptDeferrer
+from .progress_reporter import Reporter
+from .retention import ScriptRetention
+
+STOP_SPREADS_S: Final = 0.25
+"""A stop request reaches all ranks within this time."""
+_TERMINAL_SIGNALS: Final = sum(1 << (number - 1) for number in (signal.SIGINT, signal.SIGHUP, signal.SIGQUIT))
+"""Python or a shell has usually changed their actions, and a terminal sends them only to the agent."""
+
+
+class Snapshotter:
+    """Copies or defers one rank's steps. Main thread only, unless noted."""
+
+    def __init__(
+        self,
+        *,
+        state: ScriptState,
+        session: Session,
+        device: Device,
+        snapshots: Snapshots,
+        retention: ScriptRetention,
+        reporter: Reporter,
+        deferrer: ScriptDeferrer,
+        sudden_ends: SuddenEnds,
+        before_capture: Callable[[], None],
+    ) -> None:
+        """`before_capture` is called before a snapshot, and before a deferred step that follows counted ones."""
+        self._state = state
+        self._session = session
+        self._page = session.lease.page
+        self._device = device
+        self._snapshots = snapshots
+        self._schedule = snapshots.schedule
+        self._just_in_time = snapshots.just_in_time
+        self._retention = retention
+        self._reporter = reporter
+        self._deferrer = deferrer
+        self._sudden_ends = sudden_ends
+        self._before_capture = before_capture
+        self._proposal = CountOnlyProposal()
+        self._watched: LiveState | None = None
+        self._updated_at = 0
+        self._epoch_end: int | None = None
+        self._suspect_step = 0  # This generation redoes it, because its state was not finite.
+        # Before this step, counted steps are neither measured nor reported, unless one of the inputs changes.
+        self._quiet_until = 0
+        self._quiet_inputs: tuple[object, ...] = ()
+
+    def commit(self, step: int, *, updated: bool = True, must: bool = False, steps_left: int | None = None) -> None:
+        """Copy, defer or count the state after `step`. Never blocks. Raises ConfigError."""
+        snapshots = self._snapshots
+        decision = self._retention.decision
+        is_stopping = snapshots.poll_stop()
+        stride = step - self._updated_at
+        inputs = (decision, is_stopping, self._page.get(Word.OWN_END))
+        is_quiet = step < self._quiet_until and stride == 1 and inputs == self._quiet_inputs
+        if updated:
+            self._updated_at = step
+            if not is_quiet:
+                self._propose(is_stopping=is_stopping)
+            if decision.replicas_differ:
+                self._state.keep_separately()
+        commit = Commit(
+            can_snapshot=updated and snapshots.enabled,
+            is_in_drill=snapshots.paused,
+            is_automatic=self._schedule.auto,
+            is_scheduled=not is_quiet and snapshots.is_scheduled(step),
+            is_required=must,
+            is_stopping=is_stopping,
+            needs_nan_check=snapshots.needs_nan_check,
+            is_too_large=not snapshots.defers_steps,
+            count_only_agreed=self._proposal.is_proposed and decision.count_only,
+            precedes_redo=step == self._suspect_step - 1,
+            follows_epoch=snapshots.submitted == self._epoch_end,
+            steps_left=steps_left,
+            stride=stride,
+        )
+        action = decide(commit)
+        if action is Action.COUNT_ONLY and is_quiet:
+            self._schedule.passed(step, time.monotonic())
+            self._just_in_time.pass_over(step)
+            self._session.lease.set_snapshot_pending(False)
+            return
+        if action is not Action.SKIP:
+            self._quiet_until = 0
+            self._quiet_inputs = inputs
+            self._carry_out(step, action, commit)
+        if updated and snapshots.settled:
+            self._session.lease.set_snapshot_pending(False)
+
+    def _propose(self, *, is_stopping: bool) -> None:
+        sudden = self._sudden_ends
+        gains_time = self._schedule.deferring_loses_time and self._session.managed
+        if gains_time and not sudden:
+            sudden.handler = bool(self._page.get(Word.OWN_END) & ~_TERMINAL_SIGNALS)
+            sudden.workers = bool(multiprocessing.active_children())
+        self._proposal.committed(
+            gains_time=gains_time, step_s=self._schedule.typical_step_s, sudden=sudden, is_ending=is_stopping
+        )
+        self._retention.proposes_count_only = self._proposal.is_proposed
+
+    def _carry_out(self, step: int, action: Action, commit: Commit) -> None:
+        snapshots = self._snapshots
+        schedule = self._schedule
+        if action is Action.DEFER_FOR_STOP:
+            self._reporter.forget()  # The next fingerprint must not include this step's batch.
+            snapshots.defer_paused(self._capture(step), self._retention.decision)
+            return
+        copies = action in COPIES
+        snapshots.committed(step, copies=copies)
+        if copies:
+            self._copy(step)
+        began_s = time.perf_counter()
+        deferred = None
+        if wants_deferral(commit):
+            deferred = self._defer(step, action)
+        elif schedule.auto:
+            schedule.is_deferring = False
+            self._state.gradients.probes = self._deferrer.is_regular
+            snapshots.pass_over(step, self._retention.decision)
+        precedes_snapshot = schedule.is_due(step + commit.stride, snapshots.durability, has_snapshot=True)
+        if precedes_snapshot:
+            self._state.gradients.probes = False
+        if copies:
+            return
+        if snapshots.needs_nan_check:  # Deferring has just sampled the state, so decide again.
+            self.commit(step)
+            return
+        self._retention.report_update(step, deferred, precedes_snapshot=precedes_snapshot)
+        if deferred is not None:
+            schedule.charge_deferral(time.perf_counter() - began_s)
+        elif not schedule.is_deferring and self._retention.has_nothing_to_report:
+            end = step - step % LOOK_STEPS + LOOK_STEPS
+            if schedule.is_idle_until(end, snapshots.durability):
+                self._quiet_until = end
+
+    def _copy(self, step: int) -> None:
+        began_s = time.perf_counter()
+        self._before_capture()
+        if not self._schedule.is_deferring:
+            self._schedule.charge_search(time.perf_counter() - began_s)
+        self._retention.submit(self._snapshots.describe(self._capture(step)))
+
+    def _defer(self, step: int, action: Action) -> DeferredSnapshot | None:
+        """Returns None if the state is too large."""
+        if not self._schedule.is_deferring:
+            self._schedule.is_deferring = True
+            self._before_capture()
+            self._deferrer.resumed(step)
+        deferred = None
+        if action in DEFERS:
+            deferred = self._deferrer.take(step, step_s=self._schedule.step_s, complete=action in COPIES)
+        if deferred is None:
+            self._state.gradients.probes = False
+        self._snapshots.defer(step, deferred, self._retention.decision, recorded=True)
+        return deferred
+
+    def _capture(self, step: int) -> LiveState:
+        live = self._snapshots.capture(step)
+        watch = self._state.watch()  # The copy thread reads its checksums, so the mark must follow their kernels.
+        self._watched = replace(live, changed=watch.changed, mark=self._device.mark())
+        return self._watched
+
+    def between_steps(self) -> None:
+        """While the job is being stopped, wait to be terminated, unless the other ranks need one more step."""
+        if not self._proposal.owes_step:
+            self._session.stopping.border()
+        elif self._snapshots.is_ending and self._snapshots.submitted == self._state.step:
+            threading.Event().wait(STOP_SPREADS_S)
+
+    def wait_before_update(self) -> None:
+        """Before the state changes, wait for its copy, or skip the snapshot if the copy does not start soon."""
+        self._just_in_time.release()
+        self._schedule.updating(time.monotonic())
+        if self._quiet_until:  # Nothing is copied, deferred or watched.
+            return
+        is_copied = self._watched is not None or self._snapshots.submitted == self._updated_at
+        if is_copied or self._retention.has_superseded:
+            self._retention.await_copy(precedes_redo=self._state.step < self._suspect_step)
+        self._find_changes()
+
+    def _find_changes(self) -> None:
+        names = self._deferrer.release()
+        if self._watched is not None:
+            names.update(self._watched.changed())
+            self._watched = None
+        if names - self._state.averages():  # The change may have started during the copy. No rank relies on that yet.
+            self._snapshots.discard(self._updated_at)
+        if names:
+            self._state.copy_early(names)
+
+    def end_epoch(self) -> None:
+        """Snapshot an epoch's last step, because the code after the epoch may change the state."""
+        self._flush()
+        self._epoch_end = self._state.step
+
+    def complete(self) -> None:
+        """After the last step, wait until all ranks have the final state, since the script may now modify it."""
+        step = self._state.step
+        self._retention.forget_withheld()
+        self._just_in_time.save_own()
+        if self._snapshots.enabled:
+            is_missing = self._snapshots.submitted != step if self._schedule.auto else step % self._schedule.every
+            if is_missing and not self._state.gradients.has_uncommitted_update:
+                self.commit(step, must=True)
+            self._retention.await_final(step, copy_again=lambda: self.commit(step, must=True))
+        self._flush()
+
+    def _flush(self) -> None:
+        """Copy the last committed step if it is only deferred."""
+        if not self._snapshots.paused:
+            self._just_in_time.save_own()
+        self.wait_before_update()
+        self._just_in_time.nothing_to_save()
+
+    def on_fence(self) -> None:
+        """Save the last committed step, if the generation that has ended is this rank's (any thread)."""
+        self._snapshots.redundancy.interrupt()
+        if not self._session.fenced:
+            return
+        can_save_replica = len(self._state.replicas()) > 1 and self._schedule.is_deferring
+        if can_save_replica or self._snapshots.is_ending:
+            self._snapshots.save_just_in_time(wait=False)
+        else:  # Without the lost rank's shard, this one's would only delay the restart.
+            self._just_in_time.give_up()
+
+    def abandon(self) -> None:
+        """Finish the copy in progress and forget this generation's decisions, before the state is restored in place."""
+        self._snapshots.save_just_in_time(wait=True)
+        self._snapshots.cancel()
+        self.wait_before_update()
+        self._reporter.forget()
+        self._retention.reset()
+        self._session.lease.set_snapshot_pending(False)
+
+    def resumed(self, step: int, *, partition: int, suspect_step: int) -> None:
+        """Prepare to resume after `step`, which was snapshotted under `partition`. Newer steps will be recomputed."""
+        self._snapshots.resumed(step)
+        self._deferrer.resumed(step)
+        self._proposal = CountOnlyProposal()
+        self._quiet_until = 0
+        self._updated_at = step
+        self._suspect_step = suspect_step
+        self._retention.resumed(step, partition)
