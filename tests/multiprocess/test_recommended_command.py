@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import json
+import sys
 
 import pytest
 
 from holdfast.proto import exit_codes
 
-from support import manual
+from support import manual, stacks, warm
 from support.commands import run
 
 SCRIPT = """
@@ -49,7 +50,7 @@ def outputs(folder):
 
 
 @pytest.mark.smoke
-@pytest.mark.slow("three launches import transformers")
+@pytest.mark.slow("two launches import transformers")
 def test_the_readmes_command_leaves_torchruns_weights_and_files_after_a_kill_and_a_requeue(tmp_path):
     command = manual.recommended_command()
     plain = tmp_path / "plain"
@@ -57,7 +58,9 @@ def test_the_readmes_command_leaves_torchruns_weights_and_files_after_a_kill_and
     for folder in (plain, protected):
         folder.mkdir()
         (folder / command[-1]).write_text(SCRIPT)
-    run(plain, ["torchrun", "--standalone", *command[-3:]])
+    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", *command[-3:]]
+    with warm.Popen(torchrun, cwd=plain, env=stacks.environment(stacks.TRANSFORMERS)) as original:
+        assert original.wait() == 0
     (protected / "fail-7").write_text("kill")
     (protected / "fail-12").write_text("stop")
 

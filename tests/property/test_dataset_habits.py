@@ -60,18 +60,20 @@ def test_the_samples_are_plain_pytorchs_or_the_job_has_warned_before_the_failure
     monkeypatch.setattr(worker_seeds, "_policies", [])
     monkeypatch.setattr(path_state, "terminal", SimpleNamespace(warning=warnings.append))
 
-    def launch(recipe, start, ends, *, is_recovery):
+    def launch(recipe, expected, start, ends, *, is_recovery):
         monkeypatch.setattr(path_reads, "is_recovery", lambda: is_recovery)
         process = Process(recipe, start, keeps=lambda process: len(process.samples) == ends).run()
         first = start["step"] if start else 0
-        if process.samples[first:] != unprotected(recipe)[first:]:
+        if process.samples[first:] != expected[first:]:
             assert is_ambiguous(habits), recipe
             asked = start["data"]["path"]["asked"]
             assert any(title in warning for title in asked for warning in warnings), recipe
         return process.snapshots
 
-    (snapshot,) = launch(recipe, None, killed, is_recovery=False)
-    (snapshot,) = launch(recipe, snapshot, requeued, is_recovery=True)
-    launch(replace(recipe, dataset=partial(kinds.dataset_with, habits, 2)), snapshot, None, is_recovery=False)
+    expected = unprotected(recipe)
+    (snapshot,) = launch(recipe, expected, None, killed, is_recovery=False)
+    (snapshot,) = launch(recipe, expected, snapshot, requeued, is_recovery=True)
+    corrected = replace(recipe, dataset=partial(kinds.dataset_with, habits, 2))
+    launch(corrected, unprotected(corrected), snapshot, None, is_recovery=False)
     if kinds.Declared in habits or set(habits) <= set(kinds.CLEAR) or habits == (kinds.Memo,):
         assert warnings == [], recipe

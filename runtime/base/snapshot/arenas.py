@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+from collections.abc import Iterator
 from functools import partial
 
 from holdfast.ckpt.memory.budget import NO_ROOM_ADVICE
@@ -43,10 +44,22 @@ def connect_manager(session: Session, store: int) -> ManagerClient:
     )
 
 
+@contextlib.contextmanager
+def _refusing() -> Iterator[None]:
+    """Refuse a job whose snapshots do not fit. A manager that is away allocates them at the first copy."""
+    try:
+        yield
+    except SnapshotError as error:
+        raise ConfigError(f"{error}; {NO_ROOM_ADVICE}") from None
+    except PeerLost as error:
+        log.warning("the snapshot manager is not available yet: %s", error)
+
+
 class Arenas:
     """One rank's buffers. The copy thread uses them during a copy, and the main thread otherwise."""
 
-    def __init__(self, owner: StateOwner, session: Session, device: Device) -> None:
+    def __init__(self, owner: StateOwner, session: Session, device: Device, *, has_spare_core: bool) -> None:
+        self._has_spare_core = has_spare_core
         self._owner = owner
         self._session = session
         self._device = device
@@ -57,7 +70,9 @@ class Arenas:
         """Size of all snapshots and parity on this host. Deadlines grow with it."""
         self._client: ManagerClient | None = None
         self._buffers: dict[int, SnapshotBuffer] = {}
-        self._deferred = False  # whether the main buffers are still to be allocated
+        self._awaits_admission = False
+        self.pending_bytes = 0
+        """The size of each main buffer, while they are known to fit but have not been mapped."""
         self._image_bytes: int | None = None
 
     def steps(self) -> list[int]:
@@ -138,47 +153,72 @@ class Arenas:
         if not self.enabled:
             return
         identity = self._session.identity
-        self._deferred = not identity.incarnation and (bool(identity.agent) or identity.own_loop)
-        if not self._deferred:
-            self._allocate()
-            return
-        with contextlib.suppress(PeerLost):  # reported when the memory is allocated
-            self.connect().expect(self._slot, self._sizes()[1])
+        self._awaits_admission = not identity.incarnation and (bool(identity.agent) or identity.own_loop)
+        with _refusing():
+            if not self._awaits_admission:
+                self._allocate(self._sizes()[1])
+                return
+            with contextlib.suppress(PeerLost):  # reported when the memory is allocated
+                self.connect().expect(self._slot, self._sizes()[1])
 
-    def _allocate(self, *, parity: bool = False) -> None:
-        nbytes = self._sizes()[1]
-        try:
-            client = self.connect()
-            if self._deferred:
-                self._session.lease.renew(Phase.WAITING)  # the manager's deadlines bound it
-                if line := client.admit(parity=parity, report=True):
-                    terminal.debug(line)
-            # A smaller buffer from another plan holds the state to resume from. It grows when it is overwritten.
-            smaller = {b.index for b in client.list() if b.slot == self._slot and b.whole and b.nbytes < nbytes}
-            missing = sorted(self.table.main.keys() - self._buffers.keys() - smaller)
-            if len(missing) > 1 and nbytes > _PARALLEL_BYTES:
-                node = numa_node(self._device.device)
-                in_background(partial(self._request, missing[-1], nbytes, node), "holdfast-allocate")
-            for buffer in missing:
-                self.buffer(buffer, nbytes)
-            self.host_bytes = client.held_bytes()
-        except SnapshotError as error:
-            raise ConfigError(f"{error}; {NO_ROOM_ADVICE}") from None
-        except PeerLost as error:
-            log.warning("the snapshot manager is not available yet: %s", error)
-        if self._deferred:
-            self._session.lease.renew(Phase.RECOVERING)
+    def _allocate(self, nbytes: int) -> None:
+        missing = self._missing(nbytes)
+        self._request_all(missing[1:], nbytes)
+        for buffer in missing:
+            self.buffer(buffer, nbytes)
+        self.host_bytes = self.connect().held_bytes()
+
+    def _missing(self, nbytes: int) -> list[int]:
+        """A smaller buffer from another plan has the state to resume from. It grows when it is overwritten."""
+        own = [buffer for buffer in self.connect().list() if buffer.slot == self._slot]
+        smaller = {buffer.index for buffer in own if buffer.whole and buffer.nbytes < nbytes}
+        return sorted(self.table.main.keys() - self._buffers.keys() - smaller)
+
+    def _request_all(self, indices: list[int], nbytes: int) -> None:
+        if nbytes > _PARALLEL_BYTES:
+            for index in indices:
+                in_background(
+                    partial(self._request, index, nbytes, numa_node(self._device.device)), "holdfast-allocate"
+                )
 
     def _request(self, index: int, nbytes: int, node: int | None) -> None:
-        """Have a buffer allocated beside the other. The main thread's request waits for it, and reports any error."""
+        """Have a buffer allocated in advance. The main thread's request waits for it, and reports any error."""
         with contextlib.suppress(HoldfastError), connect_manager(self._session, self._session.trainer) as client:
             client.arena(self._slot, index, nbytes, node).close()
 
-    def prepare(self, step: int, *, parity: bool) -> None:
-        """Prepare the buffers for a generation that resumes after `step`. Raises ConfigError."""
-        if self._deferred:
-            self._allocate(parity=parity)
-            self._deferred = False
+    def _admit(self, *, parity: bool, trains_first: bool) -> None:
+        """Check that the host's buffers fit. Large ones are allocated during a first step that does not need them."""
+        client = self.connect()
+        if line := client.admit(parity=parity, report=True):
+            terminal.debug(line)
+        nbytes = self._sizes()[1]
+        if not trains_first or nbytes <= _PARALLEL_BYTES:
+            self._allocate(nbytes)
+            return
+        self.pending_bytes = nbytes
+        self.host_bytes = client.held_bytes()
+        if self._has_spare_core:
+            self._request_all(self._missing(nbytes), nbytes)
+
+    def finish_allocation(self) -> None:
+        """Call before the first snapshot if there are `pending_bytes`. Raises ConfigError."""
+        self._session.lease.renew(Phase.WAITING)  # the manager's deadlines bound it
+        with _refusing():
+            self._allocate(self.pending_bytes)
+        self.pending_bytes = 0
+        self._session.lease.renew(Phase.SCRIPT)
+
+    def prepare(self, step: int, *, parity: bool, trains_first: bool = False) -> None:
+        """Prepare the buffers for a generation that resumes after `step`. Raises ConfigError.
+
+        `trains_first` means that no snapshot is taken before the next commit.
+        """
+        if self._awaits_admission:
+            self._awaits_admission = False
+            self._session.lease.renew(Phase.WAITING)
+            with _refusing():
+                self._admit(parity=parity, trains_first=trains_first)
+            self._session.lease.renew(Phase.RECOVERING)
         # Unlike a main buffer, a spare is not overwritten soon, so drop any step in it that will be recomputed.
         for spare, held in list(self.table.spares.items()):
             if held > step:

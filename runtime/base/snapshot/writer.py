@@ -81,7 +81,8 @@ class Snapshots:
         self.exact = exact
         self._slot = identity.rank
         self.schedule = Schedule(identity.snapshot_every or every)
-        self.arenas = Arenas(owner, session, device)
+        self._competes = _competes(device, identity.local_ranks)
+        self.arenas = Arenas(owner, session, device, has_spare_core=not self._competes)
         self.enabled = self.arenas.enabled
         self.handover_step = NO_STEP
         """See Form. It is given up when the new parity is complete or has stalled."""
@@ -114,7 +115,6 @@ class Snapshots:
         self.on_exit: Callable[[], None] = lambda: None
         self._scanned_nan = False
         self._resumed: int | None = None  # The resume step, while copies of other hosts' snapshots may be needed.
-        self._competes = _competes(device, identity.local_ranks)
         self._advises = (
             not (identity.rank or identity.incarnation or self.schedule.auto) and identity.recovery == "exact"
         )

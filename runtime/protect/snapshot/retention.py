@@ -231,7 +231,7 @@ class ScriptRetention:
         arenas = self._snapshots.arenas
         if before != self._snapshots.owner.partition:
             arenas.retain_former(step, before)
-        arenas.prepare(step, parity=bool(self._snapshots.redundancy.placement))
+        arenas.prepare(step, parity=bool(self._snapshots.redundancy.placement), trains_first=True)
         with self._decisions:
             self._superseded = arenas.table.forget_after(step)
             self.decision = first_decision(step, arenas.steps(), self._snapshots.redundancy.placement)

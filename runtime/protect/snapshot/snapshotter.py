@@ -80,7 +80,7 @@ class Snapshotter:
         self._quiet_inputs: tuple[object, ...] = ()
 
     def commit(self, step: int, *, updated: bool = True, must: bool = False, steps_left: int | None = None) -> None:
-        """Copy, defer or count the state after `step`. Never blocks. Raises ConfigError."""
+        """Copy, defer or count the state after `step`. It waits for no other rank. Raises ConfigError."""
         snapshots = self._snapshots
         decision = self._retention.decision
         is_stopping = snapshots.poll_stop()
@@ -135,6 +135,8 @@ class Snapshotter:
     def _carry_out(self, step: int, action: Action, commit: Commit) -> None:
         snapshots = self._snapshots
         schedule = self._schedule
+        if snapshots.arenas.pending_bytes:
+            snapshots.arenas.finish_allocation()
         if action is Action.DEFER_FOR_STOP:
             self._reporter.forget()  # The next fingerprint must not include this step's batch.
             snapshots.defer_paused(self._capture(step), self._retention.decision)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -24,6 +25,7 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.messages.rank import RetentionDecision
 from holdfast.proto.recovery.durability import Holdings
 from holdfast.runtime.base.device.backend import CpuDevice
+from holdfast.runtime.base.snapshot import arenas, writer
 from holdfast.runtime.base.snapshot.commit_decision import SuddenEnds
 from holdfast.runtime.base.snapshot.writer import Snapshots
 from holdfast.runtime.protect.snapshot.deferral import ScriptDeferrer
@@ -36,6 +38,7 @@ from holdfast.runtime.protect.state.script_state import ScriptState
 from support.counting import counted
 from support.keeping import Keeper, save
 from support.protected import Host
+from support.waiting import wait_for
 
 CPU = torch.device("cpu")
 
@@ -585,3 +588,22 @@ def test_changes_that_a_script_makes_before_its_loop_resumes_are_detected(
     assert script.state.changed() == []
     change(script)
     assert script.state.changed() == [name]
+
+
+@pytest.mark.parametrize("has_spare_core", [False, True])
+def test_the_first_step_does_not_wait_for_large_buffers_and_still_gets_its_snapshot(host, monkeypatch, has_spare_core):
+    monkeypatch.setattr(arenas, "_PARALLEL_BYTES", 0)
+    monkeypatch.setattr(writer, "_competes", lambda *_: not has_spare_core)
+    script = Script(0)
+    session = Keeper(script.state, 0, 1, "").session
+    session.identity = replace(session.identity, manager_socket=host.manager_socket, own_loop=True)
+    snapshots, _, snapshotter = snapshot_parts(script.state, session)
+    snapshots.arenas.reserve()
+    snapshotter.resumed(0, partition=0, suspect_step=0)
+    manager = snapshots.arenas.connect()
+    wait_for(lambda: len(manager.list()) == 2 * has_spare_core, 60, "the buffers")
+    script.train(1)
+    snapshotter.commit(1)
+    snapshotter.wait_before_update()
+    assert sorted(buffer.whole for buffer in manager.list()) == [False, True]
+    assert 1 in snapshots.arenas.steps()
