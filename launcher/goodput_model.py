@@ -22,6 +22,7 @@ from holdfast.ckpt.parity.placement.groups import parts
 from holdfast.ckpt.parity.placement.place import place, survivable
 from holdfast.ckpt.parity.placement.redundancy import NONE, HostInfo, Redundancy, SlotInfo
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.host_memory import protection_bytes
 from holdfast.proto.planning.elastic_planner import Costs, repartition, step_seconds
 from holdfast.proto.planning.plan import stages_of
 from holdfast.proto.planning.planner import grid_plan
@@ -217,7 +218,8 @@ def estimate(work: Workload, costs: LayerCosts, code: Redundancy, every: int, ch
         "returns to disk": kept_fraction(fatal * disk_steps * step_s) * math.exp(-fatal * from_disk_s),
         "missing hosts": _elastic_speed(work),
     }
-    restores, memory = fatal * work.days * 86400, round(2e9 * share_gb * (1 + parity))
+    restores = fatal * work.days * 86400
+    memory = protection_bytes(1e9 * share_gb, parity)
     lost = {cause: 1 - part for cause, part in kept.items()}
     goodput = math.prod(kept.values())
     return Forecast(str(code), every, checkpoint_every, goodput, math.exp(-restores), restores, memory, lost)

@@ -26,6 +26,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from holdfast.proto.errors import HoldfastError, SnapshotCorrupt, SnapshotError, SnapshotIncomplete
+from holdfast.proto.host_memory import protection_bytes
 from holdfast.proto.linux import lacks_seal
 
 from .allocator import Allocator
@@ -97,8 +98,8 @@ class ArenaStore:
         """
         with self.changed:
             self.changed.wait_for(lambda: PARITY_SLOT in self._expected or self._budget is not None, parity_wait_s)
-            if self._budget is None or self._budget.needed_bytes != len(BUFFERS) * sum(self._expected.values()):
-                sizes = {slot: len(BUFFERS) * nbytes for slot, nbytes in self._expected.items()}
+            if self._budget is None or self._budget.needed_bytes != protection_bytes(sum(self._expected.values())):
+                sizes = {slot: protection_bytes(nbytes) for slot, nbytes in self._expected.items()}
                 parity = sizes.pop(PARITY_SLOT, 0)
                 held_bytes = self._buffers_bytes() + self.allocator.prepared_bytes
                 budget = Budget(len(sizes), sum(sizes.values()), parity, held_bytes, room())
@@ -111,7 +112,7 @@ class ArenaStore:
     def expected_bytes(self) -> int:
         """Return the allocated size, or the declared size if that is larger."""
         with self.changed:
-            return max(self.nbytes(), len(BUFFERS) * sum(self._expected.values()))
+            return max(self.nbytes(), protection_bytes(sum(self._expected.values())))
 
     def _buffers_bytes(self) -> int:
         with self.changed:

@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, Literal
 
 from holdfast.ckpt.parity.placement.redundancy import Redundancy
+from holdfast.proto.host_memory import protection_bytes
 
 Result = Mapping[str, Any]
 Results = Sequence[Result]
@@ -93,12 +94,13 @@ def devices(hosts: Results) -> Check:
 
 
 def memory(hosts: Results, state_bytes: int) -> Check:
-    """A host needs room for its processes, and for two snapshots, their parity and a checkpoint's copy of its state."""
+    """A host needs room for its processes, and for the snapshots and parity of its share of the state."""
     code = Redundancy.parse("auto", len(hosts))
-    per_state_byte = (3 + (2 * code.m / code.k if code.k else 0)) / len(hosts)
+    parity_fraction = code.m / code.k if code.k else 0.0
+    per_state_byte = protection_bytes(GIB, parity_fraction) / GIB / len(hosts)
 
     def problem(one: Result) -> str:
-        needed = (one["ranks"] + 1) * PROCESS_BYTES + state_bytes * per_state_byte
+        needed = (one["ranks"] + 1) * PROCESS_BYTES + protection_bytes(state_bytes / len(hosts), parity_fraction)
         text = f"{one['available_bytes'] / GIB:.1f} GiB is available ({one['limit']}), {needed / GIB:.1f} GiB is needed"
         return text if one["available_bytes"] < needed else ""
 

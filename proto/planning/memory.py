@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from itertools import product
 from typing import Final
 
+from ..host_memory import protection_bytes
 from .planner import partition
 
 LOOKUP_COST: Final = 0.05
@@ -157,5 +158,5 @@ def footprints(model: ModelShape, training: Training, layout: Layout) -> Iterato
             state=((owned if zero == 3 else held) + experts) * size + (owned + experts) * optimizer_bytes,
             gradients=training.gradient_bytes * (buffers * (summed // replicas if zero > 1 else summed) + experts),
             temporary=max(training.tokens * token_bytes + complete * size, update),
-            snapshots=2 * (held + experts * replicas) * (size + optimizer_bytes) // replicas,
+            snapshots=protection_bytes((held + experts * replicas) * (size + optimizer_bytes)) // replicas,
         )

@@ -1,7 +1,9 @@
 """`holdfast doctor` names each fault of a host, and changes nothing in a checkpoint location."""
 
 import queue
+import re
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 import torch
@@ -63,10 +65,20 @@ def test_hosts_that_differ_are_named():
     assert verdicts.devices(devices).detail == "host 1: A100 and H100 compute different bits"
 
 
-@pytest.mark.parametrize(("count", "most_gib"), [(1, 10), (2, 12), (8, 65)])
-def test_the_memory_must_hold_snapshots_parity_and_a_checkpoints_copy(count, most_gib):
+@pytest.mark.parametrize(("count", "most_gib"), [(1, 15), (2, 15), (8, 90)])
+def test_the_memory_must_hold_two_snapshots_and_their_parity(count, most_gib):
     found = hosts(*[{"available_bytes": 31 << 30, "limit": "host", "ranks": 1}] * count)
     assert [verdicts.memory(found, gib << 30).status for gib in (most_gib, most_gib + 1)] == ["pass", "fail"]
+
+
+def test_doctor_and_advise_demand_the_minimum_of_the_manuals_70b_example(capsys):
+    manual = (Path(__file__).parents[4] / "docs/guides/multi-host.md").read_text()
+    minimum_gb = int(re.search(r"\*\*the minimum\*\*.*\*\*(\d+) GB", manual)[1])
+    for gigabytes, status in ((minimum_gb, "pass"), (minimum_gb - 1, "fail")):
+        host = {"available_bytes": gigabytes * 10**9 + 9 * verdicts.PROCESS_BYTES, "limit": "host", "ranks": 8}
+        assert verdicts.memory(hosts(*[host] * 8), 14 * 70 * 10**9).status == status
+    assert main(["advise", "--hosts=8", "--state=980e9", "--step=10s", "--host-failures=30"]) == 0
+    assert re.search(rf"^rs:6\+2 .* {minimum_gb} GB$", capsys.readouterr().out, re.MULTILINE)
 
 
 @pytest.mark.parametrize("name", verdicts.RATES)
