@@ -1,7 +1,7 @@
 # Quick checks before each commit; .ci/run is the complete check. Local hooks run through make, so that tool versions
 # are pinned only in pyproject.toml. Set up once: pip install pre-commit && pre-commit install
 fail_fast: true
-exclude: ^proto/gen/
+exclude: ^(proto/gen/|launcher/observe/page/plotly-)
 repos:
   - repo: https://github.com/pre-commit/pre-commit-hooks
     rev: v6.0.0

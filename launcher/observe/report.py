@@ -2,13 +2,14 @@
 
     RunModel ──▶ tables (page/report.html), chart data as JSON ──▶ page/report.js draws it with the embedded plotly.js
 
+page/plotly-basic.min.js is the unmodified file of npm's plotly.js-basic-dist-min. It has scatter, bar and pie traces.
+
 Invariants: the file size is bounded regardless of the run's length, the page states what it omits, and text from the
 records is escaped.
 """
 
 from __future__ import annotations
 
-import importlib.util
 import math
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
@@ -17,8 +18,6 @@ from typing import Any, Final
 
 import jinja2
 import numpy as np
-
-from holdfast.proto.errors import ConfigError
 
 from ..records.files import EVENTS, replacing
 from ..records.model import KEPT, SPANS, Lane, RunModel
@@ -36,10 +35,7 @@ def report_path(events: Path) -> Path:
 
 
 def write_report(models: Sequence[RunModel], path: Path, now: float) -> None:
-    """Write the report of one or two runs atomically. Raises OSError, or ConfigError if plotly is missing."""
-    plotly = importlib.util.find_spec("plotly")  # only its JavaScript is needed
-    if plotly is None or plotly.origin is None:
-        raise ConfigError("a report needs plotly: pip install plotly")
+    """Write the report of one or two runs atomically. Raises OSError."""
     folder = Path(__file__).with_name("page")
     templates = jinja2.Environment(
         loader=jinja2.FileSystemLoader(folder), autoescape=True, undefined=jinja2.StrictUndefined, trim_blocks=True
@@ -54,7 +50,7 @@ def write_report(models: Sequence[RunModel], path: Path, now: float) -> None:
         lanes=LANES,
         host_lanes=HOST_LANES,
         marks=MARKS,
-        plotly=(Path(plotly.origin).parent / "package_data" / "plotly.min.js").read_text("utf-8"),
+        plotly=(folder / "plotly-basic.min.js").read_text("utf-8"),
         script=(folder / "report.js").read_text("utf-8"),
         style=(folder / "report.css").read_text("utf-8"),
     )

@@ -13,11 +13,12 @@ files (write.py) have none of these limits. The invariants of write.py apply her
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable
 from importlib import metadata
 from pathlib import Path
 from typing import Any, Final
+
+from holdfast.proto.versions import parse_version
 
 from ...universal.disk import Disk
 from ...universal.errors import UsageError
@@ -63,7 +64,7 @@ def _is_deepspeed_before(*release: int) -> bool:
         version = metadata.version("deepspeed")
     except metadata.PackageNotFoundError:
         return False
-    return [int(number) for number in re.findall(r"\d+", version)[:3]] < list(release)
+    return parse_version(version).release < release
 
 
 def default_form_note() -> str:

@@ -17,6 +17,7 @@ from types import CodeType
 from typing import Any, Final
 
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.versions import parse_version
 
 Version = tuple[int, ...]
 INSTANCE: Final = "self."
@@ -27,12 +28,14 @@ _COMPARISONS: Final = {">=": operator.ge, "<": operator.lt}
 
 def minor_version(text: str) -> Version:
     """The first two numbers of a version such as "2.13.0+cpu"."""
-    return tuple(int(number) for number in re.findall(r"\d+", text)[:2])
+    version = parse_version(text)
+    return version.major, version.minor
 
 
 def is_prerelease(text: str) -> bool:
     """Whether a version precedes its minor release, as "2.10.0a0+nv25.11" does."""
-    return re.match(r"\d+\.\d+(\.0)?\.?(a|b|rc|dev)", text) is not None
+    version = parse_version(text)
+    return version.is_prerelease and not version.micro
 
 
 @dataclass(frozen=True, slots=True)

@@ -103,7 +103,7 @@ def test_the_report_of_a_million_steps_and_500_recoveries_is_small(tmp_path: Pat
         run.fail(failure % 64, back=1)
     write_report([model_of(run)], tmp_path / "report.html", run.now)
     assert (summary_of(run).step, summary_of(run).recoveries) == (1_000_000, 500)
-    assert (tmp_path / "report.html").stat().st_size < 7e6  # Most of it is plotly.js.
+    assert (tmp_path / "report.html").stat().st_size < 3.5e6  # 1.2 MB of it is plotly.js.
 
 
 def test_records_truncated_anywhere_are_read_incrementally(run: SyntheticRun) -> None:

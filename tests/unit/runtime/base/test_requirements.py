@@ -32,7 +32,14 @@ def test_a_replacement_repeats_the_search_only_for_an_untested_version(monkeypat
 
 @pytest.mark.parametrize(
     ("installed", "is_complete"),
-    [("2.10.0a0+b558c98.nv25.11", False), ("2.10.0.dev20251001", False), ("2.10.0+a1", True), ("2.10.1rc1", True)],
+    [
+        ("2.10.0a0+b558c98.nv25.11", False),
+        ("2.10.0.dev20251001", False),
+        ("2.10.0+a1", True),
+        ("2.10.1rc1", True),
+        ("2.10.0+", True),
+        ("2.10.0 (vendor)", True),
+    ],
 )
 def test_a_prerelease_may_lack_only_the_changes_of_its_own_release(installed, is_complete, monkeypatch):
     monkeypatch.setattr(pytest, "__version__", installed)
