@@ -12,14 +12,11 @@ system fails or cannot be installed, its row gives the reason and the exit code 
 from __future__ import annotations
 
 import argparse
-import json
 import os
 import random
 import subprocess
 import sys
-import tempfile
-import time
-from collections.abc import Callable
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -27,12 +24,13 @@ from typing import Any
 from holdfast.benchmarks.checkpoint import __main__ as checkpoints
 from holdfast.benchmarks.checkpoint import fixtures
 from holdfast.benchmarks.harness.environments import CACHE, INSTALLS, draw, environment, packages_of
-from holdfast.benchmarks.harness.launch import await_line, script_path
-from holdfast.benchmarks.harness.publish import add_publish_option, destination, newest, reason, seconds, update_page
-from holdfast.benchmarks.recovery import protect
-from holdfast.benchmarks.recovery import rank_failure as recovery
-from holdfast.benchmarks.testing.report import BenchmarkReport, markdown, spread
+from holdfast.benchmarks.harness.logged import LoggedJob
+from holdfast.benchmarks.harness.publish import newest, reason, seconds, update_page
+from holdfast.benchmarks.harness.rows import PUBLISH, Line, option, row
+from holdfast.benchmarks.recovery import faults, lost_rank
+from holdfast.benchmarks.testing.report import markdown
 from holdfast.benchmarks.throughput import real_size
+from holdfast.benchmarks.throughput.engine import engine as engine_row
 
 TABLES = {"recovery": ("pipeline", "ddp"), "step": ("engine",), "checkpoints": ("convert", "export")}
 """The contests of each table in benchmarks/results/README.md. A table's marker is "bench compare NAME"."""
@@ -43,19 +41,10 @@ Sides = dict[str, Any]
 """System -> the spread of its times in seconds, or the reason why it has none."""
 
 
-def in_turns(sides: dict[str, Callable[..., dict[str, float]]], preset: str, rounds: int) -> Sides:
+def in_turns(trials: dict[str, faults.Trial], rounds: int) -> Sides:
     """Run one job with one kill for each system in each round."""
-    times: dict[str, list[float]] = {name: [] for name in sides}
-    failed: dict[str, str] = {}
-    for number in range(rounds):
-        for name in [name for name in sides if name not in failed]:
-            with tempfile.TemporaryDirectory(prefix="holdfast-bench-", ignore_cleanup_errors=True) as folder:
-                try:
-                    times[name].append(sides[name](Path(folder), preset, random.Random(number))["recovery_s"])
-                    print(f"  round {number + 1} of {rounds}, {name}: {times[name][-1]:.2f} s", file=sys.stderr)
-                except FAILURES as error:
-                    failed[name] = reason(error)
-    return {name: failed.get(name) or spread(times[name]) for name in sides}
+    lines = {line["system"]: line for line in faults.in_turns(trials, rounds)}
+    return {name: lines[name].get("failed") or lines[name]["recovery_s"] for name in trials}
 
 
 def pipeline(rounds: int) -> Sides:
@@ -65,7 +54,8 @@ def pipeline(rounds: int) -> Sides:
     torchrun saves every 5 steps, and the steps that it loses are not counted against it. It runs with
     TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1, without which its restarts fail with gloo.
     """
-    return in_turns({OURS: recovery.holdfast, "torchrun + DCP": recovery.torchrun}, "tiny", rounds)
+    launchers = {OURS: "holdfast", "torchrun + DCP": "torchrun"}
+    return in_turns({title: lost_rank.pipeline(name, "tiny").lose_rank for title, name in launchers.items()}, rounds)
 
 
 def ddp(rounds: int) -> Sides:
@@ -80,50 +70,20 @@ def ddp(rounds: int) -> Sides:
     lm-resiliency are designed for NCCL. torchft's gradients go through Manager.allreduce, because its DDP wrapper fails
     an assertion on gloo when a peer dies.
     """
-    sides = {
-        OURS: partial(restarted, "holdfast"),
-        f"{OURS}, --warm-standbys": warm,
-        f"{OURS}, --warm-standbys, HOLDFAST_VERIFY=passive": partial(warm, HOLDFAST_VERIFY="passive"),
-        "torchrun + DCP": partial(restarted, "torchrun_dcp"),
-        "lm-resiliency": partial(restarted, "lm-resiliency"),
-        "torchft, default (at half the batch)": partial(torchft, []),
-        "torchft, tuned (at half the batch)": partial(torchft, ["--tuned"]),
+
+    def lm_resiliency(job: LoggedJob, chance: random.Random) -> list[faults.Figures]:
+        return lost_rank.lm_resiliency("demo", packages_of(environment("lm-resiliency"))).lose_rank(job, chance)
+
+    trials = {
+        OURS: lost_rank.ddp("holdfast", "demo").lose_rank,
+        f"{OURS}, --warm-standbys": lost_rank.ddp("warm", "demo").lose_rank,
+        f"{OURS}, --warm-standbys, HOLDFAST_VERIFY=passive": lost_rank.ddp("passive", "demo").lose_rank,
+        "torchrun + DCP": lost_rank.ddp("torchrun", "demo").lose_rank,
+        "lm-resiliency": lm_resiliency,
+        "torchft, default (at half the batch)": partial(lost_rank.torchft, ["demo"]),
+        "torchft, tuned (at half the batch)": partial(lost_rank.torchft, ["demo", "--tuned"]),
     }
-    return in_turns(sides, "demo", rounds)
-
-
-def restarted(name: str, folder: Path, preset: str, chance: random.Random) -> dict[str, float]:
-    """Measure one of the systems of the protect benchmark."""
-    _, launcher, more = protect.CONTESTANTS.get(name) or protect.lm_resiliency(packages_of(environment(name)))
-    return protect.kill_one(folder, protect.job(folder, launcher, preset, *more), chance)
-
-
-def warm(folder: Path, preset: str, chance: random.Random, **variables: str) -> dict[str, float]:
-    """Measure Holdfast with warm standbys. The job is long enough for them to get ready."""
-    return protect.kill_one(folder, protect.job(folder, protect.WARM_RUN, preset, steps=10_000, **variables), chance)
-
-
-def torchft(options: list[str], folder: Path, preset: str, chance: random.Random) -> dict[str, float]:
-    """Kill the replica that does not host the lighthouse, and time until the other one commits a step alone."""
-    script = script_path("benchmarks.baselines.torchft_loop")
-    command = [environment("torchft"), script, "--dir", folder, "--preset", preset, *options]
-    with (folder / "log").open("wb") as log:
-        replicas = [subprocess.Popen([*command, "--replica", one], stdout=log, stderr=log) for one in "01"]
-    survivor = partial(await_line, folder / "steps-0.jsonl", process=replicas[0])
-    try:
-        warm = survivor(lambda line: line["replicas"] == 2)["step"] + protect.KILL_AFTER
-        survivor(lambda line: line["replicas"] == 2 and line["step"] >= warm)
-        time.sleep(chance.uniform(0.0, 0.3))
-        killed_ns = time.monotonic_ns()
-        replicas[1].kill()
-        alone = survivor(lambda line: line["replicas"] == 1 and line["ns"] > killed_ns)
-    except RuntimeError as error:
-        raise RuntimeError(f"{(folder / 'log').read_text(errors='replace')[-2000:]}\n{error}") from None
-    finally:
-        for replica in replicas:
-            replica.kill()
-            replica.wait()
-    return {"recovery_s": (alone["ns"] - killed_ns) / 1e9}
+    return in_turns(trials, rounds)
 
 
 def engine(rounds: int) -> Sides:
@@ -132,10 +92,7 @@ def engine(rounds: int) -> Sides:
     The model is a decoder with 1.7 M parameters, trained with 8 microbatches. Both systems run in the same processes,
     in shuffled turns. Holdfast sums gradients in its fixed tree order, and torch accumulates them in place.
     """
-    command = [sys.executable, "-m", "holdfast.benchmarks.throughput.engine", "--preset", "demo"]
-    command += ["--steps", str(6 * rounds)]
-    lines = map(json.loads, subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout.splitlines())
-    line = next(line for line in lines if (line["ours"], line["peer"]) == ("engine", "torch"))
+    line = next(engine_row.measure(engine_row.parser().parse_args(["--preset=demo", f"--steps={6 * rounds}"])))
     return {OURS: line["ours_s"], "torch.distributed.pipelining": line["peer_s"]}
 
 
@@ -207,7 +164,7 @@ def title_of(contest: str) -> str:
 
 def recorded(path: Path) -> dict[str, Sides]:
     """Return the newest result of each contest in a result file, by title."""
-    found, others = newest(path), ("benchmark", "contest", "took_s")
+    found, others = newest(path), ("benchmark", "contest", "took_s", "failed")
     sides = {name: {key: one for key, one in line.items() if key not in others} for name, line in found.items()}
     return {title_of(name): sides[name] for name in CONTESTS if name in sides}
 
@@ -220,58 +177,41 @@ def update_tables(checkout: Path, found: dict[str, Sides]) -> None:
         update_page(checkout, f"bench compare {table}", f"{markdown(COLUMNS, body)}\n\n{where}")
 
 
-def run(names: list[str], rounds: int, *, publish: bool) -> int:
-    """Measure these contests, and return the exit code."""
-    path, checkout = destination("compare", publish=publish)
-    report, found = BenchmarkReport("Holdfast against other systems", results=path), dict[str, Sides]()
-    for number, name in enumerate(names, 1):
-        title = title_of(name)
-        print(f"\n[{number} of {len(names)}] {CONTESTS[name].__doc__.rstrip()}", file=sys.stderr)
-        began = time.monotonic()
+def run(names: list[str], rounds: int, path: Path, checkout: Path | None) -> Iterator[Line]:
+    """Measure these contests. Then print, draw and publish the results that the file `path` has."""
+    for name in names:
+        print(f"\n{CONTESTS[name].__doc__.rstrip()}", file=sys.stderr)
         try:
-            found[title] = CONTESTS[name](rounds)
+            sides = CONTESTS[name](rounds)
         except FAILURES as error:
-            found[title] = {OURS: "", "": reason(error)}
-        report.line(
-            {"benchmark": "compare", "contest": name, "took_s": round(time.monotonic() - began), **found[title]}
-        )
-    report.close()
+            sides = {OURS: "", "": reason(error)}
+        yield {"contest": name, **sides, "failed": [cell for cell in sides.values() if isinstance(cell, str)]}
+    results = recorded(path)
+    plot(results, checkout / "docs/images/compare.png" if checkout else path.with_suffix(".png"))
     if checkout:
-        plot(recorded(path), checkout / "docs" / "images" / "compare.png")
-        update_tables(checkout, recorded(path))
-    else:
-        plot(found, path.with_suffix(".png"))
-    print(f"\n{markdown(COLUMNS, rows(found))}\n\nwritten: {os.path.relpath(path)}", file=sys.stderr)
-    return int(any(isinstance(one, str) for sides in found.values() for one in sides.values()))
+        update_tables(checkout, results)
+    print(f"\n{markdown(COLUMNS, rows(results))}\n\nwritten: {os.path.relpath(path)}", file=sys.stderr)
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--short", action="store_true", help="run one round, and do not update the documentation")
-    parser.add_argument("--rounds", type=int, choices=range(1, 100), default=3, metavar="N", help="default 3")
-    parser.add_argument(
-        "--only",
-        nargs="+",
-        choices=[*CONTESTS, *real_size.CONTESTS],
-        help="run only these contests, and update the documentation only with --publish",
-    )
-    add_publish_option(parser)
-    parser.add_argument("--prepare", action="store_true", help=f"only install the baselines, in {CACHE}")
-    arguments = parser.parse_args()
+@row(
+    option("--short", action="store_true", help="run one round, and do not update the documentation"),
+    option("--rounds", type=int, choices=range(1, 100), default=3, metavar="N", help="default 3"),
+    option("--only", nargs="+", choices=[*CONTESTS, *real_size.CONTESTS], help="publishes only with --publish"),
+    option("--prepare", action="store_true", help=f"only install the baselines, in {CACHE}"),
+    PUBLISH,
+    publishes=lambda arguments: arguments.publish or not (arguments.short or arguments.only),
+)
+def main(arguments: argparse.Namespace) -> Iterator[Line]:
     os.environ["OMP_NUM_THREADS"] = "1"
     if arguments.prepare:
-        try:
-            prepare()
-        except FAILURES as error:
-            parser.exit(1, f"holdfast: error: {error}\n")
-        return 0
-    complete, rounds = not (arguments.short or arguments.only), 1 if arguments.short else arguments.rounds
-    names = arguments.only or [*CONTESTS, *(real_size.CONTESTS if complete else ())]
-    small, large = ([name for name in names if name in known] for known in (CONTESTS, real_size.CONTESTS))
-    publish = complete or arguments.publish
-    failed = run(small, rounds, publish=publish) if small else 0
-    return max(failed, real_size.run(large, real_size.Settings(rounds), publish=publish) if large else 0)
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+        prepare()
+        return
+    rounds = 1 if arguments.short else arguments.rounds
+    names = arguments.only or [*CONTESTS, *(() if arguments.short else real_size.CONTESTS)]
+    if small := [name for name in names if name in CONTESTS]:
+        yield from run(small, rounds, arguments.results, arguments.checkout)
+    if large := [name for name in names if name in real_size.CONTESTS]:
+        options = real_size.main.parser().parse_args([f"--rounds={rounds}", "--only", *large])
+        options.publish = arguments.checkout is not None
+        if real_size.main.run("real_size", options):
+            yield {"failed": "real_size"}

@@ -175,7 +175,7 @@ def main(argv: Sequence[str] = ()) -> int:
             result = measure()
         except Exception as error:  # the file is most useful when something fails
             result = {"error": f"{type(error).__name__}: {error}"}
-        report.line({name: result}, print_as=f"{name}: done" if name == "tests" else None)
+        report.line({name: result}, quiet=name == "tests")
         failed += [name] if result.get("error") or result.get("stray_contexts") or not result else []
         if name == "tests" and "error" not in result:
             failed += [test for test, found in result.items() if found["outcome"] in ("failure", "error")]

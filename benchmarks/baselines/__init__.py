@@ -1,1 +1,1 @@
-"""Training scripts for the systems that Holdfast is compared with."""
+"""Training scripts for Holdfast and the systems that it is compared with."""

@@ -12,32 +12,31 @@ from __future__ import annotations
 
 import argparse
 import json
-import statistics
-import sys
 from collections import Counter
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from holdfast.benchmarks.harness.rows import Line, option, row
+from holdfast.benchmarks.testing.report import spread
 from holdfast.benchmarks.testing.scripted_faults import LAYOUTS, plan_faults, run_job, verify
 
 
-def main() -> int:
-    """Run the campaign."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--seeds", type=int, default=5, help="runs per layout (5)")
-    parser.add_argument("--first-seed", type=int, default=0)
-    parser.add_argument("--kills", type=int, default=10, help="faults per run (10)")
-    parser.add_argument("--kinds", default="kill", help="comma-separated fault kinds (kill)")
-    parser.add_argument("--layouts", nargs="+", choices=LAYOUTS, default=list(LAYOUTS))
-    parser.add_argument("--out", type=Path, help="write the summary to this file")
-    arguments = parser.parse_args()
+@row(
+    option("--seeds", type=int, default=5, help="runs per layout (5)"),
+    option("--first-seed", type=int, default=0),
+    option("--kills", type=int, default=10, help="faults per run (10)"),
+    option("--kinds", default="kill", help="comma-separated fault kinds (kill)"),
+    option("--layouts", nargs="+", choices=LAYOUTS, default=list(LAYOUTS)),
+    option("--out", type=Path, help="write the summary to this file"),
+)
+def main(arguments: argparse.Namespace) -> Iterator[Line]:
     summary: dict[str, Any] = {"benchmark": "campaign", "kills": 0, "runs": 0, "failed": [], "points": Counter()}
     totals: list[float] = []
     for layout in arguments.layouts:
         reference = run_job(layout)
         if reference.code:
-            print(reference.output)
-            return 1
+            raise RuntimeError(reference.output)
         for seed in range(arguments.first_seed, arguments.first_seed + arguments.seeds):
             faults = plan_faults(seed, layout, arguments.kills, tuple(arguments.kinds.split(",")))
             run = run_job(layout, faults)
@@ -54,18 +53,7 @@ def main() -> int:
             summary["points"].update(fault.split("at=")[1].split(",")[0].partition(":")[0] for fault in faults)
             totals += [event["total_ms"] for event in run.recoveries()]
     if totals:
-        totals.sort()
-        summary["recovery_ms"] = {
-            "count": len(totals),
-            "median": statistics.median(totals),
-            "p90": totals[int(0.9 * (len(totals) - 1))],
-            "max": totals[-1],
-        }
-    print(json.dumps(summary))
+        summary["recovery_ms"] = {"count": len(totals), **spread(totals)}
+    yield summary
     if arguments.out:
         arguments.out.write_text(json.dumps(summary, indent=1) + "\n")
-    return 1 if summary["failed"] else 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -9,7 +9,7 @@ compared bit for bit.
 Holdfast writes checksums and calls fsync; DeepSpeed's tools do not call fsync. `ratio` compares the defaults,
 `ratio_durable` adds the time to fsync DeepSpeed's output, and `unsynced` uses Holdfast's --no-sync.
 
-Prints one JSON line per comparison, then a table. A comparison whose baseline is not installed is reported and skipped.
+Prints one JSON line per comparison, then tables. A comparison whose baseline is not installed is reported and skipped.
 """
 
 from __future__ import annotations
@@ -22,21 +22,22 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
 
-from holdfast.benchmarks.checkpoint import fixtures
+from holdfast.benchmarks.checkpoint import fixtures, single_process
 from holdfast.benchmarks.checkpoint.measure import Spent, durable, of, run, settle, warm
-from holdfast.benchmarks.harness.launch import HOLDFAST, script_path
-from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options, find_checkout, spread
+from holdfast.benchmarks.harness.launch import HOLDFAST
+from holdfast.benchmarks.harness.rows import Line, option, row
+from holdfast.benchmarks.harness.timing import ratio
+from holdfast.benchmarks.testing.ranks import run_ranks
+from holdfast.benchmarks.testing.report import find_checkout, spread
 from holdfast.ckpt.formats import open_any
 from holdfast.ckpt.universal.read import Reader
 
 COMMAND = Path(sys.executable).with_name("holdfast")
 OURS = (*([str(COMMAND)] if COMMAND.exists() else HOLDFAST), "ckpt")
 FIGURES = ("wall", "cpu", "rss", "sum_rss", "sum_pss")
-Line = dict[str, Any]
 
 
 class NotInstalled(Exception):
@@ -79,22 +80,26 @@ def goal(value: float, limit: float, *, at_least: bool) -> Line:
     return {"value": round(value, 4), "goal": f"{'>=' if at_least else '<='} {limit:g}", "met": met}
 
 
-def over(one: list[float], other: list[float]) -> dict[str, float]:
-    """Return the time of `other` over that of `one`: the ratio of the medians, and the range over rounds."""
-    rounds = spread((b / a for a, b in zip(one, other, strict=True)), 4)
-    medians = statistics.median(other) / statistics.median(one)
-    return {"ratio": round(medians, 3), "min": rounds["min"], "max": rounds["max"]}
+def in_turns(setting: Setting, source: Path, commands: Mapping[Path, Callable[[Path], Spent]]) -> list[list[Spent]]:
+    """Run each command in each round, with its target as the argument. The last round's outputs remain."""
+    spent: dict[Path, list[Spent]] = {target: [] for target in commands}
+    for _ in range(setting.rounds):
+        for target, command in commands.items():
+            warm(source)
+            settle(target)
+            spent[target].append(replace(command(target), sync_s=durable(target)))
+    return list(spent.values())
 
 
-def compare(ours: list[Spent], theirs: list[Spent], synced: list[float]) -> Line:
+def compare(ours: list[Spent], theirs: list[Spent]) -> Line:
     """Summarize two commands that ran in turns."""
     line: Line = {
         "ours": {what: of(ours, what) for what in FIGURES},
         "peer": {what: of(theirs, what) for what in FIGURES},
     }
     mine, others = [one.wall for one in ours], [one.wall for one in theirs]
-    line["ratio"] = over(mine, others)
-    line["ratio_durable"] = over(mine, [a + b for a, b in zip(others, synced, strict=True)])
+    line["ratio"] = ratio(others, mine)
+    line["ratio_durable"] = ratio([turn.wall + turn.sync_s for turn in theirs], mine)
     line["share"] = {
         what: round(line["ours"][what]["median"] / line["peer"][what]["median"], 4)
         for what in FIGURES
@@ -124,31 +129,21 @@ def same(one: Path, other: Path, names: Mapping[str, str]) -> None:
 
 def convert(setting: Setting) -> Iterator[Line]:
     source = fixtures.deepspeed(setting.work, setting.peer(), 2, setting.scale)
-    outputs = {"convert": "converted", "unsynced": "converted-unsynced", "adopt": "adopted", "digest": "adopted-digest"}
-    outputs["peer"] = "universal/step"
-    paths = {side: setting.work / name for side, name in outputs.items()}
-    paths["peer"].parent.mkdir(exist_ok=True)
-    sides: dict[str, Callable[[], Spent]] = {
-        "convert": lambda: setting.command("convert", source, paths["convert"]),
-        "unsynced": lambda: setting.command("convert", source, paths["unsynced"], "--no-sync"),
-        "adopt": lambda: setting.command("adopt", source, "--out", paths["adopt"]),
-        "digest": lambda: setting.command("adopt", source, "--digest", "--out", paths["digest"]),
-        "peer": lambda: to_universal(setting, source, paths["peer"]),
+    work = setting.work
+    (work / "universal").mkdir(exist_ok=True)
+    commands: dict[Path, Callable[[Path], Spent]] = {
+        work / "converted": lambda target: setting.command("convert", source, target),
+        work / "unsynced": lambda target: setting.command("convert", source, target, "--no-sync"),
+        work / "adopted": lambda target: setting.command("adopt", source, "--out", target),
+        work / "digested": lambda target: setting.command("adopt", source, "--digest", "--out", target),
+        work / "universal/step": lambda target: to_universal(setting, source, target),
     }
-    spent: dict[str, list[Spent]] = {side: [] for side in sides}
-    synced: list[float] = []
-    for turn in range(setting.rounds):
-        for side, act in sides.items():
-            warm(source)
-            settle(paths[side])
-            spent[side].append(act())
-        synced.append(durable(paths["peer"]))
-        if turn == 0:
-            for side in ("convert", "unsynced"):
-                same(paths["peer"].parent, paths[side], {state: state for state in fixtures.STATES})
-    settle(*paths.values())
-    line = compare(spent["convert"], spent["peer"], synced)
-    line["unsynced"] = compare(spent["unsynced"], spent["peer"], synced)
+    converted, unsynced, adopted, digested, peer = in_turns(setting, source, commands)
+    for name in ("converted", "unsynced"):
+        same(work / "universal", work / name, {state: state for state in fixtures.STATES})
+    settle(*commands)
+    line = compare(converted, peer)
+    line["unsynced"] = compare(unsynced, peer)
     line["goals"] = {
         "wall, neither waits for the disk": goal(line["unsynced"]["ratio"]["ratio"], 5, at_least=True),
         "wall, we alone wait for it": goal(line["ratio"]["ratio"], 5, at_least=True),
@@ -156,8 +151,8 @@ def convert(setting: Setting) -> Iterator[Line]:
         "memory": goal(line["share"]["sum_rss"], 0.05, at_least=False),
     }
     yield {"claim": "ZeRO-2 to universal, against ds_to_universal", **line}
-    line = compare(spent["adopt"], spent["peer"], synced)
-    line["with_digests"] = compare(spent["digest"], spent["peer"], synced)
+    line = compare(adopted, peer)
+    line["with_digests"] = compare(digested, peer)
     line["goals"] = {"wall": goal(line["ratio"]["ratio"], 50, at_least=True)}
     yield {"claim": "adopt ZeRO-2 (index only), against ds_to_universal", **line}
 
@@ -188,23 +183,14 @@ def export(setting: Setting) -> Iterator[Line]:
     python = setting.peer("safetensors", "huggingface_hub")
     source = fixtures.deepspeed(setting.work, python, 3, setting.scale)
     ours, theirs = setting.work / "exported", setting.work / "exported-peer"
-    tool = source / "zero_to_fp32.py"
-    mine: list[Spent] = []
-    others: list[Spent] = []
-    synced: list[float] = []
-    for turn in range(setting.rounds):
-        warm(source)
-        settle(ours)
+    commands: dict[Path, Callable[[Path], Spent]] = {
         # zero_to_fp32 writes the master weights, so export the same bytes.
-        mine.append(setting.command("export", source, ours, "--masters"))
-        warm(source)
-        settle(theirs)
-        others.append(setting.tool(tool, source, theirs, "--safe_serialization"))
-        synced.append(durable(theirs))
-        if turn == 0:
-            same(theirs, ours, {"weight": "weight"})
+        ours: lambda target: setting.command("export", source, target, "--masters"),
+        theirs: lambda target: setting.tool(source / "zero_to_fp32.py", source, target, "--safe_serialization"),
+    }
+    line = compare(*in_turns(setting, source, commands))
+    same(theirs, ours, {"weight": "weight"})
     settle(ours, theirs)
-    line = compare(mine, others, synced)
     line["goals"] = {"wall": goal(line["ratio"]["ratio"], 3, at_least=True)}
     yield {"claim": "ZeRO-3 to Hugging Face, against zero_to_fp32", **line}
 
@@ -214,23 +200,21 @@ def export(setting: Setting) -> Iterator[Line]:
 
 def reshard(setting: Setting) -> Iterator[Line]:
     saved, ours = fixtures.dcp(setting.work)
-    report = setting.work / "report.json"
     warm(saved)
     warm(ours)
-    options = {"do": "load", "folder": str(saved), "ours": str(ours), "rounds": setting.rounds, "report": str(report)}
-    fixtures.run_ranks(Path(sys.executable), "rank.py", 4, options, setting.work)
-    rows = json.loads(report.read_text())
+    options = {"folder": str(saved), "ours": str(ours), "rounds": setting.rounds}
+    rows = run_ranks("holdfast.benchmarks.checkpoint.rank:load", 4, options)[0]
     for dim in (0, 1):
         line: Line = {}
         walls: dict[str, list[float]] = {}
         for side in ("dcp", "same_files", "ours"):
-            mine = [row for row in rows if (row["dim"], row["side"]) == (dim, side)]
-            walls[side] = [row["wall"] for row in mine]
-            line[side] = {what: spread([row[what] for row in mine], 4) for what in ("wall", "cpu", "amplification")}
+            mine = [turn for turn in rows if (turn["dim"], turn["side"]) == (dim, side)]
+            walls[side] = [turn["wall"] for turn in mine]
+            line[side] = {what: spread([turn[what] for turn in mine], 4) for what in ("wall", "cpu", "amplification")}
         # Along dim 0 both read the files that DCP wrote. Along dim 1 Holdfast reads and verifies its own tiled files.
         mine_is = "same_files" if dim == 0 else "ours"
-        line["ratio"] = over(walls[mine_is], walls["dcp"])
-        line["ratio_verified"] = over(walls["ours"], walls["dcp"])
+        line["ratio"] = ratio(walls["dcp"], walls[mine_is])
+        line["ratio_verified"] = ratio(walls["dcp"], walls["ours"])
         share = statistics.median(walls[mine_is]) / statistics.median(walls["dcp"])
         amplification = line[mine_is]["amplification"]["median"]
         line["goals"] = {
@@ -240,21 +224,10 @@ def reshard(setting: Setting) -> Iterator[Line]:
         yield {"claim": f"resharded load from 2 to 4 ranks along dim {dim}, against dcp.load", **line}
 
 
-def alone(setting: Setting, do: str) -> dict[str, list[float]]:
-    """Run single_process.py, and return the seconds of each system."""
-    report = setting.work / "report.json"
-    options = {"do": do, "work": str(setting.work), "rounds": setting.rounds, "report": str(report)}
-    script = script_path("benchmarks.checkpoint.single_process")
-    environment = fixtures.environment(Path(sys.executable))
-    run([sys.executable, script, json.dumps(options)], log=setting.work / "alone.log", env=environment)
-    found: dict[str, list[float]] = json.loads(report.read_text())
-    return found
-
-
 def save(setting: Setting) -> Iterator[Line]:
-    spent = alone(setting, "save")
+    spent = single_process.measure("save", setting.work, setting.rounds)
     line: Line = {side: spread(seconds, 4) for side, seconds in spent.items()}
-    ratios = {f"over_{peer}": over(spent["ours"], spent[peer]) for peer in ("safetensors", "torch", "dcp", "bare")}
+    ratios = {f"over_{peer}": ratio(spent[peer], spent["ours"]) for peer in ("safetensors", "torch", "dcp", "bare")}
     goals = {
         "safetensors": goal(ratios["over_safetensors"]["ratio"], 1.0, at_least=True),
         "dcp": goal(ratios["over_dcp"]["ratio"], 2.0, at_least=True),
@@ -263,11 +236,11 @@ def save(setting: Setting) -> Iterator[Line]:
 
 
 def load(setting: Setting) -> Iterator[Line]:
-    spent = alone(setting, "load")
+    spent = single_process.measure("load", setting.work, setting.rounds)
     line: Line = {side: spread(seconds, 4) for side, seconds in spent.items()}
-    ratios = {f"over_{peer}": over(spent["ours"], spent[peer]) for peer in ("torch", "safetensors", "dcp", "bare")}
-    ratios["two_jobs_over_torch"] = over(spent["ours_2_jobs"], spent["torch"])
-    ratios["in_place_over_torch"] = over(spent["ours_in_place"], spent["torch_in_place"])
+    ratios = {f"over_{peer}": ratio(spent[peer], spent["ours"]) for peer in ("torch", "safetensors", "dcp", "bare")}
+    ratios["two_jobs_over_torch"] = ratio(spent["torch"], spent["ours_2_jobs"])
+    ratios["in_place_over_torch"] = ratio(spent["torch_in_place"], spent["ours_in_place"])
     goals = {
         "torch, 2 threads": goal(ratios["two_jobs_over_torch"]["ratio"], 1.5, at_least=True),
         "torch, into a model": goal(ratios["in_place_over_torch"]["ratio"], 1.5, at_least=True),
@@ -276,13 +249,13 @@ def load(setting: Setting) -> Iterator[Line]:
 
 
 def verify(setting: Setting) -> Iterator[Line]:
-    spent = alone(setting, "verify")
+    spent = single_process.measure("verify", setting.work, setting.rounds)
     line: Line = {side: spread(seconds, 4) for side, seconds in spent.items()}
     goals = {}
     for jobs in (1, 2):
         raw = [side for side in spent if side.startswith(f"bare_{jobs}_")]
         best = min(raw, key=lambda side: statistics.median(spent[side]))
-        speed = over(spent[f"ours_{jobs}"], spent[best])
+        speed = ratio(spent[best], spent[f"ours_{jobs}"])
         line[f"share_of_bare_{jobs}"] = {"of": best, **speed}
         goals[f"{jobs} thread{'s' * (jobs > 1)}"] = goal(speed["ratio"], 0.8, at_least=True)
     yield {"claim": "verify --full of 0.5 GB, against bare reads, warm", "seconds": line, "goals": goals}
@@ -317,32 +290,21 @@ def python_with_deepspeed(given: str) -> Path | None:
     return next((Path(place) for place in places if has(place, "deepspeed")), None)
 
 
-def rows(line: Line) -> Iterator[str]:
-    """Format the goals of a result line as table rows."""
-    if "skipped" in line:
-        yield f"| {line['claim']} | | | | skipped: {line['skipped']} |"
-    for what, found in line.get("goals", {}).items():
-        verdict = "met" if found["met"] else "not met"
-        yield f"| {line['claim']} | {what} | {found['value']:g} | {found['goal']} | {verdict} |"
-
-
-def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--only", nargs="+", choices=sorted(CLAIMS), default=list(CLAIMS), metavar="CLAIM")
-    parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument(
+@row(
+    option("--only", nargs="+", choices=sorted(CLAIMS), default=list(CLAIMS), metavar="CLAIM"),
+    option("--rounds", type=int, default=5),
+    option(
         "--scale",
         type=int,
         choices=(1, 4),
         default=1,
         help="model size for convert and export: 84 M or 336 M parameters",
-    )
-    parser.add_argument("--work", type=Path, help="keep the fixtures in this folder instead of a temporary one")
-    parser.add_argument("--deepspeed-python", default="", metavar="PYTHON", help="an interpreter that has DeepSpeed")
-    parser.add_argument("--out", type=Path, help="also write the JSON lines to this file")
-    add_output_options(parser)
-    arguments = parser.parse_args()
-    report = BenchmarkReport.from_options(arguments, "Checkpoints")
+    ),
+    option("--work", type=Path, help="keep the fixtures in this folder instead of a temporary one"),
+    option("--deepspeed-python", default="", metavar="PYTHON", help="an interpreter that has DeepSpeed"),
+    option("--out", type=Path, help="also write the JSON lines to this file"),
+)
+def main(arguments: argparse.Namespace) -> Iterator[Line]:
     lines: list[Line] = []
     with contextlib.ExitStack() as stack:
         work = arguments.work or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="holdfast-checkpoints-")))
@@ -353,17 +315,9 @@ def main() -> int:
             try:
                 for line in CLAIMS[name](setting):
                     lines.append({"benchmark": "checkpoints", "rounds": setting.rounds, "scale": setting.scale, **line})
-                    report.line(lines[-1])
+                    yield lines[-1]
             except NotInstalled as reason:
                 lines.append({"benchmark": "checkpoints", "claim": name, "skipped": str(reason)})
-                report.line(lines[-1])
-    report.close()
-    print("\n| claim | figure | value | goal | |\n|---|---|---|---|---|")
-    print("\n".join(row for line in lines for row in rows(line)))
+                yield lines[-1]
     if arguments.out:
         arguments.out.write_text("".join(json.dumps(line) + "\n" for line in lines))
-    return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())

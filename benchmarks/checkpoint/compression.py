@@ -9,21 +9,24 @@ from __future__ import annotations
 
 import argparse
 import shutil
-import sys
 import tempfile
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import torch
 
 from holdfast.benchmarks.harness.environments import require
-from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options, format_spread, markdown, spread
+from holdfast.benchmarks.harness.rows import Line, option, row
+from holdfast.benchmarks.harness.timing import alternating_turns
+from holdfast.benchmarks.testing.report import spread
 from holdfast.ckpt.dtypes import FROM_TORCH
 from holdfast.ckpt.universal.read import Reader
 from holdfast.ckpt.universal.write.save import Part, save_universal
 from holdfast.ckpt.universal.write.staging import WriteOptions
 from holdfast.examples.text import load_tokens
+from holdfast.launcher.cli.values import at_least
 
 STATES = ("weight", "exp_avg", "exp_avg_sq")
 TEXT_BYTES_PER_TOKEN = 16
@@ -83,10 +86,8 @@ def save_and_read(folder: Path, parts: list[Part], options: WriteOptions) -> dic
 
 def measure(folder: Path, parts: list[Part], rounds: int, jobs: int) -> dict[str, Any]:
     """Return the sizes and times of zstd as fractions of the uncompressed side's, and the rates of both."""
-    sides: dict[str, list[dict[str, float]]] = {"raw": [], "zstd": []}
-    for turn in range(rounds):
-        for side in sorted(sides, reverse=bool(turn % 2)):
-            sides[side].append(save_and_read(folder, parts, WriteOptions(archive=side == "zstd", jobs=jobs)))
+    options = {side: WriteOptions(archive=side == "zstd", jobs=jobs) for side in ("raw", "zstd")}
+    sides = alternating_turns(options, rounds, lambda side: save_and_read(folder, parts, options[side]))
     pairs, raw, packed = list(zip(*sides.values(), strict=True)), sides["raw"][0], sides["zstd"][0]
     return {
         "raw_mb": round(raw["files"] / 1e6),
@@ -100,32 +101,19 @@ def measure(folder: Path, parts: list[Part], rounds: int, jobs: int) -> dict[str
     }
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    count = {"type": int, "choices": range(1, 1025), "metavar": "N"}
-    parser.add_argument("--model", default="distilbert/distilgpt2", help="a causal language model (%(default)s)")
-    parser.add_argument("--data", help="text files, as a path or glob (the source of Python's standard library)")
-    parser.add_argument("--steps", default=8, help="training steps (8)", **count)
-    parser.add_argument("--tokens", default=256, help="tokens in each step (256)", **count)
-    parser.add_argument("--rounds", default=3, help="turns of each side (3)", **count)
-    parser.add_argument("--jobs", default=2, help="threads that write and read (2)", **count)
-    parser.add_argument("--work", type=Path, metavar="FOLDER", help="write below this folder, to measure its disk")
-    add_output_options(parser)
-    arguments = parser.parse_args()
+@row(
+    option("--model", default="distilbert/distilgpt2", help="a causal language model (%(default)s)"),
+    option("--data", help="text files, as a path or glob (the source of Python's standard library)"),
+    option("--steps", default=8, help="training steps (8)", type=at_least(1)),
+    option("--tokens", default=256, help="tokens in each step (256)", type=at_least(1)),
+    option("--rounds", default=3, help="turns of each side (3)", type=at_least(1)),
+    option("--jobs", default=2, help="threads that write and read (2)", type=at_least(1)),
+    option("--work", type=Path, metavar="FOLDER", help="write below this folder, to measure its disk"),
+)
+def main(arguments: argparse.Namespace) -> Iterator[Line]:
     require("transformers", "this benchmark")
-    report, rows = BenchmarkReport.from_options(arguments, "Checkpoints with zstd, against uncompressed"), []
     with tempfile.TemporaryDirectory(prefix="holdfast-compression-", dir=arguments.work) as work:
         state = train(arguments.model, arguments.steps, arguments.tokens, arguments.data)
         for dtype in ("float32", "bfloat16"):
             found = measure(Path(work, "checkpoint"), parts_of(state, dtype), arguments.rounds, arguments.jobs)
-            report.line({"benchmark": "compression", "model": arguments.model, "dtype": dtype, **found})
-            rows.append([dtype, *found["size"].values(), *map(format_spread, found["time"].values())])
-    columns = ["zstd / raw", *(f"{state} size" for state in STATES), "total size", "write time", "read time"]
-    report.table(columns, rows)
-    report.close()
-    print(markdown(columns, rows), file=sys.stderr)
-    return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+            yield {"model": arguments.model, "dtype": dtype, **found}

@@ -1,6 +1,6 @@
 """One rank of a DeepSpeed job that takes two steps and saves the checkpoint to be converted.
 
-    RANK=0 WORLD_SIZE=2 LOCAL_RANK=0 python deepspeed_rank.py '{"stage": 2, "scale": 1, "save": FOLDER, ...}'
+    torchrun --nproc-per-node 2 deepspeed_rank.py '{"stage": 2, "scale": 1, "save": FOLDER}'
 
 Each step trains on one short sequence, because only the files matter.
 """
@@ -56,14 +56,7 @@ def main() -> None:
     options = json.loads(sys.argv[1])
     rank, world = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
     deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # use gloo; compiling this op takes minutes
-    deepspeed.init_distributed(
-        dist_backend="gloo",
-        auto_mpi_discovery=False,
-        init_method=f"file://{options['rendezvous']}",
-        rank=rank,
-        world_size=world,
-        verbose=False,
-    )
+    deepspeed.init_distributed(dist_backend="gloo", auto_mpi_discovery=False, verbose=False)
     torch.manual_seed(7)
     model = Model(options["scale"])
     assert {name: tuple(p.shape) for name, p in model.named_parameters()} == shapes(options["scale"])

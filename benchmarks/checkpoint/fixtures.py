@@ -12,24 +12,23 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-import sys
-from collections.abc import Callable, Mapping
+import tempfile
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 
 from holdfast.benchmarks.checkpoint.state import shapes
+from holdfast.benchmarks.harness.logged import LoggedJob
+from holdfast.benchmarks.testing.ranks import run_ranks
 from holdfast.ckpt.formats import open_any, write_as
 from holdfast.ckpt.universal.model import ParamGroup, TensorState
-from holdfast.ckpt.universal.open import open_checkpoint
 from holdfast.ckpt.universal.read import Reader
 from holdfast.ckpt.universal.write.save import Part, save_universal
 from holdfast.ckpt.universal.write.writer import Details, WriteOptions, Writer
 
 HERE = Path(__file__).resolve().parent
 STATES = ("fp32", "exp_avg", "exp_avg_sq")
-RANKS_S = 900
 
 
 def environment(python: Path) -> dict[str, str]:
@@ -38,29 +37,6 @@ def environment(python: Path) -> dict[str, str]:
     more = {"PATH": path, "OMP_NUM_THREADS": "1", "DS_ACCELERATOR": "cpu", "PYTHONSAFEPATH": "1"}
     # An installed package has cached bytecode. A checkout needs it too, or compile time would be measured.
     return {**{name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}, **more}
-
-
-def run_ranks(python: Path, script: str, world: int, options: Mapping[str, Any], work: Path) -> None:
-    """Run one process per rank. Exits with the end of rank 0's output if a rank fails."""
-    rendezvous = work / "rendezvous"
-    rendezvous.unlink(missing_ok=True)
-    text = json.dumps({**options, "rendezvous": str(rendezvous)})
-    logs = [work / f"rank-{rank}.log" for rank in range(world)]
-    ranks = []
-    for rank, log in enumerate(logs):
-        env = {**environment(python), "RANK": str(rank), "LOCAL_RANK": str(rank), "WORLD_SIZE": str(world)}
-        with open(log, "wb") as out:
-            command = [str(python), str(HERE / script), text]
-            ranks.append(subprocess.Popen(command, env=env, cwd=work, stdout=out, stderr=out, stdin=subprocess.DEVNULL))
-    try:
-        codes = [rank.wait(RANKS_S) for rank in ranks]
-    finally:
-        for child in ranks:
-            child.kill()
-            child.wait()
-    if any(codes):
-        tail = "\n".join(logs[0].read_text(errors="replace").splitlines()[-25:])
-        raise SystemExit(f"{script} {text} ended with {codes}\n{tail}")
 
 
 def once(folder: Path, make: Callable[[Path], None]) -> Path:
@@ -77,7 +53,11 @@ def deepspeed(work: Path, python: Path, stage: int, scale: int) -> Path:
     """Return a checkpoint written by two DeepSpeed ranks."""
 
     def make(at: Path) -> None:
-        run_ranks(python, "deepspeed_rank.py", 2, {"stage": stage, "scale": scale, "save": str(at)}, work)
+        launcher = [python, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", 2]
+        options = json.dumps({"stage": stage, "scale": scale, "save": str(at)})
+        with LoggedJob() as job:
+            job.start([*launcher, HERE / "deepspeed_rank.py", options], environment(python))
+            job.finish()
 
     return once(work / f"zero{stage}-scale{scale}", make)
 
@@ -113,23 +93,19 @@ def emitted(work: Path, scale: int) -> Path:
     """Return a two-rank ZeRO-2 checkpoint written by Holdfast."""
 
     def make(at: Path) -> None:
-        ours = once(work / f"ours-scale{scale}", lambda home: save_parts(home, scale))
-        with Reader(open_checkpoint(ours), verify=False) as reader:
-            write_as("deepspeed:zero2,dp=2", reader, at)
-        subprocess.run(["rm", "-rf", str(ours)], check=True)
+        with tempfile.TemporaryDirectory(dir=work) as folder:
+            source = save_universal(Path(folder, "ours"), values(scale), details(scale), WriteOptions(fsync=False))
+            with Reader(source, verify=False) as reader:
+                write_as("deepspeed:zero2,dp=2", reader, at)
 
     return once(work / f"emitted-scale{scale}", make)
-
-
-def save_parts(home: Path, scale: int) -> None:
-    save_universal(home, values(scale), details(scale), WriteOptions(fsync=False))
 
 
 def dcp(work: Path) -> tuple[Path, Path]:
     """Return the float32 parameters as saved by two DCP ranks along dim 0, and a tiled copy in Holdfast's format."""
 
     def make(at: Path) -> None:
-        run_ranks(Path(sys.executable), "rank.py", 2, {"do": "save", "folder": str(at)}, work)
+        run_ranks("holdfast.benchmarks.checkpoint.rank:save", 2, {"folder": str(at)})
 
     saved = once(work / "dcp", make)
 

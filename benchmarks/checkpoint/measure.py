@@ -12,17 +12,19 @@ import shutil
 import subprocess
 import threading
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import psutil
+
+from holdfast.benchmarks.harness.lockstep import proc_bytes
 from holdfast.benchmarks.testing.report import spread
 
 SAMPLE_S = 0.05
 PSS_EVERY = 4
 """Reading PSS makes the kernel walk all pages, so only every fourth sample includes it."""
-PAGE = os.sysconf("SC_PAGE_SIZE")
 
 
 @dataclass(frozen=True)
@@ -38,6 +40,8 @@ class Spent:
     rss: int
     sum_rss: int
     sum_pss: int
+    sync_s: float = 0.0
+    """The time to fsync the output afterwards."""
 
 
 def run(command: Sequence[str], *, log: Path, env: Mapping[str, str] | None = None, cwd: Path | None = None) -> Spent:
@@ -62,45 +66,23 @@ class _Sampler(threading.Thread):
     def __init__(self, pid: int) -> None:
         super().__init__(name="sampler", daemon=True)
         self.rss = self.pss = self.peak = 0
-        self._pid = pid
+        self._process = psutil.Process(pid)
         self._over = threading.Event()
 
     def run(self) -> None:
         count = 0
         while not self._over.wait(SAMPLE_S):
-            pids = list(_tree(self._pid))
-            self.rss = max(self.rss, sum(_rss(pid) for pid in pids))
-            self.peak = max(self.peak, *(_status(f"/proc/{pid}/status", "VmHWM:") for pid in pids))
-            if count % PSS_EVERY == 0:
-                self.pss = max(self.pss, sum(_status(f"/proc/{pid}/smaps_rollup", "Pss:") for pid in pids))
+            with contextlib.suppress(psutil.NoSuchProcess):
+                tree = [self._process, *self._process.children(recursive=True)]
+                self.rss = max(self.rss, proc_bytes(tree, "status", "VmRSS"))
+                self.peak = max(self.peak, *(proc_bytes([process], "status", "VmHWM") for process in tree))
+                if count % PSS_EVERY == 0:
+                    self.pss = max(self.pss, proc_bytes(tree, "smaps_rollup", "Pss"))
             count += 1
 
     def end(self) -> None:
         self._over.set()
         self.join()
-
-
-def _tree(pid: int) -> Iterable[int]:
-    yield pid
-    with contextlib.suppress(OSError):
-        for task in os.listdir(f"/proc/{pid}/task"):
-            for child in Path(f"/proc/{pid}/task/{task}/children").read_text().split():
-                yield from _tree(int(child))
-
-
-def _rss(pid: int) -> int:
-    with contextlib.suppress(OSError):
-        return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * PAGE
-    return 0
-
-
-def _status(path: str, key: str) -> int:
-    """Return an entry of a /proc file in bytes, or 0 if the process has exited."""
-    with contextlib.suppress(OSError):
-        for line in Path(path).read_text().splitlines():
-            if line.startswith(key):
-                return int(line.split()[1]) * 1024
-    return 0
 
 
 def warm(path: Path) -> int:
@@ -125,7 +107,7 @@ def settle(*gone: Path) -> None:
 def durable(path: Path) -> float:
     """Measure the seconds needed to fsync a baseline's output, which makes it as durable as Holdfast's."""
     started = time.perf_counter()
-    for file in [path, *path.rglob("*")]:
+    for file in [path, *path.rglob("*"), path.parent]:
         fd = os.open(file, os.O_RDONLY)
         os.fsync(fd)
         os.close(fd)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import argparse
 import sys
 import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -17,8 +18,8 @@ import torch
 import torch.distributed as dist
 from torch.distributed.tensor import DTensor, Shard
 
-from holdfast.benchmarks.harness.environments import require
-from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options, format_spread, markdown, spread
+from holdfast.benchmarks.harness.rows import Line, option, row
+from holdfast.benchmarks.testing.report import spread
 
 from .measure import Spent, run, settle, warm
 
@@ -85,28 +86,12 @@ def measure(work: Path, size_gb: float, rounds: int) -> dict[str, Any]:
     }
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--sizes", type=float, nargs="+", default=[0.3, 3.0], metavar="GB", help="of the model (0.3 3)")
-    parser.add_argument("--rounds", type=int, choices=range(1, 101), metavar="N", default=3, help="turns of a side (3)")
-    parser.add_argument("--work", type=Path, metavar="FOLDER", help="write below this folder, to measure its disk")
-    add_output_options(parser)
-    arguments = parser.parse_args()
-    require("safetensors", "this benchmark")
-    report = BenchmarkReport.from_options(arguments, "Export of per-rank FSDP files, against torch")
-    rows = []
+@row(
+    option("--sizes", type=float, nargs="+", default=[0.3, 3.0], metavar="GB", help="of the model (0.3 3)"),
+    option("--rounds", type=int, choices=range(1, 101), metavar="N", default=3, help="turns of a side (3)"),
+    option("--work", type=Path, metavar="FOLDER", help="write below this folder, to measure its disk"),
+)
+def main(arguments: argparse.Namespace) -> Iterator[Line]:
     with tempfile.TemporaryDirectory(prefix="holdfast-per-rank-", dir=arguments.work) as work:
         for size_gb in arguments.sizes:
-            found = measure(Path(work), size_gb, arguments.rounds)
-            report.line({"benchmark": "per_rank", "size_gb": size_gb, "ranks": RANKS, **found})
-            times = (*found["seconds"].values(), found["speedup"], found["speedup_after_imports"])
-            rows.append([size_gb, *map(format_spread, times), *found["peak_mb"].values()])
-    columns = ["GB", "Holdfast s", "torch s", "speedup", "without torch's imports", "Holdfast MB", "torch MB"]
-    report.table(columns, rows)
-    report.close()
-    print(markdown(columns, rows), file=sys.stderr)
-    return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+            yield {"size_gb": size_gb, "ranks": RANKS, **measure(Path(work), size_gb, arguments.rounds)}

@@ -1,7 +1,5 @@
 """One rank of a job that saves with DCP, or loads a two-rank checkpoint on more ranks with DCP and with Holdfast.
 
-    RANK=0 WORLD_SIZE=4 python rank.py '{"do": "load", "folder": .., "ours": .., "rounds": 5, "report": ..}'
-
 The loaders take turns in the same processes, separated by barriers. A round's figure is that of the slowest rank, and
 includes opening the checkpoint. Bytes read come from rchar in /proc/self/io, which includes cached reads. The first
 round compares the loaded tensors bit for bit.
@@ -9,9 +7,6 @@ round compares the loaded tensors bit for bit.
 
 from __future__ import annotations
 
-import json
-import os
-import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -24,6 +19,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import DTensor, Shard
 
 from holdfast.benchmarks.checkpoint.state import shapes
+from holdfast.benchmarks.testing.ranks import Rank
 from holdfast.ckpt.tensors import load as load_part
 
 Tensors = dict[str, torch.Tensor]
@@ -48,12 +44,16 @@ def as_dtensors(parts: Tensors, mesh: Any, dim: int) -> dict[str, DTensor]:
     return {name: DTensor.from_local(part, mesh, [placed[name]], run_check=False) for name, part in parts.items()}
 
 
-def save(folder: str, rank: int, world: int) -> None:
+def save(process: Rank, folder: str) -> None:
+    process.torch_group()
+    rank = process.rank
+    world = process.world_size
     parts = empty(0, rank, world)
     generator = torch.Generator().manual_seed(rank)
     for part in parts.values():
         part.normal_(generator=generator)
     dcp.save({"model": as_dtensors(parts, init_device_mesh("cpu", (world,)), 0)}, checkpoint_id=folder)
+    dist.barrier()
 
 
 def theirs(options: dict[str, Any], dim: int, rank: int, world: int, mesh: Any) -> Tensors:
@@ -72,7 +72,10 @@ def bytes_asked() -> int:
     return int(Path("/proc/self/io").read_text().split("rchar:")[1].split()[0])
 
 
-def load(options: dict[str, Any], rank: int, world: int) -> None:
+def load(process: Rank, **options: Any) -> list[dict[str, Any]]:
+    process.torch_group()
+    rank = process.rank
+    world = process.world_size
     mesh = init_device_mesh("cpu", (world,))
     sides: dict[str, Callable[[int], Tensors]] = {
         "dcp": lambda dim: theirs(options, dim, rank, world, mesh),
@@ -99,22 +102,5 @@ def load(options: dict[str, Any], rank: int, world: int) -> None:
                     names = ("wall", "cpu", "amplification")
                     report.append({"dim": dim, "side": side, **dict(zip(names, figures.tolist(), strict=True))})
                 del found
-    if rank == 0:
-        Path(options["report"]).write_text(json.dumps(report))
-
-
-def main() -> None:
-    torch.set_num_threads(1)
-    options = json.loads(sys.argv[1])
-    rank, world = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
-    dist.init_process_group("gloo", init_method=f"file://{options['rendezvous']}", rank=rank, world_size=world)
-    if options["do"] == "save":
-        save(options["folder"], rank, world)
-    else:
-        load(options, rank, world)
     dist.barrier()
-    dist.destroy_process_group()
-
-
-if __name__ == "__main__":
-    main()
+    return report

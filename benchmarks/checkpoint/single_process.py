@@ -6,20 +6,17 @@
     verify   Holdfast's check of every chunk, and plain reads of the same files with as many threads
 
 Every save creates a new file on a disk without dirty pages, and every load reads from the page cache. Each measurement
-runs in a forked process. Loaded values are compared bit for bit once. The report file receives {"system": [seconds,
-...]}.
+runs in a forked process. Loaded values are compared bit for bit.
 """
 
 from __future__ import annotations
 
-import json
+import multiprocessing
 import os
-import shutil
-import sys
-import threading
 import time
-import traceback
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -27,15 +24,18 @@ import safetensors.torch
 import torch
 import torch.distributed.checkpoint as dcp
 
-from holdfast.benchmarks.checkpoint.measure import warm
+from holdfast.benchmarks.checkpoint.measure import durable, settle, warm
 from holdfast.benchmarks.checkpoint.state import shapes
+from holdfast.benchmarks.harness.timing import alternating_turns
 from holdfast.ckpt.tensors import load
 from holdfast.ckpt.universal.tools.verify import verify
 from holdfast.ckpt.universal.write.save import Part, save_universal
 from holdfast.ckpt.universal.write.writer import WriteOptions
 
 BLOCK = 4 << 20
-Sides = dict[str, Callable[[], Any]]
+Tensors = dict[str, torch.Tensor]
+Sides = dict[str, Callable[[], float]]
+"""Each function prepares one system's turn, runs it, checks the result and returns the seconds."""
 DTYPES = {torch.float32: "F32", torch.bfloat16: "BF16"}
 
 
@@ -51,29 +51,22 @@ def raw(value: torch.Tensor) -> memoryview:
 
 def apart(act: Callable[[], float]) -> float:
     """Call `act` in a forked process, so that imports are done and no system reuses memory freed by another."""
-    reading, writing = os.pipe()
-    child = os.fork()
-    if not child:
-        try:
-            os.write(writing, repr(act()).encode())
-            os._exit(0)
-        finally:
-            traceback.print_exc()
-            os._exit(1)
-    os.close(writing)
-    with open(reading, "rb") as pipe:
-        text = pipe.read()
-    _, status = os.waitpid(child, 0)
-    if status:
+    fork = multiprocessing.get_context("fork")
+    seconds = fork.SimpleQueue()
+    child = fork.Process(target=lambda: seconds.put(act()))
+    child.start()
+    child.join()
+    if child.exitcode:
         raise SystemExit("a measurement failed; see the traceback above")
-    return float(text)
+    return seconds.get()
 
 
-def fsync(path: Path) -> None:
-    for one in (path, path.parent):
-        fd = os.open(one, os.O_RDONLY)
-        os.fsync(fd)
-        os.close(fd)
+def timed(act: Callable[[], Any], is_correct: Callable[[Any], bool] = lambda _: True) -> float:
+    began_s = time.perf_counter()
+    result = act()
+    seconds = time.perf_counter() - began_s
+    assert is_correct(result)
+    return seconds
 
 
 # ---- saves --------------------------------------------------------------------------------------------------
@@ -86,12 +79,12 @@ def save_ours(tensors: dict[str, torch.Tensor], path: Path, *, direct: bool = Fa
 
 def save_safetensors(tensors: dict[str, torch.Tensor], path: Path) -> None:
     safetensors.torch.save_file(tensors, path)
-    fsync(path)
+    durable(path)
 
 
 def save_torch(tensors: dict[str, torch.Tensor], path: Path) -> None:
     torch.save(tensors, path)
-    fsync(path)
+    durable(path)
 
 
 def save_dcp(tensors: dict[str, torch.Tensor], path: Path) -> None:
@@ -120,28 +113,15 @@ SAVES: dict[str, Callable[[dict[str, torch.Tensor], Path], None]] = {
 def saves(work: Path) -> Sides:
     tensors = state()
 
-    def one(side: str) -> float:
+    def turn(side: str) -> float:
         path = work / f"saved-{side}"
-        shutil.rmtree(path, ignore_errors=True)
-        path.unlink(missing_ok=True)
-        os.sync()
+        settle(path)
+        return timed(partial(SAVES[side], tensors, path))
 
-        def timed() -> float:
-            started = time.perf_counter()
-            SAVES[side](tensors, path)
-            return time.perf_counter() - started
-
-        return apart(timed)
-
-    return {side: lambda side=side: one(side) for side in SAVES}
+    return {side: partial(turn, side) for side in SAVES}
 
 
 # ---- loads --------------------------------------------------------------------------------------------------
-
-
-def into_ours(path: Path, live: dict[str, torch.Tensor]) -> None:
-    """Load into an existing model, as a resuming job does."""
-    load(path, into=live)
 
 
 def into_torch(path: Path, live: dict[str, torch.Tensor]) -> None:
@@ -176,7 +156,6 @@ def loads(work: Path) -> Sides:
     for side, path in paths.items():
         if not path.exists():
             SAVES[side](tensors, path)
-    compared: set[str] = set()
     sides: dict[str, Callable[[], dict[str, torch.Tensor]]] = {
         "ours": lambda: load(paths["ours"], jobs=1),
         "ours_2_jobs": lambda: load(paths["ours"]),
@@ -185,38 +164,24 @@ def loads(work: Path) -> Sides:
         "dcp": lambda: load_dcp(paths["dcp"], tensors),
         "bare": lambda: load_bare(paths["bare"], tensors),
     }
-    into = {"ours_in_place": ("ours", into_ours), "torch_in_place": ("torch", into_torch)}
 
-    def in_place(side: str) -> float:
-        source, act = into[side]
+    def is_equal(loaded: Tensors) -> bool:
+        return all(torch.equal(tensors[name], loaded[name]) for name in tensors)
 
-        def timed() -> float:
-            live = {name: torch.full_like(tensor, 7) for name, tensor in tensors.items()}
-            started = time.perf_counter()
-            act(paths[source], live)
-            spent = time.perf_counter() - started
-            assert all(torch.equal(tensors[name], live[name]) for name in tensors), side
-            return spent
-
-        warm(paths[source])
-        return apart(timed)
-
-    def one(side: str) -> float:
-        def timed() -> float:
-            started = time.perf_counter()
-            found = sides[side]()
-            spent = time.perf_counter() - started
-            if side not in compared:
-                assert all(torch.equal(tensors[name], found[name]) for name in tensors), side
-            return spent
-
+    def turn(side: str) -> float:
         warm(paths[side.removesuffix("_2_jobs")])
-        spent = apart(timed)
-        compared.add(side)
-        return spent
+        return timed(sides[side], is_equal)
 
-    timed = {side: lambda side=side: one(side) for side in sides}
-    return timed | {side: lambda side=side: in_place(side) for side in into}
+    def in_place(side: str, act: Callable[[Path, Tensors], object]) -> float:
+        """Load into an existing model, as a resuming job does."""
+        warm(paths[side])
+        live = {name: torch.full_like(tensor, 7) for name, tensor in tensors.items()}
+        return timed(partial(act, paths[side], live), lambda _: is_equal(live))
+
+    return {side: partial(turn, side) for side in sides} | {
+        "ours_in_place": partial(in_place, "ours", lambda path, live: load(path, into=live)),
+        "torch_in_place": partial(in_place, "torch", into_torch),
+    }
 
 
 # ---- verification -------------------------------------------------------------------------------------------
@@ -232,11 +197,8 @@ def read_bare(path: Path, jobs: int, block: int) -> None:
                 for at in range(index * block, os.fstat(source.fileno()).st_size, jobs * block):
                     os.preadv(source.fileno(), [buffer], at)
 
-    threads = [threading.Thread(target=work, args=(index,)) for index in range(jobs)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
+    with ThreadPoolExecutor(jobs) as threads:
+        list(threads.map(work, range(jobs)))
 
 
 def verifications(work: Path) -> Sides:
@@ -244,40 +206,22 @@ def verifications(work: Path) -> Sides:
     if not path.exists():
         save_ours(state(), path)
 
-    def one(act: Callable[[], object]) -> float:
-        def timed() -> float:
-            started = time.perf_counter()
-            found = act()
-            spent = time.perf_counter() - started
-            assert not found, found
-            return spent
-
+    def turn(act: Callable[[], object]) -> float:
         warm(path)
-        return apart(timed)
+        return timed(act, lambda problems: not problems)
 
     sides: Sides = {}
     for jobs in (1, 2):
-        sides[f"ours_{jobs}"] = lambda jobs=jobs: one(lambda: verify(path, jobs=jobs))
+        sides[f"ours_{jobs}"] = partial(turn, partial(verify, path, jobs=jobs))
         for block in (1 << 18, 1 << 20, 1 << 22, 1 << 23):
-            sides[f"bare_{jobs}_{block >> 10}k"] = lambda j=jobs, b=block: one(lambda: read_bare(path, j, b))
+            sides[f"bare_{jobs}_{block >> 10}k"] = partial(turn, partial(read_bare, path, jobs, block))
     return sides
 
 
-def main() -> None:
+def measure(do: str, work: Path, rounds: int) -> dict[str, list[float]]:
+    """Return the seconds of each system in each round."""
     torch.set_num_threads(1)
-    options = json.loads(sys.argv[1])
-    work = Path(options["work"])
-    sides = {"save": saves, "load": loads, "verify": verifications}[options["do"]](work)
-    spent: dict[str, list[float]] = {side: [] for side in sides}
-    for turn in range(-1, options["rounds"]):
-        for side, act in sides.items():
-            seconds = act()
-            if turn >= 0:
-                spent[side].append(seconds)
-    for path in work.glob("saved-*"):
-        shutil.rmtree(path) if path.is_dir() else path.unlink()
-    Path(options["report"]).write_text(json.dumps(spent))
-
-
-if __name__ == "__main__":
-    main()
+    sides = {"save": saves, "load": loads, "verify": verifications}[do](work)
+    spent = alternating_turns(sides, 1 + rounds, lambda side: apart(sides[side]))
+    settle(*work.glob("saved-*"))
+    return {side: seconds[1:] for side, seconds in spent.items()}  # The first round only warms up.

@@ -8,16 +8,18 @@ private memory and page tables, without the mapped snapshots. Goals: at most 1.3
 from __future__ import annotations
 
 import argparse
-import contextlib
 import os
-import subprocess
-import sys
-import tempfile
 import time
+from collections.abc import Iterator
 from pathlib import Path
 
-from holdfast.benchmarks.harness.launch import await_line, job_command
-from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options, format_spread, spread
+import psutil
+
+from holdfast.benchmarks.harness.launch import job_command
+from holdfast.benchmarks.harness.lockstep import proc_bytes
+from holdfast.benchmarks.harness.logged import LoggedJob
+from holdfast.benchmarks.harness.rows import Line, option, row
+from holdfast.benchmarks.testing.report import spread
 
 BLOCK_BYTES = 16_000_000
 
@@ -34,71 +36,47 @@ def plain_write(folder: Path, gigabytes: float) -> float:
     return time.monotonic() - began
 
 
-def private_bytes(pid: int) -> int:
-    """Return a process's own memory, or 0 once it has exited."""
-    with contextlib.suppress(OSError):
-        rows = map(str.split, Path(f"/proc/{pid}/status").read_text().splitlines())
-        return sum(1024 * int(row[1]) for row in rows if row[0] in ("RssAnon:", "VmPTE:"))
-    return 0
-
-
-def stop_job(folder: Path, gigabytes: float) -> tuple[float, int]:
+def stop_job(job: LoggedJob, gigabytes: float) -> tuple[float, int]:
     """Return the seconds from the signal until "latest" names the checkpoint, and the saver's peak memory."""
     step_s = 1 + gigabytes
-    steps = folder / "steps.jsonl"
-    script = ["--gigabytes", gigabytes, "--step-seconds", step_s, "--step-log", steps]
+    script = ["--gigabytes", gigabytes, "--step-seconds", step_s, "--step-log", "steps-0.jsonl"]
     options = ["--checkpoint-dir", "saved", "--checkpoint-grace", "1h", "--events", "events.jsonl"]
     command = job_command("benchmarks.testing.large_state", *script, ranks=1, options=options)
-    with subprocess.Popen(command, cwd=folder, env=os.environ | {"HOLDFAST_REPORT": "0"}) as agent:
-        try:
-            saver = await_line(folder / "events.jsonl", lambda line: line["event"] == "saver_started", agent)["pid"]
-            await_line(steps, lambda line: line["step"] >= 3, agent)
-            time.sleep(0.7 * step_s)
-        finally:
-            agent.terminate()
-        began = time.monotonic()
-        peak_bytes = 0
-        while not (folder / "saved/latest").exists() and agent.poll() is None:
-            peak_bytes = max(peak_bytes, private_bytes(saver))
-            time.sleep(0.005)
-        seconds = time.monotonic() - began
-    if not (folder / "saved/latest").exists():
-        raise RuntimeError(f"the job exited with code {agent.returncode} and saved nothing")
-    return seconds, peak_bytes
+    agent = job.start(command, {"HOLDFAST_REPORT": "0"})
+    saver = [psutil.Process(job.wait(lambda: job.events("saver_started"))[0]["pid"])]
+    job.await_step(lambda step: step["step"] >= 3)
+    time.sleep(0.7 * step_s)
+    agent.terminate()
+    began_s = time.monotonic()
+    peak_bytes = 0
+    latest = job.folder / "saved/latest"
+    while not latest.exists() and agent.poll() is None:
+        peak_bytes = max(peak_bytes, proc_bytes(saver, "status", "RssAnon") + proc_bytes(saver, "status", "VmPTE"))
+        time.sleep(0.005)
+    job.wait(latest.exists)
+    return time.monotonic() - began_s, peak_bytes
 
 
-def main() -> int:
-    """Run the rounds and print the ratios."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--gigabytes", type=float, nargs="+", default=[0.4, 4.0])
-    parser.add_argument("--folder", help="write below this folder (default: the temporary folder)")
-    add_output_options(parser)
-    arguments = parser.parse_args()
-    report = BenchmarkReport.from_options(arguments, "SIGTERM to a complete checkpoint")
-    rows = []
+@row(
+    option("--rounds", type=int, default=3),
+    option("--gigabytes", type=float, nargs="+", default=[0.4, 4.0]),
+    option("--folder", help="write below this folder (default: the temporary folder)"),
+)
+def main(arguments: argparse.Namespace) -> Iterator[Line]:
     for gigabytes in arguments.gigabytes:
         stops: list[tuple[float, int]] = []
         plain: list[float] = []
         for turn in range(2 * arguments.rounds):
             os.sync()
-            with tempfile.TemporaryDirectory(dir=arguments.folder) as name:
+            with LoggedJob(arguments.folder) as job:
                 if turn % 4 in (0, 3):
-                    stops.append(stop_job(Path(name).absolute(), gigabytes))
+                    stops.append(stop_job(job, gigabytes))
                 else:
-                    plain.append(plain_write(Path(name), gigabytes))
+                    plain.append(plain_write(job.folder, gigabytes))
         figures = {
             "holdfast_s": spread(seconds for seconds, _ in stops),
             "plain_s": spread(plain),
             "ratio": spread(ours / theirs for (ours, _), theirs in zip(stops, plain, strict=True)),
             "saver_mb": spread((peak / 1e6 for _, peak in stops), 0),
         }
-        report.line({"benchmark": "stop", "gigabytes": gigabytes, "rounds": arguments.rounds, **figures})
-        rows.append([gigabytes, *map(format_spread, figures.values())])
-    report.table(["GB", "Holdfast s", "plain write s", "ratio", "saver MB"], rows)
-    report.close()
-    return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+        yield {"gigabytes": gigabytes, "rounds": arguments.rounds, **figures}

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import sys
 from dataclasses import replace
 from pathlib import Path
 
@@ -24,6 +23,7 @@ import torch
 from holdfast.benchmarks.convergence import campaign, costs, real, report
 from holdfast.benchmarks.convergence.settings import FINE_TUNING, TO_TARGET, VALIDATION_BYTES, Settings
 from holdfast.benchmarks.convergence.simulator import VALIDATE_EVERY
+from holdfast.launcher.cli.values import at_least
 from holdfast.proto.errors import ConfigError
 
 
@@ -33,10 +33,10 @@ def _parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("--out", type=Path, required=True, metavar="FOLDER", help="folder for the results")
     parser.add_argument("--resume", action="store_true", help="skip the runs that the folder already contains")
-    parser.add_argument("--seeds", type=int, default=3, help="number of seeds (3)")
+    parser.add_argument("--seeds", type=at_least(1), default=3, help="number of seeds (3)")
     parser.add_argument(
         "--iterations",
-        type=int,
+        type=at_least(1),
         help=f"iterations per run ({Settings().iterations}, or {FINE_TUNING.iterations} with --pretrained)",
     )
     parser.add_argument(
@@ -47,12 +47,8 @@ def _parser() -> argparse.ArgumentParser:
         "--costs", action="store_true", help="with --to-target, only time steps and recoveries (needs an idle machine)"
     )
     parser.add_argument("--real", action="store_true", help="run only the multi-process jobs")
-    parser.add_argument(
-        "--case",
-        action="append",
-        default=[],
-        help=f"with --real, run only this case: {', '.join(c.name for c in real.CASES)}",
-    )
+    cases = [case.name for case in real.CASES]
+    parser.add_argument("--case", action="append", choices=cases, default=[], help="with --real, run only this case")
     parser.add_argument("--seed", type=int, default=1, help="seed for --real (1)")
     parser.add_argument("--report", action="store_true", help="only write the tables and plots")
     return parser
@@ -76,13 +72,6 @@ def _settings(parser: argparse.ArgumentParser, arguments: argparse.Namespace) ->
         parser.error(f"--to-target needs at least {VALIDATE_EVERY} --iterations")
     if arguments.real and arguments.pretrained:
         parser.error("--real trains only from scratch: remove --pretrained")
-    if arguments.seeds < 1 or settings.iterations < 1:
-        parser.error("--seeds and --iterations must be at least 1")
-    unknown = set(arguments.case) - {case.name for case in real.CASES}
-    if unknown:
-        parser.error(
-            f"--case {sorted(unknown)[0]!r} is unknown; choose from {', '.join(case.name for case in real.CASES)}"
-        )
     return settings
 
 
@@ -107,7 +96,3 @@ def main(argv: list[str] | None = None) -> int:
         costs.main(out / "costs.jsonl", settings)
     print(json.dumps(report.write(out, settings)))
     return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -24,6 +24,7 @@ from holdfast.benchmarks.convergence.methods import ABLATIONS, METHODS, Method
 from holdfast.benchmarks.convergence.settings import STAGES, Settings, corpus_digest
 from holdfast.benchmarks.convergence.simulator import LANDING, STEADY_WINDOWS, Checkpoint, Curve, Run, Simulator
 from holdfast.benchmarks.convergence.trace import RATES, Failure, Trace, draw
+from holdfast.benchmarks.testing.report import lines as read_lines
 
 HIGHEST: Final = "16 %"
 KEEP_EVERY: Final = 50
@@ -104,10 +105,7 @@ def fingerprint(settings: Settings) -> str:
 
 def read(path: Path, settings: Settings | None = None) -> list[dict[str, Any]]:
     """Read the file's complete lines. With `settings`, return only the lines produced with them."""
-    if not path.exists():
-        return []
-    found = [json.loads(line) for line in path.read_text().splitlines(keepends=True) if line.endswith("\n")]
-    return [line for line in found if settings is None or line["fingerprint"] == fingerprint(settings)]
+    return [line for line in read_lines(path) if settings is None or line["fingerprint"] == fingerprint(settings)]
 
 
 class Campaign:

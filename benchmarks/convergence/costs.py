@@ -7,15 +7,17 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 from dataclasses import asdict
 from pathlib import Path
+from statistics import fmean
 from typing import Any, Final
 
 from holdfast.benchmarks.convergence.campaign import fingerprint
 from holdfast.benchmarks.convergence.settings import STAGES, Settings
 from holdfast.benchmarks.harness.launch import job_command
 from holdfast.benchmarks.harness.lockstep import Job
+from holdfast.benchmarks.harness.timing import alternating_turns
 from holdfast.benchmarks.testing.report import spread
 
 CHECKPOINT_EVERY: Final = 100
@@ -38,19 +40,16 @@ def measure(settings: Settings) -> list[dict[str, Any]]:
     steps = CHECKPOINT_EVERY // TURNS
     sizes = asdict(settings) | {"text": str(Path(settings.text).resolve()), "iterations": 2 * CHECKPOINT_EVERY}
     script = ("benchmarks.convergence.job", "--settings", json.dumps(sizes), "--rebuild", "best", "--turns")
-    turns: dict[str, list[float]] = {side: [] for side in SIDES}
     recoveries: dict[str, list[float]] = {side: [] for side in SIDES}
     with ExitStack() as stack:
         jobs = {
-            side: stack.enter_context(closing(Job(job_command(*script, ranks=STAGES, options=options), STAGES)))
+            side: stack.enter_context(Job(job_command(*script, ranks=STAGES, options=options), STAGES))
             for side, options in SIDES.items()
         }
         for job in jobs.values():
             job.advance(WARM_UP)
-        for turn in range(TURNS):
-            for side in reversed(jobs) if turn % 2 else jobs:
-                turns[side].append(sum(jobs[side].advance(steps)))
-        step_s = {side: sum(seconds) / CHECKPOINT_EVERY for side, seconds in turns.items()}
+        turns = alternating_turns(jobs, TURNS, lambda side: fmean(jobs[side].advance(steps)))
+        step_s = {side: fmean(seconds) for side, seconds in turns.items()}
         for _ in range(KILLS):
             for side, job in jobs.items():
                 recoveries[side].append(_recover(job, step_s[side], rolls_back=side == "checkpoints"))

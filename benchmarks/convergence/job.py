@@ -1,6 +1,6 @@
 """The training script of the real six-rank job that the simulator is compared with.
 
-    holdfast run --nproc-per-node 6 job.py --settings JSON --seed N --losses FILE [--rebuild best] [--turns]
+    holdfast run --nproc-per-node 6 job.py --settings JSON --seed N [--rebuild best] [--turns]
 
 Rank 0 appends one JSON line per step. A redone step appears again, and its last line is the valid one. With
 --turns, a benchmark releases the steps (harness/lockstep.py).
@@ -10,13 +10,12 @@ from __future__ import annotations
 
 import argparse
 import json
-import time
-from pathlib import Path
 
 import torch
 
 from holdfast.benchmarks.convergence.settings import SPLIT, STAGES, Settings, trainer_arguments
 from holdfast.benchmarks.harness.lockstep import Gate
+from holdfast.benchmarks.harness.logged import log_step
 from holdfast.runtime import NeighbourOptions, Trainer
 
 
@@ -25,7 +24,6 @@ def main() -> None:
     parser = argparse.ArgumentParser(description="Train the six stages of the convergence benchmark.")
     parser.add_argument("--settings", type=json.loads, default={})
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--losses", type=Path)
     parser.add_argument("--turns", action="store_true")
     parser.add_argument("--rebuild", choices=("best", "average"), default="average")
     arguments = parser.parse_args()
@@ -40,10 +38,8 @@ def main() -> None:
             if not gate.wait(step.number - 1, None):
                 break
         result = step.run()
-        if trainer.rank == 0 and arguments.losses:
-            line = {"step": result.step, "loss": result.loss, "s": result.seconds, "ns": time.monotonic_ns()}
-            with arguments.losses.open("a") as log:
-                log.write(json.dumps(line) + "\n")
+        if trainer.rank == 0 and not arguments.turns:
+            log_step(0, result.step, loss=result.loss, s=result.seconds)
 
 
 if __name__ == "__main__":

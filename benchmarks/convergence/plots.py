@@ -1,4 +1,4 @@
-"""PNG plots of a campaign: the time to a target loss, or else curves, final losses and impulse responses.
+"""PNG plots of a campaign: the time to a target loss, or else curves and impulse responses.
 
 The plots are skipped if matplotlib is missing. They use Okabe and Ito's colour-blind-safe palette, and dash patterns so
 that colour is never the only distinction.
@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from holdfast.benchmarks.convergence import to_target
 from holdfast.benchmarks.convergence.campaign import HIGHEST, IMPULSE_AFTER, IMPULSE_AT
-from holdfast.benchmarks.convergence.methods import MAIN, METHODS
+from holdfast.benchmarks.convergence.methods import METHODS
 from holdfast.benchmarks.convergence.results import Results
 from holdfast.benchmarks.convergence.settings import STAGES
 from holdfast.benchmarks.convergence.trace import RATES
@@ -66,7 +66,7 @@ def draw(results: Results, folder: Path) -> list[str]:
         }
     )
     made = []
-    wanted = {"curves": curves, "final": finals, "impulse": impulses}
+    wanted = {"curves": curves, "impulse": impulses}
     for name, make in ({"time": time_to_target} if results.settings.limit else wanted).items():
         figure = make(pyplot, results)
         if figure is not None:
@@ -139,34 +139,6 @@ def _bar(axis: Any, height: float, values: Sequence[float], color: str) -> None:
     else:
         note = "a seed did not reach the target" if values else "not measured"
         axis.text(1.02, height, note, color="#666666", fontsize=7, va="center")
-
-
-def finals(pyplot: Any, results: Results) -> Any:
-    """Plot the final validation loss above that of the uninterrupted run, with one mark per seed."""
-    names = [name for name in MAIN[1:] if any(results.lines("all", HIGHEST, METHODS[name]))]
-    if not names:
-        return None
-    figure, axis = pyplot.subplots(figsize=(7.5, 0.36 * len(names) + 1.4))
-    for row, name in enumerate(reversed(names)):
-        for number, seed in enumerate(results.seeds):
-            line = results.line("all", HIGHEST, METHODS[name], seed)
-            if line is not None:
-                above = line["final"] - results.unbroken(seed)["final"]
-                axis.plot(above, row, MARKERS[number], color=STYLE[name][0], markersize=7, markerfacecolor="none",
-                          markeredgewidth=1.6)  # fmt: skip
-    for number, seed in enumerate(results.seeds):
-        axis.plot([], [], MARKERS[number], color="#444444", markerfacecolor="none", label=f"seed {seed}")
-    axis.axvline(0.0, color="black", linewidth=1)
-    axis.axvline(0.03, color="#0072B2", linewidth=1, linestyle=":", label="goal of stale k=50: 0.03")
-    axis.set_yticks(range(len(names)), [METHODS[name].title for name in reversed(names)])
-    axis.set_xscale("symlog", linthresh=0.1, linscale=1.5)
-    ticks = [0.0, 0.03, 0.05, 0.1, 0.2, 0.5, 1.0]
-    axis.set_xticks(ticks, [f"{tick:g}" for tick in ticks])
-    axis.minorticks_off()
-    axis.set_xlabel(f"final validation loss above no failure (nats; linear to 0.1, then logarithmic), {HIGHEST}")
-    axis.margins(x=0.06)
-    figure.legend(loc="outside upper center", ncols=len(results.seeds) + 1, fontsize=8)
-    return figure
 
 
 def impulses(pyplot: Any, results: Results) -> Any:

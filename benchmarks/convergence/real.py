@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import json
 import statistics
-import subprocess
-import tempfile
 import time
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
@@ -21,12 +19,12 @@ from holdfast.benchmarks.convergence.settings import STAGES, Settings
 from holdfast.benchmarks.convergence.simulator import Run
 from holdfast.benchmarks.convergence.trace import Trace, draw, scripted_faults
 from holdfast.benchmarks.harness.launch import job_command
+from holdfast.benchmarks.harness.logged import LoggedJob
 
 ITERATIONS: Final = 120
 CLEAN: Final = 20
 RATE: Final = 0.015
 """Far above the paper's rates, to get many failures in a short run."""
-DEADLINE_S: Final = 300.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,32 +59,29 @@ def trace_of(case: Case, seed: int) -> Trace:
     return draw(seed, RATE, STAGES, ITERATIONS, interior=case.interior, clean=CLEAN)
 
 
-def run_job(case: Case, settings: Settings, seed: int, trace: Trace, folder: Path) -> dict[str, Any]:
+def run_job(case: Case, settings: Settings, seed: int, trace: Trace) -> dict[str, Any]:
     """Run the six-rank job. Raises RuntimeError if it fails."""
     sizes = {name: value for name, value in asdict(settings).items() if value != getattr(Settings(), name)}
     faults = scripted_faults(trace, settings.iterations)
-    options = ["--standbys", 2, "--events", folder / "events.jsonl", *(["--faults", faults] if faults else [])]
-    script = ["--settings", json.dumps(sizes), "--seed", seed, "--losses", folder / "steps.jsonl"]
-    script += ["--rebuild", case.method.rebuild]
+    options = ["--standbys", 2, "--events", "events.jsonl", *(["--faults", faults] if faults else [])]
+    script = ["--settings", json.dumps(sizes), "--seed", seed, "--rebuild", case.method.rebuild]
     command = job_command("benchmarks.convergence.job", *script, ranks=STAGES, options=[*options, *case.options])
     started = time.monotonic()
-    ended = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=DEADLINE_S)
-    seconds = time.monotonic() - started
-    if ended.returncode:
-        raise RuntimeError(f"{case.name}: exit code {ended.returncode}\n{ended.stdout[-2000:]}\n{ended.stderr[-4000:]}")
-    steps = {line["step"]: line for line in map(json.loads, (folder / "steps.jsonl").read_text().splitlines())}
-    events = [json.loads(line) for line in (folder / "events.jsonl").read_text().splitlines()]
-    return {"wall_s": seconds, "steps": [steps[step] for step in sorted(steps)], "events": events}
+    with LoggedJob() as job:
+        job.start(command)
+        job.finish()
+        steps = {line["step"]: line for line in job.steps()}
+        ordered = [steps[step] for step in sorted(steps)]
+        return {"wall_s": time.monotonic() - started, "steps": ordered, "recoveries": job.events("recovery")}
 
 
 def compare(case: Case, settings: Settings, seed: int) -> dict[str, Any]:
     """Run one case as a real job and in the simulator, and compare the losses."""
     trace = trace_of(case, seed)
-    with tempfile.TemporaryDirectory(prefix="holdfast-convergence-") as name:
-        job = run_job(case, settings, seed, trace, Path(name))
+    job = run_job(case, settings, seed, trace)
     simulated = Run(settings, seed, case.method, trace, validate_every=settings.iterations + 1).all().losses
     real = [line["loss"] for line in job["steps"]]
-    recoveries = [event["total_ms"] for event in job["events"] if event["event"] == "recovery"]
+    recoveries = [event["total_ms"] for event in job["recoveries"]]
     failed = {failure.iteration for failure in trace}
     begin = job["steps"][0]["ns"]
     return {

@@ -1,17 +1,14 @@
-"""Building the command line of a training job, and waiting for its progress."""
+"""Building the command line of a training job, and running one under `holdfast chaos`."""
 
 from __future__ import annotations
 
-import contextlib
 import importlib.util
+import json
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
-
-from holdfast.benchmarks.testing.report import lines
 
 HOLDFAST = (sys.executable, "-m", "holdfast.launcher.cli")
 HOLDFAST_RUN = (*HOLDFAST, "run")
@@ -21,6 +18,8 @@ TORCHRUN_ENVIRONMENT = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
 ALLOCATORS = {"default": {}, "retained": {"MALLOC_MMAP_MAX_": "0", "MALLOC_TRIM_THRESHOLD_": str(1 << 40)}}
 """Settings of glibc's allocator. The second returns no memory to the kernel, like a GPU's caching allocator."""
 DEADLINE_S = 240.0
+DECODER = "benchmarks.baselines.decoder"
+HF_TRAINER = "benchmarks.baselines.hf_trainer"
 
 
 def script_path(module: str) -> str:
@@ -54,20 +53,21 @@ def rendezvous_options(hosts: int, endpoint: str) -> list[str]:
     return ["--nnodes", str(hosts), "--rdzv-backend", "c10d", "--rdzv-endpoint", endpoint, "--rdzv-id", "bench"]
 
 
-def await_line(path: Path, accept: Callable[[Any], object], process: subprocess.Popen[bytes]) -> dict[str, Any]:
-    """Wait for the first JSON line of a file that `accept` returns true for.
-
-    Raises:
-        RuntimeError: The process exited or the deadline passed before such a line appeared.
-    """
-    deadline = time.monotonic() + DEADLINE_S
-    while time.monotonic() < deadline:
-        ended = process.poll() is not None
-        for line in lines(path):
-            if accept(line):
-                return line
-        if ended:
-            raise RuntimeError(f"the job exited with code {process.poll()} before writing the expected {path.name}")
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            process.wait(0.02)
-    raise RuntimeError(f"the expected line did not appear in {path.name} within {DEADLINE_S:.0f} s")
+def chaos(
+    folder: Path, faults: Sequence[str], run: Sequence[object], script: Sequence[object], ranks: int = 1
+) -> dict[str, Any]:
+    """Run testing/small_job.py under `holdfast chaos`, and return the report. Steps stop sleeping after the faults."""
+    folder.mkdir(parents=True)
+    options = ["--events", "events.jsonl", "--lost-host", "wait", *run]
+    job = job_command(
+        "benchmarks.testing.small_job", *script, "--hurry", folder / "hurry", ranks=ranks, options=options
+    )
+    command = [*HOLDFAST, "chaos", "--json", "chaos.json", *faults, "--", *job]
+    with subprocess.Popen(command, cwd=folder, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as process:
+        for line in process.stderr:
+            print(line, end="", file=sys.stderr, flush=True)
+            if "[chaos] no more faults" in line:
+                (folder / "hurry").touch()
+    if not (folder / "chaos.json").exists():
+        raise SystemExit(process.returncode)
+    return {**json.loads((folder / "chaos.json").read_text()), "passed": process.returncode == 0}

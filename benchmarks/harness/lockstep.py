@@ -16,8 +16,6 @@ import selectors
 import signal
 import socket
 import statistics
-import subprocess
-import tempfile
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -25,6 +23,8 @@ from pathlib import Path
 from typing import Any
 
 import psutil
+
+from holdfast.benchmarks.harness.logged import LoggedJob
 
 SOCKET = "turns.sock"
 """The socket's name in the job's working directory."""
@@ -91,13 +91,14 @@ def proc_bytes(processes: Sequence[psutil.Process], file: str, field: str) -> in
     return total
 
 
-class Job:
+class Job(LoggedJob):
     """Launchers and their ranks. Methods raise RuntimeError, with the job's output, if it ends or stalls."""
 
     def __init__(
         self, command: Sequence[str], ranks: int, *others: Sequence[str], env: Mapping[str, str] | None = None
     ) -> None:
         """`others` are the commands of further launchers, such as those of other hosts."""
+        super().__init__()
         self.step = 0
         self.saves: list[int] = []
         """The steps whose state the ranks save. Add a step before it is released. -N suppresses the snapshot of N."""
@@ -106,20 +107,14 @@ class Job:
         self._ranks = ranks
         self._reports: dict[int, dict[int, Any]] = {}  # by step, then by rank
         self._peak_private_bytes = 0
-        self._folder = tempfile.TemporaryDirectory(prefix="holdfast-bench-", ignore_cleanup_errors=True)
-        self.folder = Path(self._folder.name)
-        self._log = self.folder / "log"
         self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self._listener.bind(str(self._log.with_name(SOCKET)))
+        self._listener.bind(str(self.folder / SOCKET))
         self._listener.listen()
         self._selector = selectors.DefaultSelector()
         self._selector.register(self._listener, selectors.EVENT_READ)
-        environment = {**os.environ, "OMP_NUM_THREADS": "1", **(env or {})}
-        with self._log.open("ab") as log:
-            self._launchers = [
-                psutil.Popen(one, cwd=self.folder, env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
-                for one in (command, *others)
-            ]
+        for launcher in (command, *others):
+            self.start(launcher, env)
+        self.callback(self._end)
 
     def advance(self, steps: int) -> list[float]:
         """Run that many steps back to back and wait for background work to end. Returns each step's seconds."""
@@ -205,10 +200,6 @@ class Job:
         """The largest state that a rank has reported after its first step; 0 if none does."""
         return max(one.get("state_bytes", 0) for one in self._reports[1].values())
 
-    def output(self) -> str:
-        """Return the end of the job's output."""
-        return self._log.read_text(errors="replace")[-3000:]
-
     def reset_peak(self) -> None:
         """Leave what has happened so far out of peak_bytes()."""
         self._peak_private_bytes = 0
@@ -223,7 +214,7 @@ class Job:
         transient = max(0, self._peak_private_bytes - proc_bytes(tree, "status", "RssAnon"))
         return proc_bytes(tree, "smaps_rollup", "Pss") + transient
 
-    def close(self) -> None:
+    def _end(self) -> None:
         """Let the ranks leave their loops, and kill whatever has not ended soon after."""
         tree = self.processes()
         for key in list(self._selector.get_map().values()):
@@ -232,14 +223,11 @@ class Job:
         for process in psutil.wait_procs(tree, timeout=8)[1]:
             with contextlib.suppress(psutil.NoSuchProcess):
                 process.kill()
-        for launcher in self._launchers:
-            launcher.wait()
-        self._folder.cleanup()
 
     def processes(self) -> list[psutil.Process]:
         """The launchers and their descendants."""
         tree = []
-        for launcher in self._launchers:
+        for launcher in self.launchers:
             with contextlib.suppress(psutil.NoSuchProcess):
                 tree += [launcher, *launcher.children(recursive=True)]
         return tree
@@ -268,7 +256,7 @@ class Job:
             return
         tree, deadline_s = self.processes(), time.monotonic() + DEADLINE_S
         while not self._complete():
-            if any(one.poll() is not None for one in self._launchers) or time.monotonic() > deadline_s:
+            if any(one.poll() is not None for one in self.launchers) or time.monotonic() > deadline_s:
                 raise RuntimeError(f"{self.output()}\nthe job ended or stalled before it completed step {self.step}")
             self._poll(tree)
 
@@ -279,7 +267,7 @@ class Job:
     def _await_idle(self) -> None:
         """A snapshot or checkpoint that is still being written must not slow the next job's turn."""
         tree, deadline_s, used_s = self.processes(), time.monotonic() + DEADLINE_S, -1.0
-        while (now_s := cpu_s(tree)) - used_s > IDLE_S * (1 + len(self._launchers)) / 10 or _is_waiting(tree):
+        while (now_s := cpu_s(tree)) - used_s > IDLE_S * (1 + len(self.launchers)) / 10 or _is_waiting(tree):
             if time.monotonic() > deadline_s:
                 raise RuntimeError(f"the job does not become idle after step {self.step}")
             used_s = now_s

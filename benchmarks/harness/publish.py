@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import argparse
 import sys
 from pathlib import Path
 from typing import Any
 
-from holdfast.benchmarks.testing.report import BenchmarkReport, find_checkout, lines
+from holdfast.benchmarks.testing.report import find_checkout, lines
 
 PAGE = "benchmarks/results/README.md"
 
@@ -31,16 +30,6 @@ def destination(name: str, *, publish: bool) -> tuple[Path, Path | None]:
     checkout = find_checkout(Path.cwd()) if publish else None
     folder = checkout / "benchmarks" / "results" if checkout else Path("holdfast-runs")
     return folder / f"{name}.jsonl", checkout
-
-
-def add_publish_option(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--publish", action="store_true", help="in a checkout, update the recorded results")
-
-
-def record(report: BenchmarkReport, line: dict[str, Any]) -> None:
-    """Print a result and write the result file at once, so that a later failure cannot lose it."""
-    report.line(line)
-    report.close()
 
 
 def newest(path: Path, key: str = "contest") -> dict[str, dict[str, Any]]:

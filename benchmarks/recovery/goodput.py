@@ -1,7 +1,7 @@
 """Compare the goodput that `holdfast advise` predicts with that of a job under `holdfast chaos`.
 
-    holdfast bench goodput [--failures 40] [--speedup 10] [--hosts 1]
-    holdfast bench goodput --curves docs/images/goodput-clusters.png       only draw the computed curves
+    holdfast bench lost_time goodput [--failures 40] [--speedup 10] [--hosts 1]
+    holdfast bench lost_time goodput --curves docs/images/goodput-clusters.png       only draw the computed curves
 
 A short calibration run provides the recovery costs. Then an hour's failures, at seeded uniform times, are replayed
 `--speedup` times faster, because at their real spacing almost any model would be accurate. The prediction uses the
@@ -17,15 +17,16 @@ import json
 import random
 import statistics
 import subprocess
-import sys
 import tempfile
+from collections.abc import Iterator
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
 from holdfast.benchmarks.harness.environments import draw
-from holdfast.benchmarks.harness.launch import HOLDFAST, job_command
-from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options, markdown
+from holdfast.benchmarks.harness.launch import HOLDFAST, chaos
+from holdfast.benchmarks.harness.rows import Line, option, row
+from holdfast.benchmarks.testing.report import markdown
 from holdfast.launcher import goodput_model as goodput
 
 HOUR_S, STEP_S, RANKS, GOAL = 3600.0, 1.0, 4, 0.05
@@ -37,19 +38,12 @@ def replay(folder: Path, times: list[float], arguments: argparse.Namespace) -> d
     trace, kind = folder.with_suffix(".csv"), "kill" if arguments.hosts == 1 else "host-kill"
     trace.write_text("".join(f"{at},{kind},{number % RANKS},0\n" for number, at in enumerate(times)))
     script = ["--steps", int(times[-1] / STEP_S) + 30, "--step-seconds", STEP_S]
-    script += ["--snapshot-every", arguments.snapshot_every]
-    options = ["--events", "events.jsonl", "--lost-host", "wait"]
-    job = job_command("benchmarks.recovery.goodput_job", *script, ranks=RANKS // arguments.hosts, options=options)
-    chaos = [*HOLDFAST, "chaos", "--json", "chaos.json", "--hosts", str(arguments.hosts), "--trace", str(trace)]
-    folder.mkdir()
-    with subprocess.Popen([*chaos, "--", *job], cwd=folder, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE) as run:
-        for line in run.stderr:
-            sys.stderr.write(line.decode(errors="replace"))
-            if b"[chaos] no more faults" in line:
-                (folder / "hurry").touch()
-    if run.returncode:
-        raise SystemExit("the chaos run failed; see its output above")
-    return json.loads((folder / "chaos.json").read_text())
+    script += ["--snapshot-every", arguments.snapshot_every, "--times", "times"]
+    faults = ["--hosts", str(arguments.hosts), "--trace", str(trace)]
+    report = chaos(folder, faults, (), script, ranks=RANKS // arguments.hosts)
+    if not report["passed"]:
+        raise RuntimeError("the chaos run failed; see its output above")
+    return report
 
 
 def check(work: Path, arguments: argparse.Namespace) -> dict[str, Any]:
@@ -100,28 +94,18 @@ def curves(path: Path) -> None:
     print(markdown(["ranks", *(f"{8 * hosts:,}" for hosts in sizes)], rows))
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--failures", type=int, default=40, help="number of failures in the hour")
-    parser.add_argument("--speedup", type=float, default=10.0)
-    parser.add_argument("--hosts", type=int, choices=(1, 4), default=1)
-    parser.add_argument("--snapshot-every", type=int, default=2)
-    parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--curves", type=Path, metavar="FILE", help="only draw the computed curves, into FILE")
-    add_output_options(parser)
-    arguments = parser.parse_args()
+@row(
+    option("--failures", type=int, default=40, help="number of failures in the hour"),
+    option("--speedup", type=float, default=10.0),
+    option("--hosts", type=int, choices=(1, 4), default=1),
+    option("--snapshot-every", type=int, default=2),
+    option("--seed", type=int, default=0),
+    option("--curves", type=Path, metavar="FILE", help="only draw the computed curves, into FILE"),
+)
+def main(arguments: argparse.Namespace) -> Iterator[Line]:
     if arguments.curves:
         curves(arguments.curves)
-        return 0
-    report = BenchmarkReport.from_options(arguments, "Predicted goodput against a chaos run")
+        return
     with tempfile.TemporaryDirectory(prefix="holdfast-goodput-") as work:
         line = check(Path(work), arguments)
-    met = abs(line["ratio"] - 1) <= GOAL
-    report.line({"benchmark": "goodput", **line})
-    report.table(list(line), [list(line.values())], f"Goal, within {GOAL:.0%}: {'met' if met else 'missed'}.")
-    report.close()
-    return 0 if met else 1
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+    yield {**line, "failed": abs(line["ratio"] - 1) > GOAL}

@@ -12,125 +12,77 @@ median of at most 15 ms at 4 ranks and 40 ms at 8.
 from __future__ import annotations
 
 import argparse
-import statistics
-import threading
+import contextlib
 import time
-from pathlib import Path
-from typing import Any
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
+import torch
+import torch.distributed as dist
+
+from holdfast.benchmarks.harness.rows import Line, option, row
+from holdfast.benchmarks.harness.timing import ratio
 from holdfast.benchmarks.testing.ranks import Rank, run_ranks
-from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options
+from holdfast.benchmarks.testing.report import spread
+from holdfast.proto.errors import Fenced, PeerLost
+from holdfast.runtime.trainer.comm.group import Group
+
+WARM_ROUNDS = 5
 
 
-def rank_main(rank: Rank, rounds: int) -> Any:
-    import torch
-    import torch.distributed as dist
+def start_clock(rank: Rank, key: str) -> float:
+    """Wait for all ranks, and return the time."""
+    rank.store.add(key, 1)
+    while rank.store.add(key, 0) < rank.world_size:
+        time.sleep(0.0005)
+    return time.perf_counter()
 
-    from holdfast.proto.errors import Fenced, PeerLost
 
-    torch.set_num_threads(1)
-    me, size = rank.rank, rank.world_size
-    ours: list[float] = []
-    theirs: list[float] = []
-    connects: list[int] = []
+def rank_main(rank: Rank, rounds: int) -> dict[str, list[float]]:
+    def abort(group: Group, generation: int) -> float:
+        began_s = start_clock(rank, f"ours-{generation}")
+        group.abort(Fenced(generation, "benchmark"))
+        return began_s
+
+    following = (rank.rank + 1) % rank.world_size
+    preceding = (rank.rank - 1) % rank.world_size
+    results: dict[str, list[float]] = {"ours": [], "theirs": [], "connects": []}
     group = rank.group(1)
-
-    def barrier(key: str) -> None:
-        rank.store.add(key, 1)
-        while rank.store.add(key, 0) < size:
-            time.sleep(0.0005)
-
-    def first_use(allgather: Any, send: Any, receive: Any, wait: Any) -> None:
-        allgather(torch.tensor([float(me)]))
-        work = send(torch.ones(4), (me + 1) % size)
-        receive(torch.empty(4), (me - 1) % size)
-        wait(work)
-
-    for number in range(rounds):
-        generation = number + 2
-        blocked = threading.Event()
-
-        started: list[float] = []
-
-        def order(
-            current: Any = group,
-            blocked: threading.Event = blocked,
-            generation: int = generation,
-            started: list[float] = started,
-        ) -> None:
-            blocked.wait()
-            barrier(f"ours-{generation}")
-            started.append(time.perf_counter())
-            current.abort(Fenced(generation, "benchmark"))
-
-        ordering = threading.Thread(target=order, daemon=True)
-        ordering.start()
-        try:
-            pending = group.irecv(torch.empty(1 << 16), (me + 1) % size, 9)
-            blocked.set()
+    for generation in range(2, rounds + 2):
+        pending = group.irecv(torch.empty(1 << 16), following, 9)
+        # PeerLost means that the order arrived at a peer slightly earlier.
+        with ThreadPoolExecutor(1) as thread, contextlib.suppress(Fenced, PeerLost):
+            order = thread.submit(abort, group, generation)
             group.wait(pending)
-        except (Fenced, PeerLost):  # the order arrived here, or at a peer slightly earlier
-            ordering.join()
-            group.close()
-        current = group = rank.group(generation, new=number % size)
-        before = rank.endpoint.connects
+        group.close()
+        group = rank.group(generation, new=generation % rank.world_size)
+        connects = rank.endpoint.connects
+        group.allgather(torch.ones(1))
+        sending = group.isend(torch.ones(4), following, 3)
+        group.wait(group.irecv(torch.empty(4), preceding, 3))
+        group.wait(sending)
+        results["ours"].append(time.perf_counter() - order.result())
+        results["connects"].append(rank.endpoint.connects - connects)
 
-        def send(t: Any, peer: int, current: Any = current) -> Any:
-            return current.isend(t, peer, 3)
-
-        def receive(t: Any, peer: int, current: Any = current) -> None:
-            current.wait(current.irecv(t, peer, 3))
-
-        first_use(current.allgather, send, receive, current.wait)
-        ours.append(time.perf_counter() - started[0])
-        connects.append(rank.endpoint.connects - before)
-
-        barrier(f"theirs-{generation}")
-        begin = time.perf_counter()
+        began_s = start_clock(rank, f"theirs-{generation}")
         if dist.is_initialized():
             dist.destroy_process_group()
         store = dist.PrefixStore(f"torch-{generation}", rank.store)
-        dist.init_process_group("gloo", store=store, rank=me, world_size=size)
-        outputs = [torch.empty(1) for _ in range(size)]
-        first_use(
-            lambda t, outputs=outputs: dist.all_gather(outputs, t),
-            lambda t, d: dist.isend(t, d),
-            lambda t, s: dist.recv(t, s),
-            lambda work: work.wait(),
-        )
-        theirs.append(time.perf_counter() - begin)
-    return {"ours": ours, "theirs": theirs, "connects": connects}
+        dist.init_process_group("gloo", store=store, rank=rank.rank, world_size=rank.world_size)
+        dist.all_gather(list(torch.empty(rank.world_size, 1)), torch.ones(1))
+        sending = dist.isend(torch.ones(4), following)
+        dist.recv(torch.empty(4), preceding)
+        sending.wait()
+        results["theirs"].append(time.perf_counter() - began_s)
+    return results
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--ranks", type=int, nargs="+", default=[8, 16, 32, 64])
-    parser.add_argument("--rounds", type=int, default=60)
-    add_output_options(parser)
-    arguments = parser.parse_args()
-    report, rows = BenchmarkReport.from_options(arguments, "Group rebuild after one rank is replaced"), []
+@row(option("--ranks", type=int, nargs="+", default=[8, 16, 32, 64]), option("--rounds", type=int, default=60))
+def main(arguments: argparse.Namespace) -> Iterator[Line]:
+    rounds = range(WARM_ROUNDS, arguments.rounds)
     for size in arguments.ranks:
-        results = run_ranks(f"{Path(__file__).resolve()}:rank_main", size, {"rounds": arguments.rounds})
-        slowest = {
-            side: sorted(max(r[side][i] for r in results) * 1e3 for i in range(5, arguments.rounds))
-            for side in ("ours", "theirs")
-        }
-        line: dict[str, Any] = {"benchmark": "rebuild", "ranks": size, "rounds": arguments.rounds - 5}
-        for side, values in slowest.items():
-            line[f"{side}_ms"] = {
-                "median": round(statistics.median(values), 2),
-                "p10": round(values[len(values) // 10], 2),
-                "p90": round(values[-1 - len(values) // 10], 2),
-                "max": round(values[-1], 2),
-            }
-        line["ratio"] = round(statistics.median(slowest["ours"]) / statistics.median(slowest["theirs"]), 3)
-        line["goal_ms"] = {4: 15, 8: 40}.get(size)
-        line["connects"] = sum(result["connects"][-1] for result in results)
-        report.line(line)
-        rows.append([size, line["ours_ms"]["median"], line["theirs_ms"]["median"], line["ratio"], line["connects"]])
-    report.table(["ranks", "Holdfast, ms", "torch, ms", "ratio", "connections made"], rows)
-    report.close()
-
-
-if __name__ == "__main__":
-    main()
+        ranks = run_ranks(f"{__name__}:rank_main", size, {"rounds": arguments.rounds})
+        ours = [1e3 * max(rank["ours"][number] for rank in ranks) for number in rounds]
+        theirs = [1e3 * max(rank["theirs"][number] for rank in ranks) for number in rounds]
+        times = {"ours_ms": spread(ours, 2), "theirs_ms": spread(theirs, 2), **ratio(ours, theirs)}
+        yield {"ranks": size, "rounds": len(rounds), **times, "connects": sum(rank["connects"][-1] for rank in ranks)}

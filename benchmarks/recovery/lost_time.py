@@ -22,12 +22,11 @@ most two steps from SIGKILL to the next new step. The exit code is 1 if a job fa
 from __future__ import annotations
 
 import argparse
-import contextlib
 import os
 import random
-import signal
 import sys
 import time
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import fmean, median
@@ -36,11 +35,13 @@ from typing import Any
 from holdfast.benchmarks.harness.environments import draw, environment
 from holdfast.benchmarks.harness.launch import ALLOCATORS, HOLDFAST_RUN, TORCHRUN, TORCHRUN_ENVIRONMENT, job_command
 from holdfast.benchmarks.harness.lockstep import Job, Turn
-from holdfast.benchmarks.harness.publish import add_publish_option, destination, newest, reason, record, update_page
+from holdfast.benchmarks.harness.publish import newest, reason, update_page
+from holdfast.benchmarks.harness.rows import PUBLISH, Line, option, row
 from holdfast.benchmarks.recovery.lost_time_model import Costs, compare_losses, cost_of, curves, summary
-from holdfast.benchmarks.testing.report import BenchmarkReport, lines, machine
-from holdfast.benchmarks.throughput.overhead import CALIBRATION_STEPS, SCRIPT, add_model_options, calibrate, model_of
+from holdfast.benchmarks.testing.report import machine
+from holdfast.benchmarks.throughput.overhead import CALIBRATION_STEPS, MODEL_OPTIONS, SCRIPT, calibrate, model_of
 from holdfast.benchmarks.throughput.real_size import RANKS
+from holdfast.launcher.cli.values import at_least
 from holdfast.proto.inputs.values import parse_duration
 from holdfast.proto.recovery.interval import best_interval
 
@@ -192,7 +193,7 @@ class Run:
         job, used_s, deadline_s = self.job, 0.0, time.monotonic() + STANDBYS_S
         while self.system.warm:
             used_s += job.rest()
-            if sum(one["event"] == "warm_standbys" for one in lines(job.folder / "events.jsonl")) >= times:
+            if len(job.events("warm_standbys")) >= times:
                 break
             if time.monotonic() > deadline_s:
                 raise RuntimeError(f"{job.output()}\nthe warm standbys do not get ready")
@@ -269,7 +270,7 @@ def measure(system: System, arguments: argparse.Namespace, deadline_s: float, st
     chance, failures = random.Random(arguments.seed), []
     planned = phases(arguments.kills, chance)
     plain = System("torchrun", "plain", system.replicas)
-    with contextlib.closing(system.start(arguments)) as job, contextlib.closing(plain.start(arguments)) as unbroken:
+    with system.start(arguments) as job, plain.start(arguments) as unbroken:
         unbroken.advance(SLOW_STEPS)
         run = Run(system, job, unbroken)
         run.prepare(arguments.mtbf)
@@ -326,44 +327,41 @@ def results(path: Path, model: str) -> list[dict[str, Any]]:
     return [line for name in SYSTEMS if (line := found.get(name)) and line["model"] == model and "pairs" in line]
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--only", nargs="*", choices=SYSTEMS, help="run only these systems; none prints the tables")
-    parser.add_argument("--mtbf", type=parse_duration, default=300.0, metavar="DURATION", help="default 5m")
-    parser.add_argument("--kills", type=int, default=10, help="for each system; default 10")
-    parser.add_argument("--pairs", type=int, default=20, help="steps of a system with replicas before any kill (20)")
-    parser.add_argument("--full-length", action="store_true", help="run all the time between failures")
-    parser.add_argument("--seconds", type=float, default=1800, help="mean time for a system, after which kills stop")
-    parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--allocator", choices=ALLOCATORS, default="default", help="of all systems; see step_cost")
-    add_model_options(parser)
-    add_publish_option(parser)
-    arguments = parser.parse_args()
-    if arguments.kills < 1:
-        parser.error("--kills must be at least 1")
+@row(
+    option("--only", nargs="*", choices=SYSTEMS, help="run only these systems; none prints the tables"),
+    option("--mtbf", type=parse_duration, default=300.0, metavar="DURATION", help="default 5m"),
+    option("--kills", type=at_least(1), default=10, help="for each system; default 10"),
+    option("--pairs", type=int, default=20, help="steps of a system with replicas before any kill (20)"),
+    option("--full-length", action="store_true", help="run all the time between failures"),
+    option("--seconds", type=float, default=1800, help="mean time for a system, after which kills stop"),
+    option("--seed", type=int, default=0),
+    option("--allocator", choices=ALLOCATORS, default="default", help="of all systems; see step_cost"),
+    *MODEL_OPTIONS,
+    PUBLISH,
+    publishes=lambda arguments: arguments.publish,
+)
+def main(arguments: argparse.Namespace) -> Iterator[Line]:
     os.environ.update(ALLOCATORS[arguments.allocator])
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that SIGTERM also ends the jobs
-    arguments.trains, model = model_of(arguments), arguments.preset or Path(arguments.model).name
-    path, checkout = destination("lost_time", publish=arguments.publish)
-    report, failed, deadline_s = BenchmarkReport("Goodput under failures", results=path), False, time.monotonic()
+    arguments.trains = model_of(arguments)
+    model = arguments.preset or Path(arguments.model).name
+    path = arguments.results
+    deadline_s = time.monotonic()
     for name in SYSTEMS if arguments.only is None else arguments.only:
-        system, began = SYSTEMS[name], time.monotonic()
-        line = {"benchmark": "lost_time", "contest": name, "title": system.title, "replicas": system.replicas}
+        system = SYSTEMS[name]
+        began_s = time.monotonic()
+        line = {"contest": name, "title": system.title, "replicas": system.replicas}
         deadline_s += arguments.seconds
         # DCP's job trains as far as Holdfast's did, so that all of Holdfast's losses are compared.
         others = [len(one["losses"]) for one in results(path, model) if one["replicas"] == system.replicas]
         try:
             line |= measure(system, arguments, deadline_s, max(others, default=0) * (system.script == "async_dcp"))
         except RuntimeError as error:
-            line["failed"], failed = reason(error), True
-        record(report, {**line, "model": model, "took_s": round(time.monotonic() - began)})
+            line["failed"] = reason(error)
+        yield {**line, "model": model, "took_s": round(time.monotonic() - began_s)}
     if found := results(path, model):
         print(f"\n{summary(found)}\n\nresults: {os.path.relpath(path)}", file=sys.stderr)
-        if checkout:
+        if checkout := arguments.checkout:
             update_page(checkout, "bench lost_time", f"{summary(found)}\n\n{machine()}; {time.strftime('%Y-%m-%d')}.")
         draw("goodput", curves(found), checkout / "docs/images/goodput.png" if checkout else path.with_suffix(".png"))
-    return int(failed or not compare_losses(found)[1])
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+    if not compare_losses(found)[1]:
+        yield {"failed": "the losses differ"}

@@ -21,12 +21,14 @@ import statistics
 import subprocess
 import sys
 import time
+import timeit
+from collections.abc import Iterator
 from typing import Any
 
-import numpy
-
+from holdfast.benchmarks.harness.rows import Line, option, row
 from holdfast.benchmarks.testing.parity_cluster import ParityCluster, ParityHost, image_bytes
-from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options, format_spread, spread
+from holdfast.benchmarks.testing.report import spread
+from holdfast.benchmarks.throughput.erasure import make_stripe, ours
 from holdfast.ckpt.parity import erasure
 from holdfast.ckpt.parity.placement.place import place
 from holdfast.ckpt.parity.placement.redundancy import HostInfo, Placement, Redundancy, SlotInfo
@@ -66,25 +68,6 @@ def loopback(nbytes: int, target: memoryview) -> float:
             seconds = time.perf_counter() - started
         sender.wait()
     return nbytes / seconds
-
-
-class Decoding:
-    """Decodes one lost data shard block by block, with warm memory and a warm codec."""
-
-    def __init__(self, code: erasure.Code, nbytes: int) -> None:
-        self._code = code
-        chance = numpy.random.default_rng(0)
-        self._have = {n: memoryview(chance.integers(0, 256, nbytes, numpy.uint8)) for n in range(1, code.k + 1)}
-        self._want = warm(nbytes)
-        self.rate()
-
-    def rate(self) -> float:
-        """Measure the input bytes decoded per second."""
-        started = time.perf_counter()
-        for start in range(0, len(self._want), BLOCK):
-            have = {shard: data[start : start + BLOCK] for shard, data in self._have.items()}
-            erasure.decode(self._code, have, {0: self._want[start : start + BLOCK]})
-        return len(self._have) * len(self._want) / (time.perf_counter() - started)
 
 
 class Group:
@@ -146,7 +129,8 @@ def run_code(k: int, m: int, arguments: argparse.Namespace) -> list[dict[str, An
     nbytes = arguments.mib * BLOCK
     received = k * nbytes
     target = warm(nbytes)
-    decoding = Decoding(erasure.Code(k, m), nbytes) if k > 1 else None
+    stripe = make_stripe(erasure.Code(k, m), received // 10**6, BLOCK)
+    decode_one = ours(stripe)[erasure.engine().name, "decode_one"]
     kinds = ["warm", "cold"] if arguments.memory == "both" else [arguments.memory]
     rates: dict[str, dict[str, list[float]]] = {kind: {"rebuild": [], "loopback": [], "decode": []} for kind in kinds}
     group = Group(k, m, nbytes)
@@ -156,7 +140,7 @@ def run_code(k: int, m: int, arguments: argparse.Namespace) -> list[dict[str, An
         for number in range(arguments.rounds):
             for kind in kinds:
                 before = loopback(received, target)
-                decode = decoding.rate() if decoding is not None else float("inf")
+                decode = stripe.data_bytes / timeit.timeit(decode_one, number=1) if k > 1 else float("inf")
                 seconds, shards = group.rebuild(taken=kind == "warm", check=number == 0)
                 assert len(shards) >= k and not any(f"host {group.spare.number} " in one for one in shards), shards
                 rates[kind]["loopback"].append((before + loopback(received, target)) / 2)
@@ -186,38 +170,13 @@ def as_line(code: str, kind: str, arguments: argparse.Namespace, rates: dict[str
     }
 
 
-def as_row(line: dict[str, Any]) -> list[object]:
-    """Format a result line as a table row."""
-    rates = line["received_gb_per_s"]
-    cells = [format_spread(rates[name]) if rates[name] else "" for name in ("rebuild", "loopback", "decode")]
-    met = "met" if line["ratio"]["median"] >= GOAL else "missed"
-    return [line["code"], line["memory"], line["ms"], *cells, format_spread(line["ratio"]), f">= {GOAL}: {met}"]
-
-
-def main() -> int:
-    """Run the rounds and print the ratios."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--mib", type=int, default=192, help="size of the lost slot (192)")
-    parser.add_argument("--rounds", type=int, default=7)
-    parser.add_argument("--codes", default="1+1,2+1,4+2,6+2")
-    parser.add_argument(
-        "--memory", choices=("warm", "cold", "both"), default="warm", help="the replacement's memory (warm)"
-    )
-    add_output_options(parser)
-    arguments = parser.parse_args()
-    report = BenchmarkReport.from_options(arguments, "Rebuild of a lost host")
-    rows = []
+@row(
+    option("--mib", type=int, default=192, help="size of the lost slot (192)"),
+    option("--rounds", type=int, default=7),
+    option("--codes", default="1+1,2+1,4+2,6+2"),
+    option("--memory", choices=("warm", "cold", "both"), default="warm", help="the replacement's memory (warm)"),
+)
+def main(arguments: argparse.Namespace) -> Iterator[Line]:
     for text in arguments.codes.split(","):
         k, m = map(int, text.split("+"))
-        for line in run_code(k, m, arguments):
-            report.line(line)
-            rows.append(as_row(line))
-    columns = ["code", "memory", "ms", "rebuild GB/s", "loopback GB/s", "decode GB/s", "ratio", "goal"]
-    note = "Rates count received bytes, k for each rebuilt byte. Median (minimum-maximum) over rounds."
-    report.table(columns, rows, note)
-    report.close()
-    return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+        yield from run_code(k, m, arguments)

@@ -12,42 +12,24 @@ Goals: a quarter of torchrun's time, and one step with warm standbys; under 1% o
 from __future__ import annotations
 
 import argparse
-import contextlib
 import ctypes
-import math
 import mmap
 import os
 import random
 import shutil
-import signal
-import statistics
-import subprocess
-import sys
 import tempfile
 import time
-from collections import defaultdict
-from collections.abc import Callable
-from itertools import pairwise
+from collections.abc import Iterator
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
-from typing import Any
 
-import psutil
-
-from holdfast.benchmarks.harness.environments import require
-from holdfast.benchmarks.harness.launch import HOLDFAST_RUN, TORCHRUN, TORCHRUN_ENVIRONMENT, job_command
-from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options, format_spread, lines, spread
-
-RANKS = 2
-DEADLINE_S = 900.0
-BUSY_PERCENT = 10
-PROTECTED = (*HOLDFAST_RUN, "--protect", "--max-restarts", "100", "--events", "events.jsonl")
-SIDES = {
-    "torchrun": ("torchrun, the Trainer's checkpoint", (*TORCHRUN, "--standalone", "--max-restarts", "100")),
-    "holdfast": ("`--protect`", PROTECTED),
-    "warm": ("`--protect --warm-standbys`", (*PROTECTED, "--warm-standbys")),
-    "keep": ("`--protect --keep-ranks`", (*PROTECTED, "--keep-ranks")),
-    "both": ("`--protect --keep-ranks --warm-standbys`", (*PROTECTED, "--keep-ranks", "--warm-standbys")),
-}
+from holdfast.benchmarks.harness.environments import model_folder, require
+from holdfast.benchmarks.harness.lockstep import cpu_s
+from holdfast.benchmarks.harness.logged import LoggedJob
+from holdfast.benchmarks.harness.rows import Line, option, row
+from holdfast.benchmarks.recovery.faults import Figures, in_turns, median_step_s, until_resumed
+from holdfast.benchmarks.recovery.lost_rank import LAUNCHERS, hf_trainer
 
 
 def evict(path: Path) -> None:
@@ -67,159 +49,70 @@ def cached_fraction(path: Path) -> float:
     return sum(page & 1 for page in pages.raw) / len(pages)
 
 
-class Job:
-    """One system's job."""
+def settle(job: LoggedJob) -> None:
+    """Pause until the standbys are ready, which they would be hours after a real failure. Then begin a step."""
 
-    def __init__(self, side: str, folder: Path, model: Path, tokens: int) -> None:
-        self._folder = folder
-        self._weights = model / "model.safetensors"
-        arguments = ["--dir", folder, "--model", model, "--tokens", tokens, *["--saves"] * (side == "torchrun")]
-        command = job_command("benchmarks.baselines.hf_fsdp", *arguments, ranks=RANKS, launcher=SIDES[side][1])
-        environment = {**os.environ, **TORCHRUN_ENVIRONMENT, "OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
-        self._is_warm = "--warm-standbys" in command
-        self._is_protected = "--protect" in command
-        self._kills = 0
-        with (folder / "log").open("wb") as log:
-            self._process = subprocess.Popen(command, cwd=folder, stdout=log, stderr=log, env=environment)
+    def is_idle() -> bool:
+        processes = job.launchers[0].children(recursive=True)
+        used_s = cpu_s(processes)
+        time.sleep(0.5)
+        return 0 <= cpu_s(processes) - used_s < 0.05
 
-    def passes(self, rank: int, since_ns: int = 0) -> list[dict[str, Any]]:
-        return [line for line in lines(self._folder / f"passes-{rank}.jsonl") if line["ns"] > since_ns]
+    (job.folder / "pause").touch()
+    job.wait(is_idle)
+    (job.folder / "pause").unlink()
+    job.train(1)
 
-    def wait(self, condition: Callable[[], object]) -> None:
-        deadline = time.monotonic() + DEADLINE_S
-        while not condition():
-            if self._process.poll() is not None or time.monotonic() > deadline:
-                raise RuntimeError((self._folder / "log").read_text(errors="replace")[-4000:])
-            time.sleep(0.05)
 
-    def train(self, steps: int) -> None:
-        """Wait until this many more steps have begun."""
-        now_ns = time.monotonic_ns()
-        self.wait(lambda: len(self.passes(0, now_ns)) >= steps)
+def peak_bytes(job: LoggedJob) -> int:
+    return sum(job.steps(rank)[-1]["peak_bytes"] for rank in range(2))
 
-    def settle(self) -> None:
-        """Pause until the standbys are ready, which they would be hours after a real failure."""
 
-        def is_idle() -> bool:
-            processes = psutil.Process(self._process.pid).children(recursive=True)
-            try:
-                before = sum(sum(process.cpu_times()[:2]) for process in processes)
-                time.sleep(0.5)
-                return sum(sum(process.cpu_times()[:2]) for process in processes) - before < BUSY_PERCENT / 200
-            except psutil.NoSuchProcess:
-                return False
-
-        (self._folder / "pause").touch()
-        self.wait(is_idle)
-        (self._folder / "pause").unlink()
-
-    def kill(self, chance: random.Random, step_s: float) -> dict[str, float]:
-        """Kill a rank within a step, and measure the recovery."""
-        self.settle()
-        self.train(1)
-        while self._is_warm and self._preparations() <= self._kills:  # They begin a few steps after a recovery.
-            self.settle()
-            self.train(1)
-        self._kills += 1
+def trial(name: str, model: str, arguments: argparse.Namespace, job: LoggedJob, chance: random.Random) -> list[Figures]:
+    """Run one system's job with its kills."""
+    script = ("sharded", "--model", model, "--tokens", arguments.tokens, "--samples", 256)
+    side = replace(hf_trainer(name, *script), clock=until_resumed)
+    side.start(job, "--standalone")
+    job.train(3)
+    settle(job)
+    job.train(2)
+    step_s = median_step_s(job.steps()[-3:])
+    unbroken_bytes = peak_bytes(job)
+    weights = Path(model, "model.safetensors")
+    evict(weights)
+    kills = arguments.kills
+    if name == "torchrun":
+        kills = arguments.torchrun_kills or kills
+    recoveries = []
+    for number in range(kills):
+        settle(job)
+        while "--warm-standbys" in side.launcher and len(job.events("warm_standbys")) <= number:
+            settle(job)  # They begin a few steps after a recovery.
         time.sleep(chance.uniform(0.1, 0.7) * step_s)  # A later survivor could begin the next pass by itself.
-        victim = self.passes(chance.randrange(RANKS))[-1]["pid"]
-        killed_ns = time.monotonic_ns()
-        os.kill(victim, signal.SIGKILL)
-        self.wait(lambda: all(self.passes(rank, killed_ns) for rank in range(RANKS)))
-        resumed_ns = max(self.passes(rank, killed_ns)[0]["ns"] for rank in range(RANKS))
-        read = cached_fraction(self._weights)
-        if self._is_protected:  # Its first step verifies the recovery.
-            self.train(1)
-        return {"recovery_s": (resumed_ns - killed_ns) / 1e9, "read": read, "peak_bytes": self.peak_bytes()}
-
-    def _preparations(self) -> int:
-        return sum(event["event"] == "warm_standbys" for event in lines(self._folder / "events.jsonl"))
-
-    def peak_bytes(self) -> int:
-        return sum(self.passes(rank)[-1]["peak_bytes"] for rank in range(RANKS))
-
-    def close(self) -> None:
-        """End the job without its final checkpoint."""
-        agent = psutil.Process(self._process.pid)
-        processes = [agent, *agent.children(recursive=True)]
-        for process in processes:
-            with contextlib.suppress(psutil.NoSuchProcess):
-                process.kill()
-        psutil.wait_procs(processes, 10)
+        figures = side.fail(job, chance.randrange(side.ranks))
+        figures["read"] = cached_fraction(weights)
+        if name != "torchrun":  # Its first step verifies the recovery.
+            job.train(1)
+        recoveries.append({**figures, "step_s": step_s, "peak": peak_bytes(job) / unbroken_bytes})
+    job.train(3)  # The last processes have then used all of their snapshot buffers.
+    recoveries[-1]["peak"] = peak_bytes(job) / unbroken_bytes
+    return recoveries
 
 
-def turn(side: str, model: Path, arguments: argparse.Namespace, chance: random.Random) -> list[dict[str, float]]:
-    """Run one job with its kills."""
-    with tempfile.TemporaryDirectory(prefix="holdfast-bench-", ignore_cleanup_errors=True) as folder:
-        with contextlib.closing(Job(side, Path(folder), model, arguments.tokens)) as job:
-            job.train(3)
-            job.settle()
-            began_ns = time.monotonic_ns()
-            job.train(3)
-            step_s = statistics.mean(b["ns"] - a["ns"] for a, b in pairwise(job.passes(0, began_ns))) / 1e9
-            unbroken_bytes = job.peak_bytes()
-            evict(model / "model.safetensors")
-            found = []
-            for _ in range(arguments.torchrun_kills or arguments.kills if side == "torchrun" else arguments.kills):
-                result = job.kill(chance, step_s)
-                found.append({**result, "step_s": step_s, "peak": result["peak_bytes"] / unbroken_bytes})
-                print(f"{side}: {found[-1]}", file=sys.stderr, flush=True)
-            job.train(3)  # The last processes have then used all of their snapshot buffers.
-            found[-1]["peak"] = job.peak_bytes() / unbroken_bytes
-        for line in Path(folder, "log").read_text(errors="replace").splitlines():
-            if line.startswith("[holdfast]"):
-                print(f"  {line[:200]}", file=sys.stderr)
-    return found
-
-
-def main(argv: list[str] | None = None) -> int:
-    """Run the rounds and print the ratios."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=2)
-    parser.add_argument("--kills", type=int, default=5, help="in each round")
-    parser.add_argument("--torchrun-kills", type=int, help="fewer than --kills shorten the slowest turns")
-    parser.add_argument("--sides", nargs="+", choices=SIDES, default=["torchrun", "holdfast", "warm"])
-    parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
-    parser.add_argument("--tokens", type=int, default=32, help="in each rank's batch")
-    add_output_options(parser)
-    arguments = parser.parse_args(argv)
+@row(
+    option("--rounds", type=int, default=2),
+    option("--kills", type=int, default=5, help="in each round"),
+    option("--torchrun-kills", type=int, help="fewer than --kills shorten the slowest turns"),
+    option("--sides", nargs="+", choices=LAUNCHERS, default=["torchrun", "holdfast", "warm"]),
+    option("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct"),
+    option("--tokens", type=int, default=32, help="in each rank's batch"),
+)
+def main(arguments: argparse.Namespace) -> Iterator[Line]:
     require("transformers", "this benchmark")
-    from transformers.utils import cached_file
-
-    found: dict[str, list[dict[str, float]]] = defaultdict(list)
+    source = model_folder(arguments.model)
     with tempfile.TemporaryDirectory(prefix="holdfast-bench-") as model:
         for name in ("config.json", "model.safetensors"):
-            shutil.copyfile(cached_file(arguments.model, name), Path(model, name))
-        for number in range(arguments.rounds):
-            for side in arguments.sides:
-                found[side] += turn(side, Path(model), arguments, random.Random(number))
-    report = BenchmarkReport.from_options(arguments, "Recovery of transformers with FSDP2")
-    figures = {
-        side: {key: spread([result[key] for result in results]) for key in ("recovery_s", "step_s", "read", "peak")}
-        for side, results in found.items()
-    }
-    report.line({"benchmark": "sharded", "kills": arguments.rounds * arguments.kills, "sides": figures})
-    report.table(["", "SIGKILL to the next forward pass", "of torchrun's", "steps", "file read", "peak"], rows(figures))
-    report.close()
-    return 0
-
-
-def rows(figures: dict[str, dict[str, dict[str, float]]]) -> list[list[str]]:
-    """The table's rows. All systems are credited with the same step, the fastest one's."""
-    step_s = min(side["step_s"]["median"] for side in figures.values())
-    base_s = figures["torchrun"]["recovery_s"]["median"] if "torchrun" in figures else math.nan
-    return [
-        [
-            SIDES[name][0],
-            format_spread(side["recovery_s"], " s"),
-            f"{side['recovery_s']['median'] / base_s:.2f}",
-            f"{side['recovery_s']['median'] / step_s:.2f}",
-            f"{side['read']['max']:.1%}",
-            f"{side['peak']['max']:.2f}",
-        ]
-        for name, side in figures.items()
-    ]
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+            shutil.copyfile(Path(source, name), Path(model, name))
+        yield from in_turns(
+            {name: partial(trial, name, model, arguments) for name in arguments.sides}, arguments.rounds
+        )

@@ -22,14 +22,17 @@ import sys
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from multiprocessing.connection import Connection
-from pathlib import Path
 from typing import Any, Final
 
 import grpc.aio
+import psutil
 
+from holdfast.benchmarks.harness.lockstep import cpu_s
+from holdfast.benchmarks.harness.rows import Line, option, row
+from holdfast.benchmarks.testing.report import spread
 from holdfast.launcher.coordinator.rpc.relay import TOGETHER_S, Batch
 from holdfast.launcher.messages import AgentHello, Host
 from holdfast.launcher.options import JobOptions
@@ -95,11 +98,11 @@ class Relayed:
         self._stream, self._pending, self._numbers = stream, Batch(), itertools.count(1)
         self.lines: dict[int, Rank] = {}
 
-    def open(self, rank: Rank) -> Line:
+    def open(self, rank: Rank) -> Channel:
         """Connect a rank."""
         number = next(self._numbers)
         self.lines[number] = rank
-        return Line(self, number)
+        return Channel(self, number)
 
     def put(self, number: int, message: Any) -> None:
         """Queue a message. None closes the rank's line."""
@@ -122,7 +125,7 @@ class Relayed:
 
 
 @dataclass(frozen=True)
-class Line:
+class Channel:
     """One rank's channel within its host's stream."""
 
     host: Relayed
@@ -212,7 +215,7 @@ class Crowd:
         self.traffic: Counter[str] = Counter()
         self._agents: dict[int, Stream] = {}
         self._relays: dict[int, Relayed] = {}
-        self._ranks: dict[int, Stream | Line] = {}
+        self._ranks: dict[int, Stream | Channel] = {}
         self._incarnations = dict.fromkeys(range(hosts.start * ON_HOST, hosts.stop * ON_HOST), 0)
         self._tasks: set[asyncio.Task[None]] = set()
         self._formed_ns: dict[int, int] = {}
@@ -337,20 +340,14 @@ def crowd_process(pipe: Connection, address: str, world_size: int, hosts: range,
     os._exit(0)  # skips closing a thousand connections
 
 
-def cpu_ms(pid: int) -> float:
-    """Return the CPU time that all threads of a process have used."""
-    tasks = Path(f"/proc/{pid}/task").iterdir()
-    return sum(int((task / "schedstat").read_text().split()[0]) for task in tasks) / 1e6
-
-
-def start_coordinator(world_size: int, folder: str) -> tuple[subprocess.Popen[bytes], str]:
+def start_coordinator(world_size: int, folder: str) -> tuple[psutil.Popen, str]:
     """Start a coordinator as an agent does. Returns the process and its address."""
     news, write = os.pipe()
     command = [sys.executable, "-m", "holdfast.launcher.coordinator", "--bind", "127.0.0.1:0", "--job", "scale"]
     command += ["--options", JobOptions(job="scale").encoded(), "--world-size", str(world_size), "--token-env", "SCALE"]
     command += ["--events", f"{folder}/events", "--hosts", str(world_size // ON_HOST), "--news-fd", str(write)]
     environment = {**os.environ, "SCALE": TOKEN}
-    process = subprocess.Popen(command, stdin=subprocess.PIPE, pass_fds=[write], env=environment)
+    process = psutil.Popen(command, stdin=subprocess.PIPE, pass_fds=[write], env=environment)
     os.close(write)
     with open(news) as lines:
         return process, json.loads(lines.readline())["address"]
@@ -358,8 +355,6 @@ def start_coordinator(world_size: int, folder: str) -> tuple[subprocess.Popen[by
 
 def measure(world_size: int, rounds: int, processes: int, **how: bool) -> dict[str, Any]:
     """Lose one rank in each round, and summarize the rounds as a result line."""
-    from holdfast.benchmarks.testing.report import spread
-
     with tempfile.TemporaryDirectory() as folder:
         coordinator, address = start_coordinator(world_size, folder)
         count = world_size // ON_HOST
@@ -377,10 +372,10 @@ def measure(world_size: int, rounds: int, processes: int, **how: bool) -> dict[s
                 pipe.send(order)
             return [pipe.recv() for pipe in pipes]
 
-        busy = cpu_ms(coordinator.pid)
+        busy = 1e3 * cpu_s([coordinator])
         broadcast("start")
         broadcast("formed")
-        start_ms = cpu_ms(coordinator.pid) - busy
+        start_ms = 1e3 * cpu_s([coordinator]) - busy
         broadcast("resume")
         found: dict[str, list[float]] = {"wall": [], "alone": []}
         traffic: Counter[str] = Counter()
@@ -389,11 +384,11 @@ def measure(world_size: int, rounds: int, processes: int, **how: bool) -> dict[s
             rank = (number * 37 + 5) % world_size
             host = rank // ON_HOST
             crowd = next(i for i in range(processes) if edges[i] <= host < edges[i + 1])
-            before, busy = broadcast("counted"), cpu_ms(coordinator.pid)
+            before, busy = broadcast("counted"), 1e3 * cpu_s([coordinator])
             pipes[crowd].send(("lose", rank))
             began = pipes[crowd].recv()
             last = max(broadcast("formed"))
-            found["alone"].append(cpu_ms(coordinator.pid) - busy)
+            found["alone"].append(1e3 * cpu_s([coordinator]) - busy)
             found["wall"].append((last - began) / 1e6)
             for old, new in zip(before, broadcast("counted"), strict=True):
                 traffic += new - old
@@ -417,36 +412,13 @@ def measure(world_size: int, rounds: int, processes: int, **how: bool) -> dict[s
     }
 
 
-def main() -> None:
-    # Imported here because it loads torch, which the processes with the emulated hosts do not need.
-    from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options, format_spread
-
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--ranks", type=int, nargs="+", default=[64, 256, 1024])
-    parser.add_argument("--rounds", type=int, default=10)
-    parser.add_argument("--processes", type=int, default=2)
-    parser.add_argument("--direct", action="store_true", help="give every rank its own connection")
-    parser.add_argument("--parity", action="store_true", help="include parity: each rank reports its host's chunks")
-    add_output_options(parser)
-    arguments = parser.parse_args()
-    results, rows = BenchmarkReport.from_options(arguments, "Coordinator cost of one rank failure"), []
-    for world_size in arguments.ranks:
-        found = measure(
-            world_size, arguments.rounds, arguments.processes, direct=arguments.direct, parity=arguments.parity
-        )
-        results.line(found)
-        times = (
-            format_spread(found["alone_ms"], " ms"),
-            format_spread(found["wall_ms"], " ms"),
-            f"{found['start_ms']} ms",
-        )
-        rows.append([world_size, found["bytes_a_rank"], *times])
-    columns = ["ranks", "bytes per rank", "coordinator CPU time", "wall time", "coordinator CPU time at startup"]
-    results.table(
-        columns, rows, "From the loss until the last rank has its Form; ranks are emulated, on the same cores."
-    )
-    results.close()
-
-
-if __name__ == "__main__":
-    main()
+@row(
+    option("--ranks", type=int, nargs="+", default=[64, 256, 1024]),
+    option("--rounds", type=int, default=10),
+    option("--processes", type=int, default=2),
+    option("--direct", action="store_true", help="give every rank its own connection"),
+    option("--parity", action="store_true", help="include parity: each rank reports its host's chunks"),
+)
+def main(arguments: argparse.Namespace) -> Iterator[Line]:
+    for ranks in arguments.ranks:
+        yield measure(ranks, arguments.rounds, arguments.processes, direct=arguments.direct, parity=arguments.parity)

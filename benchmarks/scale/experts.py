@@ -17,20 +17,19 @@ import contextlib
 import math
 import random
 import secrets
-import signal
 import statistics
 import subprocess
-import sys
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 from holdfast.benchmarks.harness.environments import require
 from holdfast.benchmarks.harness.launch import ALLOCATORS, DEADLINE_S, HOLDFAST_RUN, TORCHRUN, job_command
 from holdfast.benchmarks.harness.lockstep import Job
-from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options, lines, spread
+from holdfast.benchmarks.harness.rows import Line, option, row
+from holdfast.benchmarks.testing.report import spread
 from holdfast.launcher.coordinator_client import ControlClient
 
 SCRIPT = "benchmarks.scale.experts_rank"
@@ -48,7 +47,7 @@ def compare_steps(script: Sequence[object], rounds: int, env: dict[str, str]) ->
             is_ours = side != "transformers"
             launcher = (*HOLDFAST_RUN, "--snapshots", "off") if is_ours else (*TORCHRUN, "--standalone")
             command = job_command(SCRIPT, side, *script, "--gated", RANKS, ranks=RANKS, launcher=launcher)
-            jobs[side] = stack.enter_context(contextlib.closing(Job(command, RANKS, env=env)))
+            jobs[side] = stack.enter_context(Job(command, RANKS, env=env))
             jobs[side].advance(3)
         turns = [{side: jobs[side].run(1) for side in chance.sample([*jobs], 3)} for _ in range(rounds * TURNS)]
         losses = {side: job.losses()[-1] for side, job in jobs.items()}
@@ -62,31 +61,23 @@ def restart(script: Sequence[object], ranks: int, checkpoint: Path, env: dict[st
     """Return the pause of a launch from the checkpoint."""
     command = job_command(SCRIPT, "experts", *script, ranks=ranks, options=("--resume", checkpoint))
     began_s = time.monotonic()
-    with contextlib.closing(Job(command, 1, env=env)) as job:
+    with Job(command, 1, env=env) as job:
         job.run(1)
         return time.monotonic() - began_s - _later_step_s(job)
 
 
 def resize(job: Job, client: ControlClient, ranks: int) -> dict[str, float]:
     """Drain the last rank, or bring it back. Returns the pause, and the bytes that a rank fetched from another."""
-
-    def changes() -> list[dict[str, Any]]:
-        return [event for event in lines(job.folder / "events.jsonl") if event["event"] == "repartition"]
-
-    earlier = len(changes())
+    earlier = len(job.events("repartition"))
     job.rest()
     if refused := client.drain(str(RANKS - 1), DEADLINE_S, undo=ranks == RANKS)[0]:
         raise RuntimeError(refused)
-    deadline_s = time.monotonic() + DEADLINE_S
-    while ranks == RANKS and not client.status(DEADLINE_S)["ranks"][RANKS - 1]["connected"]:
-        if time.monotonic() > deadline_s:
-            raise RuntimeError(f"{job.output()}\nthe drained rank has not returned")
-        time.sleep(0.05)
+    job.wait(lambda: ranks < RANKS or client.status(DEADLINE_S)["ranks"][RANKS - 1]["connected"])
     job.rest()
     first_s = job.run(1)
     first_step = job.step
     later_s = _later_step_s(job)
-    (change,) = changes()[earlier:]
+    (change,) = job.events("repartition")[earlier:]
     if change["first_step"] != first_step:
         raise RuntimeError(f"the job was resized before step {change['first_step']}, not {first_step}")
     moved = sum(source["bytes"] for kind, source in change["sources"].items() if kind != "live")
@@ -107,7 +98,7 @@ def compare_pauses(script: Sequence[object], rounds: int, env: dict[str, str], f
     command = job_command(SCRIPT, "experts", *script, ranks=RANKS, options=options)
     token = secrets.token_hex(16)
     found: dict[str, list[dict[str, float]]] = {"shrink": [], "grow": []}
-    with contextlib.closing(Job(command, 1, env=env | {"HOLDFAST_TOKEN": token})) as job:
+    with Job(command, 1, env=env | {"HOLDFAST_TOKEN": token}) as job:
         job.advance(3)
         with ControlClient(job.reports()[0]["coordinator"], token) as client:
             for direction, ranks in [("shrink", RANKS - 1), ("grow", RANKS)] * rounds:
@@ -115,35 +106,26 @@ def compare_pauses(script: Sequence[object], rounds: int, env: dict[str, str], f
                 job.rest()
                 restart_s = restart(script, ranks, checkpoint, env)
                 found[direction].append({**resized, "restart_s": restart_s, "ratio": resized["pause_s"] / restart_s})
-    return {way: {name: spread(row[name] for row in rows) for name in rows[0]} for way, rows in found.items()}
+    return {way: {name: spread(pause[name] for pause in rows) for name in rows[0]} for way, rows in found.items()}
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--only", nargs="+", choices=("step", "resize"), default=["step", "resize"])
-    parser.add_argument("--rounds", type=int, choices=range(1, 1000), metavar="N", default=3)
-    parser.add_argument("--tokens", type=int, choices=range(2, 8193), metavar="N", default=128, help="in a microbatch")
-    parser.add_argument("--allocator", choices=ALLOCATORS, default="default", help="of all sides; see step_cost")
-    add_output_options(parser)
-    arguments = parser.parse_args()
+@row(
+    option("--only", nargs="+", choices=("step", "resize"), default=["step", "resize"]),
+    option("--rounds", type=int, choices=range(1, 1000), metavar="N", default=3),
+    option("--tokens", type=int, choices=range(2, 8193), metavar="N", default=128, help="in a microbatch"),
+    option("--allocator", choices=ALLOCATORS, default="default", help="of all sides; see step_cost"),
+)
+def main(arguments: argparse.Namespace) -> Iterator[Line]:
     require("transformers", "this benchmark")
     from holdfast.benchmarks.scale.experts_rank import save_model
 
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that SIGTERM also ends the jobs
-    report = BenchmarkReport.from_options(arguments, "Expert slices")
     env = ALLOCATORS[arguments.allocator]
     with tempfile.TemporaryDirectory() as folder:
         weight_bytes, expert_bytes = save_model(f"{folder}/model")
         script = ("--model", f"{folder}/model", "--tokens", arguments.tokens)
         sizes = {"state_mb": round(3 * weight_bytes / 1e6), "experts": round(expert_bytes / weight_bytes, 2)}
         if "step" in arguments.only:
-            report.line({"benchmark": "expert_step", **sizes, **compare_steps(script, arguments.rounds, env)})
+            yield {"benchmark": "expert_step", **sizes, **compare_steps(script, arguments.rounds, env)}
         if "resize" in arguments.only:
             pauses = compare_pauses(script, arguments.rounds, env, Path(folder))
-            report.line({"benchmark": "expert_resize", **sizes, **pauses})
-    report.close()
-    return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+            yield {"benchmark": "expert_resize", **sizes, **pauses}

@@ -10,11 +10,12 @@ import tempfile
 import time
 import timeit
 import tracemalloc
+from collections.abc import Iterator
 from pathlib import Path
 
 import numpy as np
 
-from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options
+from holdfast.benchmarks.harness.rows import Line, option, row
 from holdfast.benchmarks.testing.synthetic_records import SyntheticRecords
 from holdfast.launcher.event_log import records_folder
 from holdfast.launcher.observe.report import write_report
@@ -23,15 +24,10 @@ from holdfast.launcher.records.steps import STEP
 from holdfast.proto.lease import PAGE_BYTES, LeasePage, StepCommit
 
 
-class SyntheticRun(SyntheticRecords):
-    """Synthetic records in `folder`, laid out as the launcher writes them."""
-
-    def __init__(self, folder: Path, ranks: int = 4, job: str = "synthetic") -> None:
-        super().__init__(folder / "events.jsonl", records_folder(folder / "events.jsonl"), STEP, ranks, job)
-
-
 def measure(folder: Path, steps: int, ranks: int) -> dict[str, float]:
-    run, chance, page = SyntheticRun(folder, ranks), np.random.default_rng(0), folder / "report.html"
+    run = SyntheticRecords(folder / "events.jsonl", records_folder(folder / "events.jsonl"), STEP, ranks, "synthetic")
+    chance = np.random.default_rng(0)
+    page = folder / "report.html"
     while run.step < steps:
         run.train(9_999, 0.26)
         run.fail(int(chance.integers(ranks)), reform_s=chance.lognormal())
@@ -47,22 +43,15 @@ def measure(folder: Path, steps: int, ranks: int) -> dict[str, float]:
     return {"steps": run.step, "seconds": round(seconds, 2), **{name: round(n / 1e6, 1) for name, n in sizes.items()}}
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--steps", type=int, nargs="+", default=[100_000, 10_000_000])
-    parser.add_argument("--ranks", type=int, default=1024)
-    parser.add_argument("--keep", type=Path, help="keep the records and pages in this new folder")
-    add_output_options(parser)
-    arguments = parser.parse_args()
-    report = BenchmarkReport.from_options(arguments, "Reports of long runs")
+@row(
+    option("--steps", type=int, nargs="+", default=[100_000, 10_000_000]),
+    option("--ranks", type=int, default=1024),
+    option("--keep", type=Path, help="keep the records and pages in this new folder"),
+)
+def main(arguments: argparse.Namespace) -> Iterator[Line]:
     page = LeasePage(memoryview(bytearray(PAGE_BYTES)))
     best_s = min(timeit.repeat(lambda: page.add_commit(StepCommit(time.time(), 1.0, 1.0, 1, 1, 1, 1)), number=10_000))
-    report.line({"record_one_step_us": round(best_s * 100, 2)})
+    yield {"record_one_step_us": round(best_s * 100, 2)}
     with tempfile.TemporaryDirectory() as scratch:
         for steps in arguments.steps:
-            report.line(measure(Path(arguments.keep or scratch) / str(steps), steps, arguments.ranks))
-    report.close()
-
-
-if __name__ == "__main__":
-    main()
+            yield measure(Path(arguments.keep or scratch) / str(steps), steps, arguments.ranks)

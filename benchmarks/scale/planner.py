@@ -11,9 +11,11 @@ from __future__ import annotations
 import argparse
 import random
 import time
+from collections.abc import Iterator
 
+from holdfast.benchmarks.harness.rows import Line, option, row
 from holdfast.benchmarks.testing.oracles import every_plan
-from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options, format_spread, spread
+from holdfast.benchmarks.testing.report import spread
 from holdfast.proto.planning.elastic_planner import Costs, repartition, step_seconds
 from holdfast.proto.planning.plan import Stage, stages_of
 from holdfast.proto.planning.planner import grid_plan
@@ -48,24 +50,11 @@ def over_the_best(draw: random.Random) -> float:
     return step_seconds(found, costs) / min(step_seconds(plan, costs) for plan in every_plan(full, members))
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--cases", type=int, default=300)
-    add_output_options(parser)
-    arguments = parser.parse_args()
-    report, rows, draw = BenchmarkReport.from_options(arguments, "The planner"), [], random.Random(0)
+@row(option("--rounds", type=int, default=5), option("--cases", type=int, default=300))
+def main(arguments: argparse.Namespace) -> Iterator[Line]:
+    draw = random.Random(0)
     for stages, replicas, layers in GRIDS:
         took = spread([milliseconds(stages, replicas, layers, draw) for _ in range(arguments.rounds)], 1)
-        report.line({"ranks": stages * replicas, "layers": layers, "ms": took})
-        rows.append([stages * replicas, layers, format_spread(took)])
+        yield {"ranks": stages * replicas, "layers": layers, "ms": took}
     worst = max(over_the_best(draw) for _ in range(arguments.cases))
-    report.line({"cases": arguments.cases, "worst_over_brute_force": round(worst, 4)})
-    report.table(
-        ["ranks", "layers", "ms"], rows, f"Worst of {arguments.cases} small jobs: {worst:.4f} of the optimal step time."
-    )
-    report.close()
-
-
-if __name__ == "__main__":
-    main()
+    yield {"cases": arguments.cases, "worst_over_brute_force": round(worst, 4)}

@@ -27,19 +27,18 @@ import argparse
 import json
 import os
 import statistics
-import subprocess
 import sys
-import tempfile
 import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import pairwise
-from pathlib import Path
-from typing import Any
 
 from holdfast.benchmarks.harness.environments import environment
-from holdfast.benchmarks.harness.launch import await_line, job_command, script_path
-from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options, format_spread, lines, spread
+from holdfast.benchmarks.harness.launch import job_command, script_path
+from holdfast.benchmarks.harness.logged import Entry, LoggedJob, log_step
+from holdfast.benchmarks.harness.rows import Line, option, row
+from holdfast.benchmarks.testing.report import lines
 from holdfast.launcher.coordinator_client import ControlClient
 
 LAYERS, MICROBATCHES, LOST_AT, BACK_AT, STEPS = 4, 16, 20, 40, 65
@@ -82,16 +81,14 @@ def train(arguments: argparse.Namespace) -> None:
         stages=arguments.stages,
         replicas=arguments.replicas,
     )
-    orders = json.loads(arguments.orders)
-    with Path("steps.jsonl").open("a") as log:
-        for step in trainer.steps(until=arguments.steps):
-            if trainer.rank == 0 and str(step.number) in orders:
-                request(*orders[str(step.number)])
-            if step.number == arguments.slow_at and trainer.rank == 1:
-                device.forward_s *= SLOWDOWN
-            step.run()
-            if trainer.rank == 0:
-                print(json.dumps([step.number, time.monotonic_ns(), time.process_time_ns()]), file=log, flush=True)
+    for step in trainer.steps(until=arguments.steps):
+        if trainer.rank == 0 and str(step.number) in arguments.orders:
+            request(*arguments.orders[str(step.number)])
+        if step.number == arguments.slow_at and trainer.rank == 1:
+            device.forward_s *= SLOWDOWN
+        step.run()
+        if trainer.rank == 0:
+            log_step(0, step.number, cpu_ns=time.process_time_ns())
 
 
 # ---- the measurement ---------------------------------------------------------------------------------------
@@ -107,17 +104,20 @@ def run(
     *,
     layers: int = LAYERS,
     slow_at: int = 0,
-) -> Any:
+) -> tuple[list[Entry], list[Entry]]:
     """Run a job with `layers` layers per stage. Returns its step log and its events."""
-    with tempfile.TemporaryDirectory() as folder:
-        script = ["--job", "--stages", stages, "--replicas", replicas, "--layers", layers * stages]
-        script += ["--layer-ms", layer_ms, "--microbatches", microbatches, "--steps", steps]
-        script += ["--orders", json.dumps(orders), "--slow-at", slow_at]
-        options = ["--min-ranks", 1, "--events", "events.jsonl"]
-        command = job_command("benchmarks.scale.shrink", *script, ranks=stages * replicas, options=options)
-        variables = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONSAFEPATH": "1", "XDG_RUNTIME_DIR": folder}
-        subprocess.run(command, cwd=folder, env=variables, check=True, timeout=DEADLINE_S, capture_output=True)
-        return [lines(Path(folder, name)) for name in ("steps.jsonl", "events.jsonl")]
+    layout = {"stages": stages, "replicas": replicas, "layers": layers * stages, "microbatches": microbatches}
+    settings = json.dumps({**layout, "layer_ms": layer_ms, "steps": steps, "orders": orders, "slow_at": slow_at})
+    options = ["--min-ranks", 1, "--events", "events.jsonl"]
+    command = job_command("benchmarks.scale.shrink", settings, ranks=stages * replicas, options=options)
+    with LoggedJob() as job:
+        job.start(command, {"XDG_RUNTIME_DIR": str(job.folder)})
+        job.finish()
+        return job.steps(), lines(job.folder / "events.jsonl")
+
+
+def times_of(steps: list[Entry], clock: str = "ns") -> dict[int, int]:
+    return {step["step"]: step[clock] for step in steps}
 
 
 def step_s(times: dict[int, int], first: int, last: int) -> float:
@@ -129,31 +129,20 @@ def step_s(times: dict[int, int], first: int, last: int) -> float:
 def torchft(stages: int, replicas: int, layer_ms: float) -> tuple[float, float, float]:
     """Return torchft's samples per second before and after the last rank is killed, and its recovery time."""
     each = MICROBATCHES // replicas
-    command = [str(environment("torchft")), script_path("benchmarks.baselines.torchft_pipeline"), f"--stages={stages}"]
-    command += [f"--replicas={replicas}", f"--layers={LAYERS}", f"--microbatches={each}", f"--layer-ms={layer_ms}"]
-    command += [f"--layer-mb={os.environ.get(BALLAST, '0')}"]
-    with tempfile.TemporaryDirectory() as folder, Path(folder, "log").open("w+", errors="replace") as log:
-        start = partial(subprocess.Popen, cwd=folder, env=os.environ | {"OMP_NUM_THREADS": "1"}, stdout=log, stderr=log)
-        ranks = [start([*command, f"--rank={rank}"]) for rank in range(stages * replicas)]
-        path = Path(folder, "steps.jsonl")
-        done = partial(await_line, path, process=ranks[0])
-        try:
-            first = done(lambda line: line["replicas"] == replicas)["step"]
-            last = done(lambda line: line["replicas"] == replicas and line["step"] >= first + LOST_AT)["step"]
-            killed_ns = time.monotonic_ns()
-            # Kill the rest of its pipeline too, without the delay that torchrun would add.
-            for rank in reversed(ranks[-stages:]):
-                rank.kill()
-            after = done(lambda line: line["replicas"] < replicas and line["ns"] > killed_ns)
-            end = done(lambda line: line["step"] >= after["step"] + BACK_AT - LOST_AT)["step"]
-        except RuntimeError as error:
-            log.seek(0)
-            raise RuntimeError(f"{log.read()[-2000:]}\ntorchft: {error}") from None
-        finally:
-            for rank in ranks:
-                rank.kill()
-                rank.wait()
-        times = {line["step"]: line["ns"] for line in lines(path)}
+    command = [environment("torchft"), script_path("benchmarks.baselines.torchft_pipeline")]
+    sizes = {"layers": LAYERS, "microbatches": each, "layer_ms": layer_ms, "layer_mb": float(os.environ[BALLAST])}
+    with LoggedJob() as job:
+        for rank in range(stages * replicas):
+            job.start([*command, json.dumps({"rank": rank, "stages": stages, **sizes})])
+        first = job.await_step(lambda line: line["replicas"] == replicas)["step"]
+        last = job.await_step(lambda line: line["replicas"] == replicas and line["step"] >= first + LOST_AT)["step"]
+        killed_ns = time.monotonic_ns()
+        # Kill the rest of its pipeline too, without the delay that torchrun would add.
+        for rank in reversed(job.launchers[-stages:]):
+            rank.kill()
+        after = job.await_step(lambda line: line["replicas"] < replicas and line["ns"] > killed_ns)
+        end = job.await_step(lambda line: line["step"] >= after["step"] + BACK_AT - LOST_AT)["step"]
+        times = times_of(job.steps())
     whole_s, dropped_s = step_s(times, first + 5, last), step_s(times, after["step"] + 1, end)
     return each * replicas / whole_s, each * (replicas - 1) / dropped_s, (after["ns"] - killed_ns) / 1e9
 
@@ -163,7 +152,7 @@ def measure(stages: int, replicas: int, layer_ms: float) -> dict[str, float]:
     lost = stages * replicas - 1
     orders = {LOST_AT: ("gone", lost), BACK_AT: ("back", lost)}
     steps, events = run(stages, replicas, layer_ms, MICROBATCHES, STEPS, orders)
-    times = {step: at for step, at, _ in steps}
+    times = times_of(steps)
     (recovery,) = [event for event in events if event["event"] == "recovery"]
     over = [event for event in events if event["event"] == "repartition"]
     divided, back = over[0]["first_step"], over[-1]["first_step"]
@@ -199,7 +188,8 @@ def beside_control(stages: int, replicas: int, layer_ms: float) -> dict[str, flo
         control = pool.submit(run, stages, replicas, layer_ms, MICROBATCHES, 55, {})
         steps, events = run(stages, replicas, layer_ms, MICROBATCHES, 45, orders)
     back = [event["first_step"] for event in events if event["event"] == "repartition"][-1]
-    ours, theirs = [at for step, at, _ in steps if step > back], [at for _, at, _ in control.result()[0]]
+    ours = [step["ns"] for step in steps if step["step"] > back]
+    theirs = [step["ns"] for step in control.result()[0]]
     begin, end = max(ours[0], theirs[0]), min(ours[-1], theirs[-1])
     each = [[b - a for a, b in pairwise(times) if begin <= a and b <= end] for times in (theirs, ours)]
     return {"back": statistics.median(each[0]) / statistics.median(each[1]), "steps_compared": len(each[1])}
@@ -209,7 +199,7 @@ def straggle(stages: int, replicas: int, layer_ms: float) -> dict[str, float]:
     """Measure a job whose rank 1 becomes SLOWDOWN times slower."""
     last = SLOW_AT + 30
     steps, events = run(stages, replicas, layer_ms, MICROBATCHES, last, {}, slow_at=SLOW_AT)
-    times = {step: at for step, at, _ in steps}
+    times = times_of(steps)
     over = [event["first_step"] for event in events if event["event"] == "repartition"]
     before = step_s(times, 3, SLOW_AT - 1)
     return {
@@ -221,49 +211,23 @@ def straggle(stages: int, replicas: int, layer_ms: float) -> dict[str, float]:
     }
 
 
-CASES = {
-    "loss": (measure, "A rank is lost permanently and later returns"),
-    "back": (beside_control, "A job whose lost rank has returned, against a job without failures"),
-    "straggler": (straggle, "A rank becomes slow"),
-}
+CASES = {"loss": measure, "back": beside_control, "straggler": straggle}
 
 
-def main() -> int:
-    """Measure the grids in turn."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--grids", default="2x2,4x2", help="stages x replicas")
-    parser.add_argument("--layer-ms", type=float, default=1.5, help="duration of one layer's forward pass")
-    parser.add_argument(
-        "--layer-mb", type=float, default=0.0, help="weights per layer; the optimizer state is twice as large"
-    )
-    parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--case", choices=CASES, default="loss")
-    parser.add_argument("--job", action="store_true", help=argparse.SUPPRESS)
-    for name in ("stages", "replicas", "layers", "microbatches", "steps", "slow-at"):
-        parser.add_argument(f"--{name}", type=int, help=argparse.SUPPRESS)
-    parser.add_argument("--orders", default="{}", help=argparse.SUPPRESS)
-    add_output_options(parser)
-    arguments = parser.parse_args()
-    if arguments.job:
-        train(arguments)
-        return 0
+@row(
+    option("--grids", default="2x2,4x2", help="stages x replicas"),
+    option("--layer-ms", type=float, default=1.5, help="duration of one layer's forward pass"),
+    option("--layer-mb", type=float, default=0.0, help="weights per layer; the optimizer state is twice as large"),
+    option("--rounds", type=int, default=3),
+    option("--case", choices=CASES, default="loss"),
+)
+def main(arguments: argparse.Namespace) -> Iterator[Line]:
     os.environ[BALLAST] = str(arguments.layer_mb)
-    case, title = CASES[arguments.case]
-    report = BenchmarkReport.from_options(arguments, title)
-    grids = [tuple(map(int, grid.split("x"))) for grid in arguments.grids.split(",")]
-    rounds: dict[tuple[int, ...], list[dict[str, float]]] = {grid: [] for grid in grids}
-    for _ in range(arguments.rounds):
-        for stages, replicas in grids:
-            found = case(stages, replicas, arguments.layer_ms)
-            rounds[stages, replicas].append(found)
-            report.line({"stages": stages, "replicas": replicas, **{name: round(v, 3) for name, v in found.items()}})
-    names = list(next(iter(rounds.values()))[0])
-    rows = [[f"{s}x{r}", *(format_spread(spread([one[name] for one in found])) for name in names)]
-            for (s, r), found in rounds.items()]  # fmt: skip
-    report.table(["stages x replicas", *names], rows, "Ratios are relative to the throughput without the fault.")
-    report.close()
-    return 0
+    for grid in arguments.grids.split(",") * arguments.rounds:
+        stages, replicas = map(int, grid.split("x"))
+        figures = CASES[arguments.case](stages, replicas, arguments.layer_ms)
+        yield {"stages": stages, "replicas": replicas, **{name: round(value, 3) for name, value in figures.items()}}
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    train(argparse.Namespace(**json.loads(sys.argv[1])))

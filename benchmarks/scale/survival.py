@@ -2,8 +2,8 @@
 
 Each host has one slot, and all snapshots have the same size. No processes are started. The exact figures count every
 set of lost hosts: stripes never leave their group, so subsets are counted per group and the counts are multiplied. As a
-check, the same fraction is sampled with `lost_slots`, which shares no code with the count, and compared with the closed
-formula for fixed groups. Prints Markdown tables.
+check, the same fraction is sampled with `lost_slots`, which shares no code with the count.
+Prints Markdown tables, with fractions for 1 to 4 lost hosts, or 1 and 2 lost racks.
 """
 
 from __future__ import annotations
@@ -13,13 +13,12 @@ import itertools
 import json
 import math
 import random
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+from holdfast.benchmarks.harness.rows import Line, option, row
 from holdfast.benchmarks.testing.oracles import lost_slots
-from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options
-from holdfast.benchmarks.testing.report import markdown as table
 from holdfast.ckpt.parity.placement.place import place
 from holdfast.ckpt.parity.placement.redundancy import HostInfo, Placement, Redundancy, SlotInfo
 
@@ -91,17 +90,6 @@ def exact(masks: Collection[int], m: int, hosts: int, most: int) -> list[float]:
     return [count / math.comb(hosts, f) for f, count in enumerate(counts)]
 
 
-def formula(masks: Collection[int], m: int, hosts: int, most: int) -> list[float]:
-    """Apply the formula for fixed groups: no group may lose more than m hosts.
-
-    The result is a lower bound if a group has more than k+m hosts.
-    """
-    counts = [1]
-    for members, _ in groups_of(masks):
-        counts = times(counts, [math.comb(len(members), f) for f in range(m + 1)], most)
-    return [count / math.comb(hosts, f) for f, count in enumerate(counts)]
-
-
 def drawn(placement: Placement, losses: int, trials: int, rng: random.Random) -> float:
     hosts = [host.host for host in placement.hosts]
     return sum(not lost_slots(placement, rng.sample(hosts, losses)) for _ in range(trials)) / trials
@@ -121,9 +109,7 @@ def host_losses(hosts: int, trials: int, rng: random.Random) -> list[dict[str, A
                 "hosts": hosts,
                 "policy": NAMES.get(redundancy, str(redundancy)),
                 "groups": f"{len(sizes)} of {sizes[0]}" + (f"-{sizes[-1]}" if sizes[0] != sizes[-1] else ""),
-                "wider": sizes[-1] > redundancy.k + redundancy.m,
                 "exact": exact(masks, redundancy.m, hosts, LOSSES[-1])[1:],
-                "formula": formula(masks, redundancy.m, hosts, LOSSES[-1])[1:],
                 "drawn": [drawn(placement, f, tries, rng) for f in LOSSES],
                 "trials": tries,
                 "memory": parity / (hosts * IMAGE_BYTES),
@@ -178,75 +164,19 @@ def spreading(trials: int, rng: random.Random) -> list[dict[str, Any]]:
     return rows
 
 
-def percent(fraction: float, digits: int = 1) -> str:
-    """Format a percentage without rounding it up to 100 or down to 0."""
-    if fraction in (0.0, 1.0):
-        return f"{100 * fraction:.0f} %"
-    shown = f"{100 * fraction:.{digits}f}"
-    return f"{100 * fraction:.{digits + 2}f} %" if float(shown) in (0.0, 100.0) else f"{shown} %"
-
-
-def format_tables(result: dict[str, Any]) -> str:
-    parts = []
-    for hosts in HOSTS:
-        rows = [row for row in result["host_losses"] if row["hosts"] == hosts]
-        lines = []
-        for row in rows:
-            cells = [
-                percent(e) + ("" if abs(e - f) < 1e-9 else f" (≥ {percent(f)})")
-                for e, f in zip(row["exact"], row["formula"], strict=True)
-            ]
-            lines.append([row["policy"], row["groups"], *cells, percent(row["memory"], 0)])
-        head = [f"{hosts} hosts", "groups", *(f"f={f}" for f in LOSSES), "extra memory"]
-        parts.append(table(head, lines))
-        off = max(abs(e - d) for row in rows for e, d in zip(row["exact"], row["drawn"], strict=True))
-        parts.append(
-            f"Sampling {rows[0]['trials']:,} sets per cell differs by at most {100 * off:.1f} percentage points."
-        )
-    lines = [
-        [
-            f"{row['hosts']} hosts, racks of {row['rack']}",
-            row["policy"],
-            *(percent(x) for x in row["labelled"]),
-            *(percent(x) for x in row["adjacent"]),
-            "yes" if row["warnings"] else "",
-        ]
-        for row in result["rack_losses"]
-    ]
-    head = ["", "policy", "1 rack", "2 racks", "1 rack, adjacent hosts", "2 racks, adjacent hosts", "warned at start"]
-    parts.append(table(head, lines))
-    spread = result["spreading"]
-    kinds = list(spread[0]["fatal"])
-    head = ["128 hosts", "hosts lost", *(f"fatal with stripes {kind}" for kind in kinds)]
-    parts.append(
-        table(
-            head, [[r["policy"], str(r["losses"]), *(percent(r["fatal"][kind], 2) for kind in kinds)] for r in spread]
-        )
-    )
-    return "\n\n".join(parts)
-
-
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--trials", type=int, default=20_000, help="sampled sets of lost hosts per cell at 16 hosts")
-    parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--out", type=Path, help="write all figures as JSON to this file")
-    add_output_options(parser)
-    arguments = parser.parse_args()
-    report = BenchmarkReport.from_options(arguments, "Host and rack failures that are survived")
+@row(
+    option("--trials", type=int, default=20_000, help="sampled sets of lost hosts per cell at 16 hosts"),
+    option("--seed", type=int, default=0),
+    option("--out", type=Path, help="write all figures as JSON to this file"),
+    prints_json=lambda _: False,
+)
+def main(arguments: argparse.Namespace) -> Iterator[Line]:
     rng = random.Random(arguments.seed)
-    result = {
-        "benchmark": "survival",
-        "seed": arguments.seed,
-        "host_losses": [row for hosts in HOSTS for row in host_losses(hosts, arguments.trials, rng)],
-        "rack_losses": [row for hosts in HOSTS for row in rack_losses(hosts)],
+    tables = {
+        "host_losses": [line for hosts in HOSTS for line in host_losses(hosts, arguments.trials, rng)],
+        "rack_losses": [line for hosts in HOSTS for line in rack_losses(hosts)],
         "spreading": spreading(5 * arguments.trials, rng),
     }
-    report.line(result, print_as=format_tables(result))
-    report.close()
     if arguments.out:
-        arguments.out.write_text(json.dumps(result, indent=1) + "\n")
-
-
-if __name__ == "__main__":
-    main()
+        arguments.out.write_text(json.dumps({"benchmark": "survival", "seed": arguments.seed, **tables}, indent=1))
+    yield from itertools.chain(*tables.values())

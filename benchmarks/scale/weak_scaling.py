@@ -9,38 +9,28 @@ that wait. Goal: the step time stays within 2 %.
 from __future__ import annotations
 
 import argparse
+from collections.abc import Iterator
 
-from holdfast.benchmarks.scale.shrink import run, step_s
-from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options
+from holdfast.benchmarks.harness.rows import Line, option, row
+from holdfast.benchmarks.scale.shrink import run, step_s, times_of
 
 STAGES, MICROBATCHES, WARM, STEPS = 4, 4, 2, 9
 
 
-def main() -> None:
-    """Measure the sizes in turn."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--ranks", type=int, nargs="+", default=[4, 8, 16, 32])
-    parser.add_argument("--layer-ms", type=float, default=50.0, help="duration of one layer's forward pass")
-    parser.add_argument("--rounds", type=int, default=1)
-    add_output_options(parser)
-    arguments = parser.parse_args()
-    if any(ranks < 1 or ranks % STAGES for ranks in arguments.ranks):
-        parser.error(f"--ranks must be multiples of {STAGES}")
-    report, rows = BenchmarkReport.from_options(arguments, "Step time on emulated devices"), []
+@row(
+    option("--ranks", type=int, choices=range(STAGES, 257, STAGES), metavar="N", nargs="+", default=[4, 8, 16, 32]),
+    option("--layer-ms", type=float, default=50.0, help="duration of one layer's forward pass"),
+    option("--rounds", type=int, default=1),
+)
+def main(arguments: argparse.Namespace) -> Iterator[Line]:
     ideal_s = (MICROBATCHES + STAGES - 1) * 3 * arguments.layer_ms / 1e3
     for _ in range(arguments.rounds):
         first_s = 0.0
         for ranks in arguments.ranks:
             replicas = ranks // STAGES
             steps, _ = run(STAGES, replicas, arguments.layer_ms, MICROBATCHES * replicas, STEPS, {}, layers=1)
-            wall_s, cpu_s = (step_s({row[0]: row[column] for row in steps}, WARM, STEPS) for column in (1, 2))
+            wall_s = step_s(times_of(steps), WARM, STEPS)
+            cpu_ms = round(1e3 * step_s(times_of(steps, "cpu_ns"), WARM, STEPS), 1)
             first_s = first_s or wall_s
             found = {"step_s": wall_s, "over_ideal": wall_s / ideal_s, "over_first": wall_s / first_s}
-            rows.append({"ranks": ranks, **{k: round(v, 3) for k, v in found.items()}, "cpu_ms": round(cpu_s * 1e3, 1)})
-            report.line(rows[-1])
-    report.table(list(rows[0]), [list(row.values()) for row in rows])
-    report.close()
-
-
-if __name__ == "__main__":
-    main()
+            yield {"ranks": ranks, **{name: round(value, 3) for name, value in found.items()}, "cpu_ms": cpu_ms}

@@ -90,29 +90,32 @@ class BenchmarkReport:
         """Create a report for the options of `add_output_options`."""
         return cls(title, results=arguments.results, page=arguments.markdown)
 
-    def line(self, value: dict[str, Any], *, print_as: str | None = None) -> None:
-        """Record a result, and print it as JSON or as `print_as`."""
+    def line(self, value: dict[str, Any], *, quiet: bool = False) -> None:
+        """Record a result, and print it as JSON unless `quiet`."""
         text = json.dumps(value)
         self._lines.append(text)
-        print(text if print_as is None else print_as, flush=True)
+        if not quiet:
+            print(text, flush=True)
 
     def table(self, columns: Sequence[str], rows: Sequence[Sequence[object]], note: str = "") -> None:
         """Record a table and the note below it for the Markdown file."""
         self._tables.append(f"{markdown(columns, rows)}\n\n{note}".strip())
 
-    def close(self) -> None:
-        """Write the requested files."""
-        run: dict[str, Any] = {
+    def _describe_run(self) -> dict[str, Any]:
+        return {
             "command": _command(),
             "date": time.strftime("%Y-%m-%d"),
-            "commit": _commit(),
+            "commit": commit_of(find_checkout(Path(__file__).resolve())),
             "hardware": machine(),
             "took_s": round(time.monotonic() - self._started),
             "load": [round(self._load, 2), round(os.getloadavg()[0], 2)],
         }
-        if self._results is not None:
-            self._save(self._results, run)
+
+    def close(self) -> None:
+        """Write the requested files."""
+        self.save()
         if self._page is not None:
+            run = self._describe_run()
             where = "{hardware}. {date}; {took_s} s; load before {load[0]}, after {load[1]}.".format(**run)
             code = ["\n".join(("```json", *self._lines, "```"))] if self._lines else []
             with self._page.open("a") as file:
@@ -120,7 +123,11 @@ class BenchmarkReport:
                     f"## {self._title}", f"`{run['command']}`", where, *self._tables, *code, "", sep="\n\n", file=file
                 )
 
-    def _save(self, path: Path, run: dict[str, Any]) -> None:
+    def save(self) -> None:
+        """Write the lines so far to the result file, if there is one."""
+        if (path := self._results) is None:
+            return
+        run = self._describe_run()
         retained, replaced = [], False
         for line in lines(path):
             if "run" in line:
@@ -140,12 +147,13 @@ def _command() -> str:
     return shlex.join(["python", *program, *words])
 
 
-def _commit() -> str | None:
-    """Return the commit of the checkout that contains this file or its virtual environment."""
-    if checkout := find_checkout(Path(__file__).resolve()):
-        with contextlib.suppress(OSError):
-            command = ["git", "describe", "--always", "--dirty"]
-            return subprocess.run(command, cwd=checkout, capture_output=True, text=True).stdout.strip() or None
+def commit_of(checkout: Path | None) -> str | None:
+    """Return a checkout's commit, with "-dirty" if anything but the results and the documentation has changed."""
+    if checkout:
+        with contextlib.suppress(OSError, subprocess.CalledProcessError):
+            commit = subprocess.check_output(["git", "describe", "--always"], cwd=checkout, text=True).strip()
+            diff = ["git", "diff", "--quiet", "HEAD", "--", ":!benchmarks/results", ":!docs", ":!README.md"]
+            return f"{commit}-dirty" if subprocess.call(diff, cwd=checkout) else commit
     return None
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import importlib
-import re
+import pkgutil
 import subprocess
 import sys
 from pathlib import Path
@@ -12,47 +12,62 @@ import pytest
 import torch
 
 from holdfast.benchmarks import gpu, published
+from holdfast.benchmarks.__main__ import main as run_row
 from holdfast.launcher.cli import bench
+from holdfast.proto.errors import ConfigError
 
 
-@pytest.mark.parametrize("name", bench.BENCHMARKS | bench.CAMPAIGNS)
-def test_every_benchmark_imports_and_has_help(
-    name: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    module = importlib.import_module(f"holdfast.benchmarks.{(bench.BENCHMARKS | bench.CAMPAIGNS)[name][0]}")
-    if hasattr(module, "__path__"):
-        module = importlib.import_module(f"{module.__name__}.__main__")
-    monkeypatch.setattr(sys, "argv", [name, "--help"])
+@pytest.mark.parametrize("name", bench.ROWS)
+def test_every_row_imports_and_has_help(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit, match=r"^0$"):
-        module.main(["--help"]) if module is gpu else module.main()
+        run_row(name, "--help")
+    module = importlib.import_module(f"holdfast.benchmarks.{bench.ROWS[name].target.partition(':')[0]}")
     assert module.__doc__.splitlines()[0] in capsys.readouterr().out
+
+
+def test_the_help_lists_at_most_twelve_benchmarks(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit, match=r"^0$"):
+        bench.main(["--help"])
+    listed = capsys.readouterr().out.partition("benchmarks:\n")[2].partition("\n\n")[0].splitlines()
+    assert [line.split()[0] for line in listed] == list(bench.BENCHMARKS)
+    assert len(listed) <= 12
+
+
+def test_a_row_runs_with_and_without_the_name_of_its_benchmark() -> None:
+    for benchmark, rows in bench.BENCHMARKS.items():
+        for row in rows:
+            assert bench.resolved(benchmark, [row, "-x"]) == bench.resolved(row, ["-x"]) == [row, "-x"]
+    with pytest.raises(ConfigError, match="no row"):
+        bench.resolved("lost_time", ["engine"])
 
 
 def test_the_name_of_a_removed_benchmark_runs_its_neighbour_and_keeps_the_result_file() -> None:
     found = bench.resolved("replicas", ["--ranks", "2", "4", "--results", "out.jsonl"])
     assert found == ["real_size", "--only", "replicas_2", "--results=out.jsonl"]
-    assert {name for name, *_ in bench.ALIASES.values()} <= bench.BENCHMARKS.keys()
+    assert {name for name, *_ in bench.ALIASES.values()} <= bench.ROWS.keys()
 
 
-@pytest.mark.parametrize("name", ["checkpoint.compression", "throughput.real_size"])
+@pytest.mark.parametrize("name", ["compression", "real_size"])
 def test_a_missing_package_is_named_in_one_line(
     name: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    module = importlib.import_module(f"holdfast.benchmarks.{name}")
     monkeypatch.setitem(sys.modules, "transformers", None)
     monkeypatch.setattr(sys, "argv", [name])
     with pytest.raises(SystemExit, match=r"^2$"):
-        module.main()
+        run_row(name)
     (line,) = capsys.readouterr().err.splitlines()
     assert line.endswith("pip install transformers")
 
 
-def test_bench_all_runs_the_commands_of_the_performance_page() -> None:
-    root = Path(__file__).resolve().parents[2]
-    cells = re.findall(r"\| `([^`|]+)` \|$", (root / "docs/performance.md").read_text(), re.MULTILINE)
-    on_page = {cell for cell in cells if cell.split()[0] in bench.BENCHMARKS}
-    recorded = {one for one in published.COMMANDS if (root / f"benchmarks/results/{one.split()[0]}.jsonl").exists()}
-    assert recorded <= on_page <= set(published.COMMANDS)
+def test_every_command_of_the_performance_page_is_valid() -> None:
+    commands = published.commands(Path(__file__).resolve().parents[2])
+    assert {"lost_time", "step_cost"} <= set(commands.values())
+    for command, name in commands.items():
+        benchmark, *words = published.arguments_of(command, name)
+        if name != "convergence":
+            row = pkgutil.resolve_name(f"holdfast.benchmarks.{bench.ROWS[name].target}")
+            arguments = row.parser().parse_args(bench.resolved(benchmark, words)[1:])
+            assert arguments.results or arguments.publish
 
 
 def test_only_changes_to_the_source_make_a_checkout_unfit_for_publishing(tmp_path: Path) -> None:
@@ -63,9 +78,9 @@ def test_only_changes_to_the_source_make_a_checkout_unfit_for_publishing(tmp_pat
     for words in ("init", "add .", "-c user.name=a -c user.email=a@example.com commit -m a"):
         subprocess.run(["git", *words.split()], cwd=tmp_path, check=True, capture_output=True)
     files[0].write_text("new")
-    assert published.clean_commit(tmp_path)
+    assert not published.commit_of(tmp_path).endswith("-dirty")
     files[1].write_text("new")
-    assert published.clean_commit(tmp_path) is None
+    assert published.commit_of(tmp_path).endswith("-dirty")
 
 
 def test_the_gpu_benchmark_passes_without_a_gpu(

@@ -15,15 +15,15 @@ ROOT = Path(__file__).resolve().parents[2]
 
 
 def test_sides_take_turns_and_one_that_fails_has_its_reason_in_the_table() -> None:
-    times = iter([1.0, 10.0, 3.0, 30.0])
+    times = iter([1.0, 10.0, 30.0, 3.0])
 
-    def works(*given: object) -> dict[str, float]:
-        return {"recovery_s": next(times)}
+    def works(*given: object) -> list[dict[str, float]]:
+        return [{"recovery_s": next(times), "step_s": 1.0}]
 
-    def fails(*given: object) -> dict[str, float]:
+    def fails(*given: object) -> list[dict[str, float]]:
         raise RuntimeError("no wheel")
 
-    found = compare.in_turns({compare.OURS: works, "broken": fails, "peer": works}, "tiny", 2)
+    found = compare.in_turns({compare.OURS: works, "broken": fails, "peer": works}, 2)
     assert compare.rows({"title": found}) == [
         ["title", "broken", "not run: no wheel", "2.00 (1.00-3.00)", ""],
         ["", "peer", "20.00 (10.00-30.00)", "2.00 (1.00-3.00)", "10"],

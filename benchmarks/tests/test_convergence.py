@@ -90,8 +90,7 @@ def test_the_time_model_is_the_papers_formula() -> None:
 def test_replicas_of_the_papers_stage_cost_what_the_reference_computed() -> None:
     assert timing.copy_overhead(50) == pytest.approx(0.017, abs=0.0005)
     assert timing.copy_overhead(10) == pytest.approx(0.086, abs=0.0005)
-    assert timing.PAPER.stage_state_bytes == 805_306_368
-    assert timing.PAPER.stale_share(50) < 0.02
+    assert timing.STAGE_STATE_BYTES == 805_306_368
 
 
 def test_a_target_is_reached_where_the_curve_first_falls_to_it() -> None:

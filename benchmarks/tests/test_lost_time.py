@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import random
+import sys
 from statistics import fmean
 from typing import Any
 
 import pytest
 
 from holdfast.benchmarks.harness.lockstep import Turn
-from holdfast.benchmarks.recovery import lost_time, lost_time_model
+from holdfast.benchmarks.harness.logged import LoggedJob, log_step
+from holdfast.benchmarks.recovery import faults, lost_time, lost_time_model
 from holdfast.benchmarks.throughput import overhead
 
 
@@ -68,3 +70,21 @@ def test_the_mean_step_spreads_a_snapshot_over_its_interval_and_the_share_ignore
     pairs = [(turn(2, 0.01), turn(1, 0)), (turn(2, 0.01), turn(1, 0))]
     line = overhead.summarize(pairs, [turn(2, 0.41, first=True), turn(2, 0.11)], {"every": 100, "rate": None})
     assert line["mean"] == pytest.approx({"outside": 1.015, "clock": 2.03, "cpu": 2.03})
+
+
+def test_a_step_that_a_survivor_completed_after_the_kill_is_not_new(monkeypatch: pytest.MonkeyPatch) -> None:
+    with LoggedJob() as job:
+        monkeypatch.chdir(job.folder)
+        job.start([sys.executable, "-S", "-c", ""])
+        for rank, step, pid, seconds in [(1, 7, 11, 9), (0, 8, 10, 10.1), (1, 8, 21, 14), (1, 9, 21, 15)]:
+            log_step(rank, step, pid=pid, ns=seconds * 1e9)
+        fault = faults.Fault(rank=1, last_step=job.steps(1)[0], step_s=1.0, recoveries=0, killed_ns=10**10)
+        assert faults.until_new_step(job, fault) == {"recovery_s": 5, "beyond_s": 3, "steps_twice": 1}
+        assert faults.until_resumed(job, fault)["recovery_s"] == 4
+
+
+def test_every_system_is_credited_with_the_fastest_step() -> None:
+    _, warm = faults.summarize(
+        {"torchrun": [{"recovery_s": 11, "step_s": 1}], "warm": [{"recovery_s": 3, "step_s": 2}]}
+    )
+    assert (warm["lost_s"]["median"], warm["ratio"]["lost_s"]) == (2, 0.2)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import sys
 from pathlib import Path
 from typing import Any
@@ -10,8 +9,9 @@ from typing import Any
 import pytest
 
 from holdfast.benchmarks import compare
+from holdfast.benchmarks.__main__ import main as run_row
 from holdfast.benchmarks.harness.lockstep import Job
-from holdfast.benchmarks.testing.report import spread
+from holdfast.benchmarks.testing.report import lines, spread
 from holdfast.benchmarks.throughput import real_size
 
 MB = 1 << 20
@@ -39,7 +39,7 @@ def figures(step_s: float, peak_gb: float, *losses: float) -> dict[str, Any]:
 
 
 def test_a_job_runs_only_the_steps_it_is_given_and_its_peak_counts_shared_and_freed_memory() -> None:
-    with contextlib.closing(Job([sys.executable, "-c", RANK], ranks=1)) as job:
+    with Job([sys.executable, "-c", RANK], ranks=1) as job:
         assert len(job.advance(1)) == 1
         before = job.peak_bytes()
         job.advance(1)
@@ -73,14 +73,16 @@ def test_publishing_one_contest_keeps_the_rows_of_the_others(tmp_path: Path, mon
     for name, side in (("replicas_2", "stale"), ("replicas_32", "other"), ("replicas_2", "fresh")):
         monkeypatch.setattr(sys, "argv", ["real_size.py", "--only", name, "--publish"])
         monkeypatch.setattr(real_size, "against", lambda *_, side=side: {side: figures(1, 1)})
-        assert real_size.run([name], real_size.Settings(), publish=True) == 0
+        assert run_row("real_size", *sys.argv[1:]) == 0
     assert [word in page.read_text() for word in ("before", "stale", "other", "fresh", "after")] == [1, 0, 1, 1, 1]
 
 
-def test_compare_runs_only_the_real_size_contests_that_are_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    calls = []
+def test_compare_runs_only_the_real_size_contests_that_are_named(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
-    monkeypatch.setattr(real_size, "run", lambda names, _, publish: calls.append((names, publish)) or 0)
+    monkeypatch.setattr(real_size, "against", lambda *_: {"side": "not run: no memory"})
     monkeypatch.setattr(compare, "run", pytest.fail)
-    monkeypatch.setattr(sys, "argv", ["compare.py", "--only", "growth"])
-    assert (compare.main(), calls) == (0, [(["growth"], False)])
+    assert run_row("compare", "--only", "replicas_2") == 1
+    assert [line["contest"] for line in lines(tmp_path / "holdfast-runs/real_size.jsonl")[1:]] == ["replicas_2"]

@@ -17,26 +17,20 @@ from __future__ import annotations
 import argparse
 import ctypes
 import json
-import random
 import statistics
-import sys
-import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options
+from holdfast.benchmarks.harness.rows import Line, option, row
+from holdfast.benchmarks.harness.timing import ratio, shuffled_turns
 from holdfast.ckpt.parity.erasure import BLOCK_BYTES, Code, decode, encode, engine
 from holdfast.proto.errors import HoldfastError
 
 GOALS = {"encode": 0.8, "encode_blocks": 0.8, "decode": 0.7, "decode_one": 0.7}
-WARM_TURNS = 2
-NOTE = (
-    "Ratios of medians over turns, with the 10th and 90th percentile of a turn's ratio; the goal is judged by CPU time."
-)
 M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3
 
 
@@ -142,32 +136,6 @@ def zfec_api(stripe: Stripe, segment_bytes: int) -> Candidates:
     return {("zfec", "encode"): encode_all, ("zfec", "decode"): decode_all}
 
 
-def measure(candidates: Candidates, turns: int, seed: int) -> dict[tuple[str, str], list[tuple[float, float]]]:
-    """Return the wall time and this thread's CPU time, in seconds, for each candidate and turn."""
-    times: dict[tuple[str, str], list[tuple[float, float]]] = {name: [] for name in candidates}
-    order = random.Random(seed)
-    for turn in range(WARM_TURNS + turns):
-        names = list(candidates)
-        order.shuffle(names)
-        for name in names:
-            wall, cpu = time.perf_counter(), time.thread_time()
-            candidates[name]()
-            cpu, wall = time.thread_time() - cpu, time.perf_counter() - wall
-            if turn >= WARM_TURNS:
-                times[name].append((wall, cpu))
-    return times
-
-
-def ratio(fast: list[float], slow: list[float]) -> dict[str, float]:
-    """Return the speedup of `fast` over `slow`: the ratio of the medians, and percentiles of the per-turn ratios."""
-    pairs = sorted(b / a for a, b in zip(fast, slow, strict=True))
-    return {
-        "ratio": round(statistics.median(slow) / statistics.median(fast), 3),
-        "p10": round(pairs[len(pairs) // 10], 3),
-        "p90": round(pairs[-1 - len(pairs) // 10], 3),
-    }
-
-
 def keep_freed_memory() -> None:
     """Stop glibc from returning large blocks to the system, since reallocation would dominate the baselines' time."""
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
@@ -192,54 +160,20 @@ def run_code(code: Code, arguments: argparse.Namespace) -> list[dict[str, Any]]:
             candidates |= api(stripe, segment_bytes)
         except ImportError:
             missing.append(name)
-    times = measure(candidates, arguments.turns, arguments.seed)
-    split = {name: {"wall": [t[0] for t in rows], "cpu": [t[1] for t in rows]} for name, rows in times.items()}
+    split = shuffled_turns(candidates, arguments.turns, arguments.seed)
     lines = []
     for (name, operation), spent in split.items():
         line: dict[str, Any] = {"benchmark": "erasure", "k": code.k, "m": code.m, "engine": name}
         line |= {"operation": operation, "data_mb": round(stripe.data_bytes / 1e6, 1), "turns": arguments.turns}
         line["gb_s"] = {of: round(stripe.data_bytes / statistics.median(spent[of]) / 1e9, 2) for of in spent}
         if name != "memcpy":
-            line["over_memcpy"] = {of: ratio(spent[of], split["memcpy", "copy"][of]) for of in spent}
+            line["over_memcpy"] = {of: ratio(split["memcpy", "copy"][of], spent[of]) for of in spent}
         if name == engine().name:
             line["goal"] = GOALS[operation]
             for peer in {"pyeclib", "zfec"} & {other for other, what in split if what == operation}:
-                line[f"over_{peer}"] = {of: ratio(spent[of], split[peer, operation][of]) for of in spent}
+                line[f"over_{peer}"] = {of: ratio(split[peer, operation][of], spent[of]) for of in spent}
         lines.append(line)
     return lines + [{"benchmark": "erasure", "k": code.k, "m": code.m, "not_installed": name} for name in missing]
-
-
-def as_text(line: dict[str, Any]) -> str:
-    code = f"({line['k']},{line['m']})"
-    if "not_installed" in line:
-        return f"{code:>7} {line['not_installed']}: not installed"
-    text = f"{code:>7} {line['engine']:>8} {line['operation']:<14}"
-    text += f"{line['gb_s']['wall']:7.2f} GB/s wall {line['gb_s']['cpu']:7.2f} GB/s CPU"
-    for of, ratios in line.items():
-        if of.startswith("over_"):
-            text += (
-                f"   {of.removeprefix('over_')} x {ratios['wall']['ratio']:.2f} wall {ratios['cpu']['ratio']:.2f} CPU"
-            )
-    if "goal" in line:
-        text += f"   goal memcpy x {line['goal']}: {'met' if is_met(line) else 'missed'}"
-    return text
-
-
-def as_row(line: dict[str, Any]) -> list[object]:
-    """Format a result line as a table row."""
-
-    def over(name: str, of: str) -> str:
-        found = line.get(f"over_{name}")
-        return f"{found[of]['ratio']:g} ({found[of]['p10']:g}-{found[of]['p90']:g})" if found else ""
-
-    goal = f">= {line['goal']}: {'met' if is_met(line) else 'missed'}" if "goal" in line else ""
-    ratios = [over("memcpy", "wall"), over("memcpy", "cpu"), over("pyeclib", "wall"), over("zfec", "wall")]
-    return [f"{line['k']}+{line['m']}", line["engine"], line["operation"], line["gb_s"]["wall"], *ratios, goal]
-
-
-def is_met(line: dict[str, Any]) -> bool:
-    """Judge the goal by CPU time, which is least affected by other processes."""
-    return bool(line["over_memcpy"]["cpu"]["ratio"] >= line["goal"])
 
 
 def code_of(text: str) -> Code:
@@ -250,33 +184,19 @@ def code_of(text: str) -> Code:
         raise argparse.ArgumentTypeError(str(error)) from None
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--codes", nargs="+", type=code_of, default=[Code(2, 1), Code(4, 2), Code(6, 2), Code(8, 3)])
-    parser.add_argument(
-        "--megabytes", type=int, default=192, help="data per stripe; the default of 192 exceeds the caches"
-    )
-    parser.add_argument("--turns", type=int, default=15)
-    parser.add_argument("--segment-kb", type=int, default=64, help="size per shard and call for pyeclib and zfec (64)")
-    parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--json", action="store_true", help="print JSON lines")
-    parser.add_argument("--out", type=Path, help="write the JSON lines to this file")
-    add_output_options(parser)
-    arguments = parser.parse_args()
+@row(
+    option("--codes", nargs="+", type=code_of, default=[Code(2, 1), Code(4, 2), Code(6, 2), Code(8, 3)]),
+    option("--megabytes", type=int, default=192, help="data per stripe; the default of 192 exceeds the caches"),
+    option("--turns", type=int, default=15),
+    option("--segment-kb", type=int, default=64, help="size per shard and call for pyeclib and zfec (64)"),
+    option("--seed", type=int, default=0),
+    option("--json", action="store_true", help="print JSON lines"),
+    option("--out", type=Path, help="write the JSON lines to this file"),
+    prints_json=lambda arguments: arguments.json,
+)
+def main(arguments: argparse.Namespace) -> Iterator[Line]:
     keep_freed_memory()
-    report = BenchmarkReport.from_options(arguments, "Erasure code against memcpy, pyeclib and zfec")
-    lines = []
-    for code in arguments.codes:
-        for line in run_code(code, arguments):
-            lines.append(line)
-            report.line(line, print_as=None if arguments.json else as_text(line))
+    lines = [line for code in arguments.codes for line in run_code(code, arguments)]
     if arguments.out:
         arguments.out.write_text("".join(json.dumps(line) + "\n" for line in lines))
-    columns = ["code", "engine", "operation", "GB/s", "/ memcpy wall", "/ memcpy CPU", "/ pyeclib", "/ zfec", "goal"]
-    report.table(columns, [as_row(line) for line in lines if "engine" in line], NOTE)
-    report.close()
-    return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+    yield from lines

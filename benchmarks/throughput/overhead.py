@@ -1,8 +1,8 @@
 """Measure the cost of a protected step relative to an unprotected one, on a pretrained 135 M model.
 
-    holdfast bench overhead [--publish]        about ten minutes; parity needs root and 18 GB of memory
-    holdfast bench overhead --only ddp fsdp2
-    holdfast bench overhead --preset tiny --seconds 10      a smoke test
+    holdfast bench step_cost overhead [--publish]        about ten minutes; parity needs root and 18 GB of memory
+    holdfast bench step_cost overhead --only ddp fsdp2
+    holdfast bench step_cost overhead --preset tiny --seconds 10      a smoke test
 
 A job with `--snapshot-every auto` and an unprotected one stay alive together and take single steps in turns. The job
 takes hundreds of steps to reach its interval, which is too long to wait for. So steps without a snapshot and the extra
@@ -23,7 +23,6 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import signal
 import statistics
 import sys
 import time
@@ -32,11 +31,12 @@ from pathlib import Path
 from typing import Any
 
 from holdfast.benchmarks.harness.environments import model_folder, require
-from holdfast.benchmarks.harness.hosts import LONG_LEASES, rendezvous
+from holdfast.benchmarks.harness.hosts import LONG_LEASES, on_host, rendezvous
 from holdfast.benchmarks.harness.launch import HOLDFAST_RUN, TORCHRUN, job_command
 from holdfast.benchmarks.harness.lockstep import Job, Turn, outside_share
-from holdfast.benchmarks.harness.publish import add_publish_option, destination, newest, reason, record, update_page
-from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options, machine, markdown
+from holdfast.benchmarks.harness.publish import newest, reason, update_page
+from holdfast.benchmarks.harness.rows import PUBLISH, Line, option, row
+from holdfast.benchmarks.testing.report import machine, markdown
 from holdfast.benchmarks.throughput.real_size import RANKS, Settings
 from holdfast.launcher.chaos.namespaces import EmulatedHosts, HostsError
 from holdfast.proto.recovery.interval import best_interval
@@ -59,11 +59,12 @@ CALIBRATION_STEPS = 8
 MIN_PAIRS = 3
 
 
-def add_model_options(parser: argparse.ArgumentParser) -> None:
-    """Add the options that `model_of` reads, and Holdfast's snapshot interval."""
-    parser.add_argument("--model", default=Settings.model, help="name or folder of a Llama model; default %(default)s")
-    parser.add_argument("--preset", choices=("tiny", "demo", "small"), help="train a small stand-in instead")
-    parser.add_argument("--snapshot-every", default="auto", metavar="auto|K", help="default %(default)s")
+MODEL_OPTIONS = (
+    option("--model", default=Settings.model, help="name or folder of a Llama model; default %(default)s"),
+    option("--preset", choices=("tiny", "demo", "small"), help="train a small stand-in instead"),
+    option("--snapshot-every", default="auto", metavar="auto|K", help="default %(default)s"),
+)
+"""The options that `model_of` reads, and Holdfast's snapshot interval."""
 
 
 def model_of(arguments: argparse.Namespace) -> str:
@@ -96,13 +97,11 @@ def started(contest: str, protected: bool, arguments: argparse.Namespace, hosts:
             options = [*rendezvous(machines), *LONG_LEASES, *(["--redundancy", arguments.redundancy] * protected)]
             script += ["--stages", hosts, "--microbatches", hosts]
             command = job_command(SCRIPT, system, *script, ranks=1, options=options, launcher=launcher)
-            first, *others = (
-                [*host.enter(), "env", *map("=".join, host.environment().items()), *command] for host in machines
-            )
+            first, *others = ([*on_host(host), *command] for host in machines)
             job = Job(first, hosts, *others)
         else:
             job = Job(job_command(SCRIPT, system, *script, ranks=RANKS, options=["--standalone"], launcher=launcher), 2)
-        yield stack.enter_context(contextlib.closing(job))
+        yield stack.enter_context(job)
 
 
 def measure(contest: str, arguments: argparse.Namespace, hosts: int) -> dict[str, Any]:
@@ -162,7 +161,7 @@ def summarize(pairs: Sequence[tuple[Turn, Turn]], saving: Sequence[Turn], schedu
     }
 
 
-def row(line: dict[str, Any]) -> list[object]:
+def cells(line: Line) -> list[object]:
     if "failed" in line:
         return [line["title"], line["failed"], *[""] * (len(COLUMNS) - 2)]
     noisy = [f"{line['mean'][name]:.3f} ± {line['error'][name]:.3f}" for name in ("clock", "cpu")]
@@ -170,42 +169,30 @@ def row(line: dict[str, Any]) -> list[object]:
     return [line["title"], f"{line['step_s']:.2f}", line["every"], cost, *noisy, f"{line['mean']['outside']:.3f}"]
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--only", nargs="+", choices=CONTESTS, help="run only these contests")
-    parser.add_argument("--seconds", type=float, default=130, help="for a contest, with its start; default %(default)s")
-    parser.add_argument("--steps", type=int, default=240, help="most pairs of steps in a contest; default %(default)s")
-    parser.add_argument("--hosts", type=int, nargs="+", help="run parity on that many hosts (3); 1 runs trainer")
-    parser.add_argument("--redundancy", default="xor", help="of the parity contest; default %(default)s")
-    add_model_options(parser)
-    add_publish_option(parser)
-    add_output_options(parser)
-    arguments = parser.parse_args()
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that SIGTERM also ends the jobs
+@row(
+    option("--only", nargs="+", choices=CONTESTS, help="run only these contests"),
+    option("--seconds", type=float, default=130, help="for a contest, with its start; default %(default)s"),
+    option("--steps", type=int, default=240, help="most pairs of steps in a contest; default %(default)s"),
+    option("--hosts", type=int, nargs="+", help="run parity on that many hosts (3); 1 runs trainer"),
+    option("--redundancy", default="xor", help="of the parity contest; default %(default)s"),
+    *MODEL_OPTIONS,
+    PUBLISH,
+    publishes=lambda arguments: arguments.publish,
+)
+def main(arguments: argparse.Namespace) -> Iterator[Line]:
     arguments.trains = model_of(arguments)
     by_hosts = [("parity" if hosts > 1 else "trainer", hosts) for hosts in arguments.hosts or ()]
     contests = by_hosts or [(name, 3) for name in arguments.only or CONTESTS]
-    path, checkout = destination("overhead", publish=arguments.publish)
-    report, found = BenchmarkReport("Cost of a protected step", results=arguments.results or path), []
     for contest, hosts in contests:
-        line = {"benchmark": "overhead", "contest": contest, "title": CONTESTS[contest].format(hosts=hosts)}
-        began = time.monotonic()
+        line = {"contest": contest, "title": CONTESTS[contest].format(hosts=hosts)}
+        began_s = time.monotonic()
         try:
             line |= measure(contest, arguments, hosts)
         except (RuntimeError, HostsError) as error:
             line["failed"] = reason(error)
-        line |= {"model": arguments.preset or Path(arguments.model).name, "took_s": round(time.monotonic() - began)}
-        record(report, line)
-        found.append(line)
-    print(f"\n{markdown(COLUMNS, map(row, found))}\n\n{NOTE}", file=sys.stderr)
-    page = BenchmarkReport("Cost of a protected step", page=arguments.markdown)
-    page.table(COLUMNS, [row(line) for line in found], NOTE)
-    page.close()
-    if checkout:
-        table = markdown(COLUMNS, map(row, newest(path).values()))
-        update_page(checkout, "bench overhead", f"{table}\n\n{NOTE} {machine()}; {time.strftime('%Y-%m-%d')}.")
-    return int(any("failed" in line for line in found))
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+        model = arguments.preset or Path(arguments.model).name
+        yield {**line, "model": model, "took_s": round(time.monotonic() - began_s)}
+    table = f"{markdown(COLUMNS, map(cells, newest(arguments.results).values()))}\n\n{NOTE}"
+    print(f"\n{table}", file=sys.stderr)
+    if arguments.checkout:
+        update_page(arguments.checkout, "bench overhead", f"{table} {machine()}; {time.strftime('%Y-%m-%d')}.")

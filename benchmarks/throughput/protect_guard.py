@@ -12,12 +12,13 @@ import shutil
 import tempfile
 import time
 from collections import Counter
+from collections.abc import Iterator
 from typing import Any, Final
 
 import torch
 
 import holdfast
-from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options
+from holdfast.benchmarks.harness.rows import Line, option, row
 from holdfast.examples.model import PRESETS, build_layers, loss
 from holdfast.runtime.protect.guard.guard import Guard
 
@@ -60,20 +61,12 @@ def measure(preset: str, samples: int, steps: int, folder: str) -> dict[str, Any
     return {"preset": preset, "tokens": samples * config.context, **times, "percent": percent}
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--preset", choices=sorted(PRESETS), default="demo", help="model size")
-    parser.add_argument("--samples", type=int, default=16, help="sequences in a step")
-    parser.add_argument("--steps", type=int, default=20, help="measured steps")
-    add_output_options(parser)
-    arguments = parser.parse_args()
+@row(
+    option("--preset", choices=sorted(PRESETS), default="demo", help="model size"),
+    option("--samples", type=int, default=16, help="sequences in a step"),
+    option("--steps", type=int, default=20, help="measured steps"),
+)
+def main(arguments: argparse.Namespace) -> Iterator[Line]:
     torch.set_num_threads(1)
-    report = BenchmarkReport.from_options(arguments, "Cost of the check for non-finite state under protect()")
     atexit.register(shutil.rmtree, folder := tempfile.mkdtemp())  # Runs after the final checkpoint is written.
-    report.line(line := measure(arguments.preset, arguments.samples, arguments.steps, folder))
-    report.table(["preset", "tokens", "main thread, ms", "copy thread, ms", "step, ms", "guard, %"], [[*line.values()]])
-    report.close()
-
-
-if __name__ == "__main__":
-    main()
+    yield measure(arguments.preset, arguments.samples, arguments.steps, folder)

@@ -14,20 +14,15 @@ Each case runs protection_cost_job.py under `holdfast run`, with all hosts on th
 from __future__ import annotations
 
 import argparse
-import contextlib
 import json
 import mmap
 import os
-import signal
 import socket
 import statistics
-import subprocess
-import tempfile
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Iterator
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 import psutil
@@ -35,14 +30,17 @@ import torch
 import xxhash
 
 from holdfast.benchmarks.harness.launch import job_command, rendezvous_options
-from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options, format_spread, spread
+from holdfast.benchmarks.harness.lockstep import proc_bytes
+from holdfast.benchmarks.harness.logged import LoggedJob
+from holdfast.benchmarks.harness.rows import Line, option, row
+from holdfast.benchmarks.harness.timing import cpu_time_s
+from holdfast.benchmarks.testing.report import spread
 from holdfast.ckpt.parity import erasure
 from holdfast.ckpt.parity.options import BLOCK_BYTES
 
 WIDTH = 2048
 TENSOR_BYTES = 4 * WIDTH * WIDTH
 WARM_STEPS = 6
-DEADLINE_S = 600
 
 
 @dataclass(frozen=True)
@@ -63,12 +61,6 @@ CASES = {
     "frozen": Case(1, 2, replicated=True, frozen_part=0.9),
     "parity-frozen": Case(3, 3, replicated=False, frozen_part=0.9),
 }
-
-
-def cpu_of(work: Callable[[], object]) -> float:
-    began = time.process_time()
-    work()
-    return time.process_time() - began
 
 
 def send(views: list[memoryview]) -> None:
@@ -95,14 +87,14 @@ def bare(tensors: int, case: Case) -> dict[str, float]:
     shared = memoryview(mmap.mmap(-1, tensors * TENSOR_BYTES))
     views = [shared[index * TENSOR_BYTES :][:TENSOR_BYTES] for index in range(tensors)]
     targets = [torch.frombuffer(view, dtype=torch.float32).zero_() for view in views]
-    found = {"copy": cpu_of(lambda: torch._foreach_copy_(targets, sources))}
-    found["digest"] = cpu_of(lambda: xxhash.xxh3_128_digest(shared))
+    found = {"copy": cpu_time_s(lambda: torch._foreach_copy_(targets, sources))}
+    found["digest"] = cpu_time_s(lambda: xxhash.xxh3_128_digest(shared))
     if case.hosts > 1:
         code, row = erasure.Code(1, 1), memoryview(bytearray(BLOCK_BYTES))  # three hosts mirror each other
         erasure.engine()
         blocks = [shared[start : start + BLOCK_BYTES] for start in range(0, shared.nbytes, BLOCK_BYTES)]
-        found["encode"] = cpu_of(lambda: [erasure.encode(code, [block], [row]) for block in blocks])
-        found["send"] = cpu_of(lambda: send(views))
+        found["encode"] = cpu_time_s(lambda: [erasure.encode(code, [block], [row]) for block in blocks])
+        found["send"] = cpu_time_s(lambda: send(views))
     if case.kill:
         began = time.perf_counter()
         copies = [torch.empty_like(target).copy_(target) for target in targets]
@@ -112,48 +104,27 @@ def bare(tensors: int, case: Case) -> dict[str, float]:
     return found
 
 
-def memory_bytes() -> int:
-    total = 0
-    for process in psutil.Process().children(recursive=True):
-        with contextlib.suppress(psutil.Error):
-            total += process.memory_full_info().pss
-    return total
-
-
 def run_job(case: Case, settings: dict[str, Any]) -> tuple[list[dict[str, Any]], int]:
     """Run the job. Returns its log, and its memory in the step before the measured ones."""
     with socket.create_server(("127.0.0.1", 0)) as free:
         endpoint = f"127.0.0.1:{free.getsockname()[1]}"
     options = rendezvous_options(case.hosts, endpoint) if case.hosts > 1 else ["--standalone"]
     command = job_command("benchmarks.throughput.protection_cost_job", ranks=case.ranks // case.hosts, options=options)
-    with tempfile.TemporaryDirectory() as folder, Path(folder, "out").open("w") as out:
-        log = Path(folder, "log")
-        log.touch()
-        command.append(json.dumps({**settings, "log": str(log), "driver": os.getpid()}))
-        environment = {**os.environ, "OMP_NUM_THREADS": "1"}
-        agents = [
-            subprocess.Popen(command, cwd=folder, env=environment, stdout=out, stderr=out) for _ in range(case.hosts)
-        ]
-        memory, deadline = 0, time.monotonic() + DEADLINE_S
-        try:
-            while any(agent.poll() is None for agent in agents) and time.monotonic() < deadline:
-                time.sleep(0.1)
-                if not memory and log.read_text().count("\n") >= WARM_STEPS * case.ranks:
-                    memory = memory_bytes()
-        finally:
-            for agent in agents:
-                agent.terminate()
-        if any([agent.wait() for agent in agents]):
-            raise SystemExit(f"the job failed:\n{Path(folder, 'out').read_text()[-3000:]}")
-        return [json.loads(line) for line in log.read_text().splitlines()], memory
+    with LoggedJob() as job:
+        for _ in range(case.hosts):
+            job.start([*command, json.dumps({**settings, "driver": os.getpid()})])
+        job.train(WARM_STEPS)
+        memory_bytes = proc_bytes(psutil.Process().children(recursive=True), "smaps_rollup", "Pss")
+        job.finish()
+        return [{**entry, "rank": rank} for rank in range(case.ranks) for entry in job.steps(rank)], memory_bytes
 
 
 def step_costs(rows: list[dict[str, Any]]) -> list[float]:
     """Return the job's CPU time in each step after the warm-up, without the updates. The first has a snapshot."""
     totals: dict[int, float] = {}
-    for row in rows:
-        if "step" in row:
-            totals[row["step"]] = totals.get(row["step"], 0.0) + sum(row["cpu_s"].values()) - row["own_s"]
+    for entry in rows:
+        if "cpu_s" in entry:
+            totals[entry["step"]] = totals.get(entry["step"], 0.0) + entry["cpu_s"] - entry["own_s"]
     steps = sorted(totals)[WARM_STEPS - 1 :]
     return [totals[step + 1] - totals[step] for step in steps[:-1]]
 
@@ -174,7 +145,7 @@ def measure(name: str, gigabytes: float, snapshots: int) -> dict[str, Any]:
     idle_s = min(costs[1::2])
     added = [on + off - 2 * idle_s for on, off in zip(costs[::2], costs[1::2], strict=True)]
     bare_s = sum(seconds for key, seconds in base.items() if key != "restore")
-    safe = {row["safe_step"] for row in rows if row["rank"] == 0 and "step" in row}
+    safe = {entry["safe_step"] for entry in rows if entry["rank"] == 0 and "cpu_s" in entry}
     line = {
         "case": name,
         "state_gb": round(tensors * TENSOR_BYTES / 1e9, 2),
@@ -186,32 +157,20 @@ def measure(name: str, gigabytes: float, snapshots: int) -> dict[str, Any]:
         "memory_gb": round(memory / 1e9, 2),
     }
     if case.kill:
-        restore_s = max(row["restore_s"] for row in rows if "restore_s" in row)
+        restore_s = max(entry["restore_s"] for entry in rows if "restore_s" in entry)
         line |= {"restore_s": round(restore_s, 3), "restore_ratio": round(restore_s / base["restore"], 2)}
     return line
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--gigabytes", type=float, default=1.5, help="size of the state")
-    parser.add_argument("--scale", type=float, nargs="*", default=[0.3, 3.0], help="further sizes for one host")
-    parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES))
-    parser.add_argument("--snapshots", type=int, default=4, help="measured snapshots in each job")
-    add_output_options(parser)
-    arguments = parser.parse_args()
+@row(
+    option("--gigabytes", type=float, default=1.5, help="size of the state"),
+    option("--scale", type=float, nargs="*", default=[0.3, 3.0], help="further sizes for one host"),
+    option("--cases", nargs="+", choices=CASES, default=list(CASES)),
+    option("--snapshots", type=int, default=4, help="measured snapshots in each job"),
+)
+def main(arguments: argparse.Namespace) -> Iterator[Line]:
     torch.set_num_threads(1)
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that SIGTERM also terminates the job
-    report, rows = BenchmarkReport.from_options(arguments, "Cost of snapshots, parity and restore"), []
-    runs = [(name, arguments.gigabytes) for name in arguments.cases] + [("one-host", size) for size in arguments.scale]
-    for name, gigabytes in runs:
-        report.line(line := measure(name, gigabytes, arguments.snapshots))
-        cost = [format_spread(line["added_cpu_s"]), line["added_ratio"]]
-        restore = [line.get("restore_s", ""), line.get("restore_ratio", "")]
-        rows.append([name, line["state_gb"], *cost, *restore, line["memory_gb"]])
-    columns = ["case", "state, GB", "added processor time, s", "of bare", "restore, s", "of bare", "memory, GB"]
-    report.table(columns, rows)
-    report.close()
-
-
-if __name__ == "__main__":
-    main()
+    for name in arguments.cases:
+        yield measure(name, arguments.gigabytes, arguments.snapshots)
+    for gigabytes in arguments.scale:
+        yield measure("one-host", gigabytes, arguments.snapshots)

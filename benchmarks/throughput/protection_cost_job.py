@@ -19,6 +19,8 @@ import torch.distributed as dist
 from torch import nn
 
 import holdfast
+from holdfast.benchmarks.harness.lockstep import cpu_s
+from holdfast.benchmarks.harness.logged import log_step
 from holdfast.runtime.base.recovery.memory import Memory
 from holdfast.runtime.base.snapshot.mutation_check import FIRST_STEPS
 
@@ -26,23 +28,10 @@ CASE = json.loads(sys.argv[1])
 RANK = int(os.environ["RANK"])
 
 
-def log(**values: Any) -> None:
-    with open(CASE["log"], "a") as file:
-        file.write(json.dumps({"rank": RANK, "pid": os.getpid(), **values}) + "\n")
-
-
-def cpu_s(pid: int) -> float:
-    """Return the CPU time of all threads of a process, at the scheduler's resolution."""
-    try:
-        return time.clock_gettime(~pid << 3 | 2)
-    except OSError:
-        return 0.0
-
-
 def timed_restore(self: Memory, formed: Any, restore: Any = Memory.restore) -> Any:
     began = time.perf_counter()
     sources = restore(self, formed)
-    log(restore_s=time.perf_counter() - began, nbytes=sum(source.nbytes for source in sources))
+    log_step(RANK, -1, restore_s=time.perf_counter() - began, nbytes=sum(source.nbytes for source in sources))
     return sources
 
 
@@ -71,8 +60,8 @@ def main() -> None:
         run._implementation.wait_for_copy()
         dist.barrier()
         began = time.thread_time()
-        pids = [one.pid for one in psutil.Process(CASE["driver"]).children(recursive=True)] if RANK == 0 else []
-        log(step=step, own_s=own_s, cpu_s={pid: cpu_s(pid) for pid in pids}, safe_step=run.safe_step)
+        processes = psutil.Process(CASE["driver"]).children(recursive=True) if RANK == 0 else []
+        log_step(RANK, step, own_s=own_s, cpu_s=cpu_s(processes), safe_step=run.safe_step)
         dist.barrier()
         if step == last and CASE["kill"]:
             os.kill(os.getpid(), signal.SIGKILL) if RANK == 1 else time.sleep(600)

@@ -1,8 +1,8 @@
 """Measure step time and peak memory with 1.5 GB of synthetic state, and with a pretrained 135 M model.
 
-    holdfast bench real_size                           in a checkout, updates the recorded results
-    holdfast bench real_size --only growth             writes to holdfast-runs/
-    holdfast bench real_size --only growth --publish   updates only the rows of that contest
+    holdfast bench step_cost real_size                           in a checkout, updates the recorded results
+    holdfast bench step_cost real_size --only growth             writes to holdfast-runs/
+    holdfast bench step_cost real_size --only growth --publish   updates only the rows of that contest
 
 Most jobs have two ranks with one thread each. The jobs of a contest stay alive together and take steps in turns, so a
 slow phase of the machine affects all of them. The full size needs about 20 GB of memory. If a system fails or its
@@ -17,7 +17,7 @@ import math
 import os
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -25,8 +25,11 @@ from typing import Any
 from holdfast.benchmarks.harness.environments import require
 from holdfast.benchmarks.harness.launch import HOLDFAST_RUN, TORCHRUN, job_command
 from holdfast.benchmarks.harness.lockstep import Job
-from holdfast.benchmarks.harness.publish import add_publish_option, destination, reason, seconds, update_page
-from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options, lines, machine, markdown, spread
+from holdfast.benchmarks.harness.publish import newest, reason, seconds, update_page
+from holdfast.benchmarks.harness.rows import PUBLISH, Line, option, row
+from holdfast.benchmarks.harness.timing import alternating_turns
+from holdfast.benchmarks.testing.report import machine, markdown, spread
+from holdfast.launcher.cli.values import at_least
 
 MARKER = "bench real_size"
 RANKS = 2
@@ -71,10 +74,6 @@ class Side:
             job.saves = list(range(1000))
         return job
 
-    def turn(self, job: Job) -> float:
-        """Run one turn, and return the seconds of one step."""
-        return job.advance(2 if self.protected else 1)[-1]
-
 
 DDP = Side("torchrun + DDP", "plain")
 TRAINER = Side("`Trainer`, snapshots off", "trainer")
@@ -90,7 +89,7 @@ def against(baseline: Side, groups: Sequence[Sequence[Side]], workload: Sequence
     """Measure each group of sides in turns with the baseline. A group must fit into memory beside the baseline."""
     found: Results = {}
     times: list[float] = []
-    with contextlib.closing(baseline.start(workload)) as reference:
+    with baseline.start(workload) as reference:
         for group in groups:
             try:
                 found |= _measure(baseline, reference, group, workload, turns, times)
@@ -112,16 +111,12 @@ def _measure(
 ) -> Results:
     """Measure one group, and append the baseline's step times to `all_times`."""
     with contextlib.ExitStack() as stack:
-        jobs = {side: stack.enter_context(contextlib.closing(side.start(workload))) for side in group}
+        jobs = {side: stack.enter_context(side.start(workload)) for side in group}
         everyone = {baseline: reference, **jobs}
         for job in everyone.values():
             if not job.step:
                 warm_up(job)
-        times: dict[Side, list[float]] = {side: [] for side in everyone}
-        for turn in range(turns):
-            for side in list(everyone)[:: -1 if turn % 2 else 1]:
-                times[side].append(side.turn(everyone[side]))
-                print(f"  turn {turn + 1} of {turns}, {side.name}: {times[side][-1]:.2f} s", file=sys.stderr)
+        times = alternating_turns(everyone, turns, lambda side: everyone[side].advance(2 if side.protected else 1)[-1])
         all_times += times[baseline]
         return {
             side.name: {
@@ -225,7 +220,7 @@ def model_capacity(settings: Settings) -> Results:
     """
     side = Side("`Trainer`, `zero=3`, snapshot every step", "trainer", ("--shard", "--accumulate", 4), True, ranks=4)
     try:
-        with contextlib.closing(side.start(["--model", "400M", "--tokens", 16, "--microbatches", 4])) as job:
+        with side.start(["--model", "400M", "--tokens", 16, "--microbatches", 4]) as job:
             figures = {"step_s": spread(job.advance(1 + settings.rounds)[1:]), "recovery_s": round(job.recover(), 3)}
             job.advance(1)
             return {side.name: {**figures, "peak_gb": round(job.peak_bytes() / 1e9, 2)}}
@@ -256,7 +251,7 @@ def growth(settings: Settings) -> Results:
 
 
 def _one_size(side: Side, layers: int, steps: int) -> dict[str, Any]:
-    with contextlib.closing(side.start(["--layers", layers])) as job:
+    with side.start(["--layers", layers]) as job:
         warm_up(job)
         times = job.advance(1 + steps)[1:]
         figures = {"state_gb": round(layers * LAYER_GB, 2), "step_s": spread(times)}
@@ -299,69 +294,42 @@ def growth_rows(found: Results) -> list[list[str]]:
     return table
 
 
-def tables(results: Sequence[dict[str, Any]]) -> list[tuple[list[str], list[list[str]]]]:
-    """Return columns and rows for the newest result of each contest."""
-    newest = {line["contest"]: line for line in results if "contest" in line}
-    paired = [newest[name] for name in CONTESTS if name in newest and name != "growth"]
-    compared = [row for line in paired for row in rows(line["title"], line["sides"])]
-    grown = growth_rows(newest["growth"]["sides"]) if "growth" in newest else []
-    return [(columns, body) for columns, body in ((COLUMNS, compared), (GROWTH_COLUMNS, grown)) if body]
+def format_tables(results: dict[str, Line]) -> str:
+    """Format the result of each contest."""
+    paired = [results[name] for name in CONTESTS if name in results and name != "growth"]
+    compared = [cells for line in paired for cells in rows(line["title"], line["sides"])]
+    grown = growth_rows(results["growth"]["sides"]) if "growth" in results else []
+    tables = ((COLUMNS, compared), (GROWTH_COLUMNS, grown))
+    return "\n\n".join(markdown(columns, body) for columns, body in tables if body)
 
 
-def format_tables(results: Sequence[dict[str, Any]]) -> str:
-    return "\n\n".join(markdown(*table) for table in tables(results))
+def publishes(arguments: argparse.Namespace) -> bool:
+    has_full_size = (arguments.layers, arguments.model) == (Settings.layers, Settings.model)
+    return arguments.publish or (has_full_size and not arguments.only)
 
 
-def run(names: Sequence[str], settings: Settings, *, publish: bool, outputs: argparse.Namespace | None = None) -> int:
-    """Measure these contests, add them to the result file, and return the exit code."""
-    path, checkout = destination("real_size", publish=publish)
-    if outputs is not None and outputs.results is not None:
-        path, checkout = outputs.results, None
-    report = BenchmarkReport("Holdfast at real size", results=path, page=outputs.markdown if outputs else None)
-    results = []
-    sizes = {"state_gb": f"{settings.layers * LAYER_GB:.1f}", "layers": settings.layers}
-    for number, name in enumerate(names, 1):
-        text = CONTESTS[name].__doc__.format(**sizes, model=Path(settings.model).name)
-        title = text.partition("\n\n")[0]
-        print(f"\n[{number} of {len(names)}] {text.rstrip()}", file=sys.stderr)
-        began = time.monotonic()
-        sides = CONTESTS[name](settings)
-        took_s = round(time.monotonic() - began)
-        results.append({"benchmark": "real_size", "contest": name, "title": title, "took_s": took_s, "sides": sides})
-        report.line(results[-1])
-    report.close()
-    print(f"\n{format_tables(results)}\n\nwritten: {os.path.relpath(path)}", file=sys.stderr)
-    if checkout:
-        where = f"Median (minimum-maximum); {machine()}; {time.strftime('%Y-%m-%d')}."
-        update_page(checkout, MARKER, f"{format_tables(lines(path))}\n\n{where}")
-    return int(any(isinstance(one, str) for line in results for one in line["sides"].values()))
-
-
-def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--only", nargs="+", choices=CONTESTS, help="run only these contests")
-    add_publish_option(parser)
-    add_output_options(parser)
-    parser.add_argument(
-        "--rounds", type=int, choices=range(1, 100), default=Settings.rounds, metavar="N", help="default %(default)s"
-    )
-    parser.add_argument(
-        "--layers",
-        type=int,
-        choices=range(3, 1000),
-        default=Settings.layers,
-        metavar="N",
-        help="layers of the synthetic model, with 50 MB of state each; default %(default)s",
-    )
-    parser.add_argument("--model", default=Settings.model, help="name or folder of a Llama model; default %(default)s")
-    arguments = parser.parse_args()
+@row(
+    option("--only", nargs="+", choices=CONTESTS, help="run only these contests"),
+    option("--rounds", type=at_least(1), default=Settings.rounds, help="default %(default)s"),
+    option("--layers", type=at_least(3), default=Settings.layers, help="of the synthetic model, 50 MB each (30)"),
+    option("--model", default=Settings.model, help="name or folder of a Llama model; default %(default)s"),
+    PUBLISH,
+    publishes=publishes,
+)
+def main(arguments: argparse.Namespace) -> Iterator[Line]:
     if not arguments.only or {one.__name__ for one in WITH_MODELS} & set(arguments.only):
         require("transformers", "a contest with the pretrained model")
     model = str(Path(arguments.model).resolve()) if Path(arguments.model).is_dir() else arguments.model
     settings = Settings(arguments.rounds, arguments.layers, model)
-    complete = not arguments.only and settings == Settings(settings.rounds)
-    return run(arguments.only or list(CONTESTS), settings, publish=complete or arguments.publish, outputs=arguments)
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+    sizes = {"state_gb": f"{settings.layers * LAYER_GB:.1f}", "layers": settings.layers}
+    for name in arguments.only or CONTESTS:
+        text = CONTESTS[name].__doc__.format(**sizes, model=Path(settings.model).name)
+        print(f"\n{text.rstrip()}", file=sys.stderr)
+        sides = CONTESTS[name](settings)
+        failed = [side for side, figures in sides.items() if isinstance(figures, str)]
+        yield {"contest": name, "title": text.partition("\n\n")[0], "sides": sides, "failed": failed}
+    tables = format_tables(newest(arguments.results))
+    print(f"\n{tables}\n\nwritten: {os.path.relpath(arguments.results)}", file=sys.stderr)
+    if arguments.checkout:
+        where = f"Median (minimum-maximum); {machine()}; {time.strftime('%Y-%m-%d')}."
+        update_page(arguments.checkout, MARKER, f"{tables}\n\n{where}")

@@ -1,4 +1,4 @@
-"""One rank of the benchmarks real_size, overhead and lost_time: the same training under each system.
+"""One rank of the rows real_size, overhead, commit and lost_time: the same training under each system.
 
 Every step trains on the same batch, so all systems see the same samples however they divide them. Only the Holdfast
 systems import Holdfast's runtime, and only the pretrained model imports transformers.
@@ -185,36 +185,18 @@ class SnapshotSaver(Saver):
 
 
 class CheckpointSaver(Saver):
-    """dcp.async_save into two folders in turn. As DCP recommends, only one checkpoint is in flight at a time."""
+    """dcp.async_save. As DCP recommends, only one checkpoint is in flight at a time."""
 
     def __init__(self, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
-        import torch.distributed.checkpoint as dcp
-        from torch.distributed.checkpoint import state_dict
+        from holdfast.benchmarks.baselines.dcp import Checkpoints
 
-        self._dcp, self._states, self._objects = dcp, state_dict, (model, optimizer)
         self._group = dist.new_group(backend="gloo")
-        self._latest = Path("latest")
-        self._writing: Any = None
-        self.step, self._folder = map(int, self._latest.read_text().split()) if self._latest.exists() else (0, 0)
-        if self.step:
-            dcp.load(state := self._state(), checkpoint_id=f"checkpoint-{self._folder}")
-            state_dict.set_state_dict(*self._objects, model_state_dict=state["model"], optim_state_dict=state["optim"])
-
-    def _state(self) -> dict[str, Any]:
-        return dict(zip(("model", "optim"), self._states.get_state_dict(*self._objects), strict=True))
+        self._writing: Future[object] | None = None
+        self.checkpoints = Checkpoints(model, optimizer)
 
     def save(self, step: int) -> None:
         self.finish()
-        self._folder = folder = 1 - self._folder
-
-        def commit(written: Future[Any]) -> None:
-            if dist.get_rank() == 0 and not written.exception():
-                Path("latest.tmp").write_text(f"{step} {folder}")
-                Path("latest.tmp").rename(self._latest)
-
-        where = f"checkpoint-{folder}"
-        self._writing = self._dcp.async_save(self._state(), checkpoint_id=where, process_group=self._group)
-        self._writing.add_done_callback(commit)
+        self._writing = self.checkpoints.async_save(step, self._group)
 
     def finish(self) -> None:
         if self._writing is not None:
@@ -340,27 +322,51 @@ def protect(work: Workload, options: argparse.Namespace) -> None:
     loop(data_parallel_step(work, model, optimizer), run.steps(until=FOREVER), saver, clock)
 
 
+def commit(_: Workload, options: argparse.Namespace) -> None:
+    """Report the time of run.commit() with many small parameters."""
+    import holdfast
+
+    layers = [nn.Linear(16, 16) for _ in range(options.layers)]
+    model = DistributedDataParallel(nn.Sequential(*layers))
+    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-6, foreach=True)
+    run = holdfast.protect(model, optimizer)
+    gate = Gate()
+    commit_s = 0.0
+    while gate.wait(run.step, None, commit_ms=1000 * commit_s):
+        model(torch.ones(2, 16)).sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        began_s = time.perf_counter()
+        run.commit()
+        commit_s = time.perf_counter() - began_s
+
+
 def async_dcp(work: Workload, options: argparse.Namespace) -> None:
     """Resume from the newest complete checkpoint, and save when the benchmark asks."""
     model, optimizer = distribute(work.model(), shard=options.shard)
     saver = CheckpointSaver(model, optimizer)
-    loop(data_parallel_step(work, model, optimizer), itertools.count(saver.step), saver)
+    loop(data_parallel_step(work, model, optimizer), itertools.count(saver.checkpoints.step), saver)
     saver.finish()
 
 
 def torchft(work: Workload, options: argparse.Namespace) -> None:
     """One of two replica groups of one rank each. A restarted replica gets its state from the other one."""
-    from holdfast.benchmarks.baselines.torchft_loop import QUICK, Replica
+    from holdfast.benchmarks.baselines.torchft_replica import QUICK, Replica
 
     model, sample = work.model(), work.samples[options.replica]
-    replica = Replica(model, adamw(model.parameters()), Path.cwd(), options.replica, QUICK)
+    replica = Replica(model, adamw(model.parameters()), options.replica, QUICK)
 
     class Participants(Saver):
         def report(self, step: int) -> dict[str, object]:
             return {"saving": False, "ranks": replica.manager.num_participants() if step else 2}
 
-    numbers = iter(replica.manager.current_step, None)
-    loop(lambda: replica.step(lambda: work.loss(model, sample)), numbers, Participants(), rank=options.replica)
+    def step() -> float:
+        with replica.step():
+            loss = work.loss(model, sample)
+            loss.backward()
+        return loss.item()
+
+    loop(step, iter(replica.manager.current_step, None), Participants(), rank=options.replica)
 
 
 class Half(nn.Module):
@@ -408,7 +414,7 @@ def pipelining(work: Workload, options: argparse.Namespace) -> None:
     loop(step)
 
 
-SYSTEMS = {system.__name__: system for system in (trainer, protect, plain, async_dcp, torchft, pipelining, dtensor)}
+SYSTEMS = {run.__name__: run for run in (trainer, protect, commit, plain, async_dcp, torchft, pipelining, dtensor)}
 
 
 def main() -> None:

@@ -25,19 +25,17 @@ import argparse
 import contextlib
 import itertools
 import random
-import signal
 import statistics
-import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from holdfast.benchmarks.harness.environments import model_folder, require
-from holdfast.benchmarks.harness.launch import ALLOCATORS, HOLDFAST_RUN, TORCHRUN, job_command
+from holdfast.benchmarks.harness.launch import ALLOCATORS, HF_TRAINER, HOLDFAST_RUN, TORCHRUN, job_command
 from holdfast.benchmarks.harness.lockstep import Job, cpu_s
+from holdfast.benchmarks.harness.rows import Line, option, row
 from holdfast.benchmarks.harness.time_slices import run_sliced
-from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options
 
 RECOMMENDED = ("--protect", "--snapshot-every", "auto", "--checkpoint-dir", "runs/bench", "--resume", "latest")
 SIDES = {"holdfast": (*HOLDFAST_RUN, *RECOMMENDED), "torchrun": TORCHRUN, "again": TORCHRUN}
@@ -83,12 +81,12 @@ def ratio(launches: Sequence[Sequence[Round]], side: str, baselines: Sequence[st
     }
 
 
-def start_job(settings: Settings, side: str, warm_steps: int) -> contextlib.closing[Job]:
+def start_job(settings: Settings, side: str, warm_steps: int) -> Job:
     """Launch a job, which waits after these steps."""
     model = model_folder(MODEL) if settings.workload in LARGE else "none"
-    script = ["benchmarks.throughput.step_cost_rank", settings.workload, "--model", model, "--width", settings.width]
+    script = [HF_TRAINER, settings.workload, "--model", model, "--width", settings.width]
     command = job_command(*script, "--warm-steps", warm_steps, ranks=RANKS, launcher=(*SIDES[side], "--standalone"))
-    return contextlib.closing(Job(command, RANKS, env=ALLOCATORS[settings.allocator]))
+    return Job(command, RANKS, env=ALLOCATORS[settings.allocator])
 
 
 def start_times(settings: Settings, side: str) -> dict[str, float]:
@@ -176,27 +174,18 @@ def measure(settings: Settings) -> dict[str, Any]:
     }
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--only", nargs="+", choices=WORKLOADS, default=list(WORKLOADS))
-    parser.add_argument("--allocator", nargs="+", choices=ALLOCATORS, default=list(ALLOCATORS))
-    parser.add_argument("--launches", type=int, choices=range(1, 100), metavar="N", default=3)
-    parser.add_argument("--rounds", type=int, choices=range(2, 10_000), metavar="N", default=100, help="in each launch")
-    parser.add_argument("--start", action="store_true", help="measure the time from the launch to the first steps")
-    add_output_options(parser)
-    arguments = parser.parse_args()
+@row(
+    option("--only", nargs="+", choices=WORKLOADS, default=list(WORKLOADS)),
+    option("--allocator", nargs="+", choices=ALLOCATORS, default=list(ALLOCATORS)),
+    option("--launches", type=int, choices=range(1, 100), metavar="N", default=3),
+    option("--rounds", type=int, choices=range(2, 10_000), metavar="N", default=100, help="in each launch"),
+    option("--start", action="store_true", help="measure the time from the launch to the first steps"),
+)
+def main(arguments: argparse.Namespace) -> Iterator[Line]:
     require("transformers", "this benchmark")
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that SIGTERM also ends the jobs
-    report = BenchmarkReport.from_options(arguments, "A step with the recommended command")
     for workload, allocator in itertools.product(arguments.only, arguments.allocator):
         settings = Settings(
             workload=workload, allocator=allocator, launches=arguments.launches, rounds=arguments.rounds
         )
         result = measure_start(settings) if arguments.start else measure(settings)
-        report.line({"benchmark": "step_cost", **vars(settings), **result})
-    report.close()
-    return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+        yield {**vars(settings), **result}

@@ -8,61 +8,36 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import statistics
-import sys
+from collections.abc import Iterator
+from statistics import fmean
 
-from holdfast.benchmarks.harness.launch import job_command
-from holdfast.benchmarks.harness.lockstep import Gate, Job
-from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options, spread
+from holdfast.benchmarks.harness.launch import DECODER, job_command
+from holdfast.benchmarks.harness.lockstep import Job
+from holdfast.benchmarks.harness.rows import Line, option, row
+from holdfast.benchmarks.harness.timing import alternating_turns
+from holdfast.benchmarks.testing.report import spread
 
-RANKS, STEPS_PER_TURN = 4, 5
-DEMO = "--preset demo --microbatches 4 --microbatch-size 2 --context 64 --steps 100000"
-
-
-def train(stages: int) -> None:
-    """One rank of either job."""
-    from dataclasses import replace
-
-    from holdfast.examples import pretrain
-
-    arguments = pretrain.parse_arguments([*DEMO.split(), "--stages", str(stages)])
-    config = replace(pretrain.PRESETS[arguments.preset], context=arguments.context)
-    trainer, gate = pretrain.make_trainer(arguments, config, pretrain.load_tokens(None)), Gate()
-    gate.wait(0, None)
-    for step in trainer.steps(until=arguments.steps):
-        if not gate.wait(step.number, step.run().loss):
-            break
+RANKS = 4
+STEPS_PER_TURN = 5
+DEMO = "trainer demo --turns --pretrain --microbatches 4 --microbatch-size 2 --context 64"
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=20)
-    parser.add_argument("--stages", type=int, default=RANKS, choices=(1, 2, 4), help="the other ranks are replicas (4)")
-    parser.add_argument("--rank", action="store_true", help=argparse.SUPPRESS)
-    add_output_options(parser)
-    arguments = parser.parse_args()
-    if arguments.rank:
-        train(arguments.stages)
-        return 0
-    report = BenchmarkReport.from_options(arguments, "Transport")
-    seconds: dict[str, list[float]] = {"sockets": [], "gloo": []}
+@row(
+    option("--rounds", type=int, default=20),
+    option("--stages", type=int, default=RANKS, choices=(1, 2, 4), help="the other ranks are replicas (4)"),
+)
+def main(arguments: argparse.Namespace) -> Iterator[Line]:
+    script = (DECODER, *DEMO.split(), "--stages", arguments.stages)
     with contextlib.ExitStack() as stack:
         jobs = {}
-        for name in seconds:
-            script = ("benchmarks.throughput.transport", "--rank", "--stages", arguments.stages)
+        for name in ("sockets", "gloo"):
             command = job_command(*script, ranks=RANKS, options=("--transport", name))
-            jobs[name] = stack.enter_context(contextlib.closing(Job(command, RANKS)))
+            jobs[name] = stack.enter_context(Job(command, RANKS))
             jobs[name].advance(STEPS_PER_TURN)
-        for number in range(arguments.rounds):
-            for name in sorted(jobs, reverse=number % 2 == 1):
-                seconds[name].append(statistics.fmean(jobs[name].advance(STEPS_PER_TURN)))
+        seconds = alternating_turns(jobs, arguments.rounds, lambda name: fmean(jobs[name].advance(STEPS_PER_TURN)))
         same = jobs["gloo"].losses() == jobs["sockets"].losses()
     ratios = [gloo / sockets for gloo, sockets in zip(seconds["gloo"], seconds["sockets"], strict=True)]
     steps = {f"{name}_step_s": spread(values) for name, values in seconds.items()}
-    report.line({"stages": arguments.stages, **steps, "gloo_over_sockets": spread(ratios), "same_losses": same})
-    report.close()
-    return 0 if same else 1
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+    yield {"stages": arguments.stages, **steps, "gloo_over_sockets": spread(ratios), "same_losses": same}
+    if not same:
+        yield {"failed": "the losses differ"}

@@ -1,4 +1,4 @@
-"""`holdfast bench NAME`: run a benchmark in a process of its own.
+"""`holdfast bench NAME [ROW]`: run a row of a benchmark in a process of its own.
 
 The benchmarks are installed as `holdfast.benchmarks`.
 """
@@ -11,55 +11,98 @@ import shlex
 import subprocess
 import sys
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, NamedTuple
+
+from holdfast.proto.errors import ConfigError
+from holdfast.proto.inputs.limits import excerpt
 
 from .values import OneLineParser
 
+
+class Row(NamedTuple):
+    """One measurement of a benchmark."""
+
+    target: str
+    """Its "module:name" below `holdfast.benchmarks`."""
+    summary: str
+
+
 BENCHMARKS: Final = {
-    "lost_time": ("recovery.lost_time", "goodput of a 135 M model under kills, against torchrun with DCP and torchft"),
-    "overhead": ("throughput.overhead", "cost of a protected step of a 135 M model, against an unprotected one"),
-    "step_cost": ("throughput.step_cost", "a step with the recommended command, against torchrun, in several launches"),
-    "all": ("published", "in a checkout, every benchmark of the performance page"),
-    "compare": ("compare", "Holdfast against torchrun with DCP, torchft, lm-resiliency, pipelining and DeepSpeed"),
-    "recovery": ("recovery.rank_failure", "time from a killed rank to the next committed step, against torchrun"),
-    "protect": ("recovery.protect", "recovery time of a DDP loop under protect(), against torchrun with DCP"),
-    "startup": ("recovery.startup", "recovery of a transformers Trainer and of a compiled model, against torchrun"),
-    "sharded": ("recovery.sharded", "recovery of transformers with FSDP2, against torchrun with its checkpoint"),
-    "host_failure": ("recovery.host_failure", "time from a killed host to the next committed step (needs root)"),
-    "spare": ("recovery.spare", "time until a spare trains in place of a host with a large state (needs root)"),
-    "tls": ("recovery.tls", "recovery time and step time with TLS, against plain connections (needs root)"),
-    "parity_rebuild": ("recovery.parity_rebuild", "rate at which a lost host's snapshot is rebuilt from parity"),
-    "rebuild": ("recovery.group_rebuild", "time to rebuild the communication groups, against torch.distributed"),
-    "goodput": ("recovery.goodput", "the goodput that holdfast advise predicts, against a chaos run"),
-    "protection_cost": ("throughput.protection_cost", "CPU time of snapshots and parity, and the time of a restore"),
-    "commit": ("throughput.commit", "time of a commit without a snapshot or a record"),
-    "real_size": ("throughput.real_size", "step time, memory and recovery at 1.5 GB of state, against DDP and FSDP2"),
-    "engine": ("throughput.engine", "the pipeline engine, against a plain 1F1B and torch.distributed.pipelining"),
-    "swap": ("throughput.swap", "step time with swapped stages (CheckFree+) on emulated devices, against 1F1B"),
-    "transport": ("throughput.transport", "step time of the demo over gloo, against the sockets"),
-    "protect_guard": ("throughput.protect_guard", "CPU time of the check for non-finite state under protect()"),
-    "erasure": ("throughput.erasure", "erasure coding rates, against memcpy, pyeclib and zfec"),
-    "coordinator": ("scale.coordinator", "the coordinator's cost of one failure among thousands of emulated ranks"),
-    "planner": ("scale.planner", "run time and plan quality of the elastic planner"),
-    "experts": ("scale.experts", "expert slices against ZeRO-3 and transformers, and a resize against a restart"),
-    "shrink": ("scale.shrink", "throughput after a rank is lost permanently, against torchft"),
-    "weak_scaling": ("scale.weak_scaling", "step time at 4 to 32 ranks on emulated devices"),
-    "survival": ("scale.survival", "the fraction of host and rack failures that each redundancy survives"),
-    "long_report": ("scale.long_report", "time, memory and page size of holdfast report for long runs"),
-    "checkpoints": ("checkpoint", "checkpoint conversion, saving and loading, against DeepSpeed, DCP and safetensors"),
-    "stop": ("checkpoint.stop", "time and memory from SIGTERM to a complete checkpoint, against a plain write"),
-    "compression": ("checkpoint.compression", "size and speed of zstd checkpoints of a trained model, against raw"),
-    "per_rank": ("checkpoint.per_rank", "export of per-rank FSDP files, against concatenating them with torch"),
-    "convergence": ("convergence", "loss under failures with CheckFree, CheckFree+, a stale stage and rollback"),
-    "gpu": ("gpu", "GPU-to-host copy rates and, in a checkout, the tests that need a GPU"),
+    "lost_time": {
+        "lost_time": Row("recovery.lost_time:main", "goodput under kills, against torchrun with DCP and torchft"),
+        "recovery": Row("recovery.lost_rank:recovery", "a pipeline's recovery from a killed rank, against torchrun"),
+        "protect": Row("recovery.lost_rank:protect", "recovery of a DDP loop under protect(), against torchrun"),
+        "startup": Row("recovery.lost_rank:startup", "recovery of transformers' Trainer and of a compiled model"),
+        "sharded": Row("recovery.sharded:main", "recovery of transformers with FSDP2, against torchrun"),
+        "host_failure": Row("recovery.lost_host:host_failure", "recovery from a killed host (needs root)"),
+        "spare": Row("recovery.lost_host:spare", "time until a spare replaces a large host (needs root)"),
+        "tls": Row("recovery.lost_host:tls", "recovery and step with TLS, against plain connections (needs root)"),
+        "goodput": Row("recovery.goodput:main", "the goodput that holdfast advise predicts, against a chaos run"),
+    },
+    "step_cost": {
+        "step_cost": Row("throughput.step_cost:main", "a step with the recommended command, against torchrun"),
+        "overhead": Row("throughput.overhead:main", "a protected step of a 135 M model, against an unprotected one"),
+        "commit": Row("throughput.commit:main", "time of a commit without a snapshot or a record"),
+        "protection_cost": Row("throughput.protection_cost:main", "CPU time of snapshots, parity and a restore"),
+        "protect_guard": Row("throughput.protect_guard:main", "CPU time of the check for non-finite state"),
+        "real_size": Row("throughput.real_size:main", "step, memory and recovery at 1.5 GB, against DDP and FSDP2"),
+        "engine": Row("throughput.engine:engine", "the pipeline engine, against torch.distributed.pipelining"),
+        "swap": Row("throughput.engine:swap", "swapped stages (CheckFree+) on emulated devices, against 1F1B"),
+        "transport": Row("throughput.transport:main", "step time of the demo over gloo, against the sockets"),
+    },
+    "checkpoints": {
+        "checkpoints": Row("checkpoint.__main__:main", "conversion, saving and loading, against DeepSpeed and DCP"),
+        "stop": Row("checkpoint.stop:main", "SIGTERM to a complete checkpoint, against a plain write"),
+        "compression": Row("checkpoint.compression:main", "size and speed of zstd checkpoints, against raw"),
+        "per_rank": Row("checkpoint.per_rank:main", "export of per-rank FSDP files, against torch"),
+    },
+    "parity": {
+        "erasure": Row("throughput.erasure:main", "erasure coding rates, against memcpy, pyeclib and zfec"),
+        "parity_rebuild": Row("recovery.parity_rebuild:main", "rate at which a lost host's snapshot is rebuilt"),
+        "survival": Row("scale.survival:main", "the host and rack failures that each redundancy survives"),
+    },
+    "elastic": {
+        "shrink": Row("scale.shrink:main", "throughput after a rank is lost permanently, against torchft"),
+        "experts": Row("scale.experts:main", "expert slices against ZeRO-3, and a resize against a restart"),
+    },
+    "scale": {
+        "coordinator": Row("scale.coordinator:main", "the coordinator's cost of a failure among thousands of ranks"),
+        "planner": Row("scale.planner:main", "run time and plan quality of the elastic planner"),
+        "rebuild": Row("recovery.group_rebuild:main", "time to rebuild the communication groups, against torch"),
+        "weak_scaling": Row("scale.weak_scaling:main", "step time at 4 to 32 ranks on emulated devices"),
+        "long_report": Row("scale.long_report:main", "time, memory and page size of holdfast report for long runs"),
+    },
+    "convergence": {
+        "convergence": Row("convergence.__main__:main", "loss under failures with the inexact recovery modes"),
+    },
+    "compare": {
+        "compare": Row("compare:main", "Holdfast against torchrun, torchft, lm-resiliency and DeepSpeed"),
+    },
+    "gpu": {
+        "gpu": Row("gpu:main", "GPU-to-host copy rates and, in a checkout, the tests that need a GPU"),
+    },
+    "campaign": {
+        "campaign": Row("campaigns.kills:main", "faults at every point of a step; runs must end bit-identical"),
+        "soak": Row("campaigns.soak:main", "mixed faults on four hosts; it must end bit-identical (needs root)"),
+        "cycles": Row("campaigns.cycles:main", "200 kills; file descriptors, threads and memory must not grow"),
+    },
+    "all": {
+        "all": Row("published:main", "in a checkout, every benchmark of the performance page"),
+    },
 }
-"""Name -> its module below `holdfast.benchmarks`, and its description."""
-CAMPAIGNS: Final = {
-    "campaign": ("campaigns.kills", "seeded faults at every point of a step; each run must end bit-identical"),
-    "soak": ("campaigns.soak", "ten minutes of mixed faults on four hosts; it must end bit-identical (needs root)"),
-    "cycles": ("campaigns.cycles", "200 kills in one job; file descriptors, threads and memory must not grow"),
+"""The rows of each benchmark. The first is its default."""
+SUMMARIES: Final = {
+    "lost_time": "the time that failures cost, against torchrun with DCP and torchft",
+    "step_cost": "the time and memory of a step without failures",
+    "checkpoints": "conversion, saving, loading and compression",
+    "parity": "erasure coding, rebuilds, and the failures that each code survives",
+    "elastic": "throughput and pauses when a job changes its size",
+    "scale": "large and long jobs, on emulated ranks and devices",
+    "campaign": "long series of faults, which pass or fail",
 }
-"""The same for the benchmarks that pass or fail."""
+"""Of the benchmarks that have several rows."""
+ROWS: Final = {name: row for rows in BENCHMARKS.values() for name, row in rows.items()}
+"""A row's name also works without its benchmark's, because earlier releases ran it that way."""
 ALIASES: Final = {
     "guard": ("protect_guard",),
     "replicas": ("real_size", "--only", "replicas_2"),
@@ -70,14 +113,31 @@ ALIASES: Final = {
 EXAMPLES: Final = """examples:
   holdfast bench lost_time --only holdfast_ddp dcp_ddp
   holdfast bench compare --short
-  holdfast bench real_size --only replicas_2
-  holdfast bench recovery --rounds 5 --results recovery.jsonl
-  holdfast bench engine --help
+  holdfast bench step_cost real_size --only replicas_2
+  holdfast bench lost_time recovery --rounds 5 --results recovery.jsonl
+  holdfast bench step_cost --help
 """
 
 
+def command_of(row: str) -> str:
+    """Return the arguments of `holdfast bench` that select a row."""
+    if row in BENCHMARKS:
+        return row
+    return next(f"{name} {row}" for name, rows in BENCHMARKS.items() if row in rows)
+
+
 def resolved(name: str, options: Sequence[str]) -> list[str]:
-    """Return the benchmark to run and its options. An alias drops the options that sized the removed benchmark."""
+    """Return the row to run and its options. An alias drops the options that sized the removed benchmark.
+
+    Raises:
+        ConfigError: The benchmark has no such row.
+    """
+    if rows := BENCHMARKS.get(name):
+        if not options or options[0].startswith("-"):
+            return [next(iter(rows)), *options]
+        if options[0] not in rows:
+            raise ConfigError(f"the benchmark {name} has no row {excerpt(options[0])}: choose from {', '.join(rows)}")
+        return list(options)
     if name not in ALIASES:
         return [name, *options]
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
@@ -89,23 +149,26 @@ def resolved(name: str, options: Sequence[str]) -> list[str]:
 
 def main(argv: Sequence[str]) -> int:
     """Run `holdfast bench`, and return the benchmark's exit code."""
-    benchmarks = "\n".join(f"  {name:<16} {text}" for name, (_, text) in BENCHMARKS.items())
-    campaigns = "\n".join(f"  {name:<16} {text}" for name, (_, text) in CAMPAIGNS.items())
-    epilog = f"benchmarks:\n{benchmarks}\n\npass/fail campaigns:\n{campaigns}\n\n{EXAMPLES}"
+    benchmarks = "\n".join(f"  {name:<16} {SUMMARIES.get(name) or ROWS[name].summary}" for name in BENCHMARKS)
+    epilog = f"benchmarks:\n{benchmarks}\n\n{EXAMPLES}"
     parser = OneLineParser("holdfast bench", "Run a benchmark on this machine.", epilog)
     parser.add_argument(
-        "name", choices=sorted([*BENCHMARKS, *CAMPAIGNS, *ALIASES]), metavar="NAME", help="the benchmark to run"
+        "name", choices=sorted({*BENCHMARKS, *ROWS, *ALIASES}), metavar="NAME", help="the benchmark to run"
     )
-    parser.add_argument("arguments", nargs=argparse.REMAINDER, help="the benchmark's options; --help lists them")
+    parser.add_argument(
+        "arguments", nargs=argparse.REMAINDER, help="a row of the benchmark and its options; NAME --help lists both"
+    )
     arguments = parser.parse_args(list(argv))
     # Files in the working directory must not shadow installed packages.
     environment = os.environ | {"PYTHONSAFEPATH": "1"}
     name, *options = resolved(arguments.name, arguments.arguments)
-    if name != arguments.name:
-        print(
-            f"holdfast bench {arguments.name} now runs: holdfast bench {shlex.join([name, *options])}", file=sys.stderr
-        )
-    command = [sys.executable, "-m", f"holdfast.benchmarks.{(BENCHMARKS | CAMPAIGNS)[name][0]}", *options]
+    if arguments.name in ALIASES:
+        replacement = shlex.join([*command_of(name).split(), *options])
+        print(f"holdfast bench {arguments.name} now runs: holdfast bench {replacement}", file=sys.stderr)
+    if arguments.name in SUMMARIES and arguments.arguments in (["-h"], ["--help"]):
+        rows = "\n".join(f"  {key:<16} {row.summary}" for key, row in BENCHMARKS[arguments.name].items())
+        print(f"rows of holdfast bench {arguments.name} [ROW]; the first is the default:\n{rows}\n", flush=True)
+    command = [sys.executable, "-m", "holdfast.benchmarks", name, *options]
     if sys.stdout.isatty():
         return subprocess.run(command, env=environment, check=False).returncode
     # Other output is relayed, so that a closed pipe cannot crash the benchmark.

@@ -85,7 +85,7 @@ def test_the_demo_and_the_doctor_run_after_an_installation_from_git(commit: str,
 
 
 def test_every_benchmark_imports_from_the_wheel(from_wheel: Path, tmp_path: Path) -> None:
-    modules = [f"holdfast.benchmarks.{module}" for module, _ in (bench.BENCHMARKS | bench.CAMPAIGNS).values()]
+    modules = [f"holdfast.benchmarks.{row.target.partition(':')[0]}" for row in bench.ROWS.values()]
     code = "import importlib, sys; print(*(importlib.import_module(name).__file__ for name in sys.argv[1:]))"
     files = run(tmp_path, from_wheel / "python", "-c", code, *modules).split()
     assert len(files) == len(modules)

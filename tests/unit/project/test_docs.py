@@ -68,7 +68,9 @@ def test_the_quoted_figures_are_the_recorded_ones():
 
     performance = prose("docs/performance.md")
     recorded = figures(prose("benchmarks/results/README.md"))
-    quoted = re.findall(r"^\|[^|]*\|(.*)\| `(?:compare|real_size|lost_time|overhead)\b", performance, re.MULTILINE)
+    quoted = re.findall(
+        r"^\|[^|]*\|(.*)\| `(?:compare|lost_time --|step_cost (?:real_size|overhead))", performance, re.MULTILINE
+    )
     headline = prose("README.md").partition("\n## Results\n")[2].partition("\n## ")[0]
     assert quoted
     assert headline
