@@ -45,7 +45,7 @@ def patched_names(tree, own=frozenset()):
         if isinstance(node, ast.Call) and len(node.args) > (at := HELPERS.get(_last_name(node.func), 99)):
             found |= {_text(node.args[at])} - {ANY}
     calls = {_last_name(node.func) for node in nodes if isinstance(node, ast.Call)}
-    return found | ({ANY} if calls & {"replace_everywhere", "Interceptor"} else set())
+    return found | ({ANY} if "replace_everywhere" in calls else set())
 
 
 def _stores(node):

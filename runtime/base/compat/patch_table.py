@@ -123,10 +123,10 @@ _PYTHON: Final = (
 
 _REPEATED_SETUP: Final = (
     Patch(
-        "runtime/base/repeat/files/guard.py",
+        "runtime/base/repeat/files/interceptor.py",
         "builtins.open os.open os.mkdir os.rmdir os.remove os.unlink os.rename os.replace os.truncate "
         "os.link os.symlink shutil.copyfile",
-        "Keep a repeated setup from destroying files.",
+        "Keep a repeated setup from destroying files, and undo the changes of --drill.",
         "multiprocess/test_repeated_setup.py",
     ),
     Patch(
@@ -136,7 +136,7 @@ _REPEATED_SETUP: Final = (
         "property/test_repeated_files.py",
     ),
     Patch(
-        "runtime/base/repeat/files/private_view.py",
+        "runtime/base/repeat/files/interceptor.py",
         "os.stat os.lstat os.chmod os.utime os.access os.listdir os.scandir",
         "Show a standby its own changes to files, which the running job must not see.",
         "unit/runtime/base/test_repeat.py",
@@ -224,20 +224,19 @@ _TORCH: Final = (
     ),
     Patch(
         "runtime/base/repeat/setup_watch.py",
-        "builtins.open os.environ.__getitem__",
-        "Under --drill, find the logs that a setup leaves open, and whether the script tells its processes apart.",
+        "os.environ.__getitem__",
+        "Under --drill, find out whether the script tells its processes apart.",
         "multiprocess/test_drill.py",
     ),
     Patch(
-        "runtime/base/repeat/files/first_reads.py",
-        "builtins.open",
-        "Under --drill, give the new processes the files of settings that the first one has read.",
-        "unit/runtime/base/drill/test_starting_over.py",
+        "runtime/base/repeat/files/interceptor.py",
+        "safetensors.serialize_file sqlite3.connect",
+        "See the files that the steps of --drill write through these C libraries.",
+        "unit/runtime/base/drill/test_file_watch.py",
     ),
     Patch(
         "runtime/base/drill/file_watch.py",
-        "builtins.open os.open os.remove os.unlink os.rmdir os.mkdir os.rename os.replace os.link os.symlink "
-        "safetensors.serialize_file Tokenizer.save sqlite3.connect",
+        "Tokenizer.save",
         "See which files the steps of --drill change, so that the job can start over without them.",
         "unit/runtime/base/drill/test_file_watch.py",
     ),

@@ -6,16 +6,14 @@ depend on files and processes that are not seen here, so undoing a part of its c
 
 from __future__ import annotations
 
-import builtins
 import contextlib
 import functools
 import os
 import stat
 import sys
-import traceback
 import weakref
 from collections.abc import Callable, Container, Iterable
-from typing import Any, Final
+from typing import IO, Any, Final
 
 from holdfast.proto import env
 from holdfast.proto.log import terminal
@@ -23,11 +21,13 @@ from holdfast.proto.log import terminal
 from ..compat.own_code import is_own
 from ..inventory.parts import package_of
 from ..inventory.walk import Place
-from ..repeat import atomic_save, patches
+from ..repeat import atomic_save
 from ..repeat.files import edits
+from ..repeat.files.interceptor import AnyPath, FilePolicy, calling_modules
 from ..repeat.files.open_logs import written_by
 from ..repeat.files.ownership import file_time, is_below, resolved
 from ..repeat.files.rehearsed import RehearsedFiles
+from ..repeat.files.set_aside import entries_below
 
 SAVERS: Final = (
     *("torch.distributed.checkpoint", "transformers", "accelerate", "peft", "trl", "diffusers", "deepspeed", "timm"),
@@ -35,7 +35,7 @@ SAVERS: Final = (
 )
 WRITERS: Final = (
     *("torch.serialization", "safetensors", "fsspec", "numpy", "pandas", "joblib", "omegaconf", "PIL", "matplotlib"),
-    *("huggingface_hub.repocard", "huggingface_hub.serialization", __name__, atomic_save.__name__, patches.__name__),
+    *("huggingface_hub.repocard", "huggingface_hub.serialization", __name__, atomic_save.__name__),
 )
 """Like the standard library, these write on behalf of their caller."""
 DATABASES: Final = ("sqlite3", "sqlalchemy", "peewee", "duckdb", "_duckdb", "shelve", "h5py", "tables")
@@ -46,55 +46,48 @@ def _is_in(module: str, packages: tuple[str, ...]) -> bool:
 
 
 def _is_scripts_call() -> bool:
-    for frame, _ in traceback.walk_stack(sys._getframe()):
-        module = str(frame.f_globals.get("__name__"))
+    for module in calling_modules():
         if is_own(module) or _is_in(module, SAVERS):
             return True
-        if module.partition(".")[0] not in sys.stdlib_module_names and not _is_in(module, WRITERS):
+        if not _is_in(module, WRITERS):
             return False
     return True  # A thread that only saves.
 
 
 class FileWatch:
-    """Wraps the file functions of this process from its construction until close()."""
+    """Observes the file operations of this process from its construction until close()."""
 
-    def __init__(self, files: RehearsedFiles, logs: Iterable[Any] = (), created: Container[Any] = ()) -> None:
+    def __init__(self, files: RehearsedFiles, logs: Iterable[IO[Any]] = (), created: Container[object] = ()) -> None:
         """`logs` are streams that are already open, and `created` those whose files this process has created."""
         self._files = files
-        self._logs = weakref.WeakSet[Any]()
+        self._logs = weakref.WeakSet[IO[Any]]()
         self._created = created
         self._connected: set[str] = set()
         self._began = file_time()
         for stream in logs:
             self._watch_rows(stream)
-        self._calls = patches.Interceptor()
+        self._policy = FilePolicy()
         self._undo = contextlib.ExitStack()
-        self._undo.callback(self._calls.close)
-        observers: dict[Any, Callable[..., None]] = {
-            **dict.fromkeys((os.remove, os.unlink, os.rmdir, os.mkdir), self._entry),
-            **dict.fromkeys((os.rename, os.replace), self._rename),
-            **dict.fromkeys((os.link, os.symlink), self._link),
-            os.open: self._open_descriptor,
+        self._undo.callback(self._policy.close)
+        observers: dict[str, Callable[..., None]] = {
+            **dict.fromkeys(("remove", "rmdir", "mkdir"), self._entry),
+            **dict.fromkeys(("link", "symlink"), self._link),
+            "rename": self._rename,
+            "open_descriptor": self._open_descriptor,
+            "save_tensors": lambda tensors, filename, *_, **__: self._open(filename, "w"),
+            "open_database": lambda database, *_, **__: self._connected.add(resolved(database)),
         }
-        with contextlib.suppress(ImportError):
-            import safetensors
-
-            observers[safetensors.serialize_file] = lambda tensors, filename, *_, **__: self._open(filename, "w")
-        with contextlib.suppress(ImportError):
-            import sqlite3
-
-            observers[sqlite3.connect] = lambda database, *_, **__: self._connected.add(resolved(database))
-        self._calls.add({call: functools.partial(self._observed, observe) for call, observe in observers.items()})
-        self._calls.add({builtins.open: self._open_stream})
+        handlers = {operation: functools.partial(self._observed, observe) for operation, observe in observers.items()}
+        self._policy.handle(open=self._open_stream, **handlers)
         if (tokenizers := sys.modules.get("tokenizers")) is not None:
             self._watch_tokenizers(tokenizers.Tokenizer)
 
     def _watch_tokenizers(self, kind: Any) -> None:
         original = kind.save
 
-        def save(tokenizer: Any, path: str, *given: Any, **named: Any) -> None:
-            with self._calls.suspended():
-                self._observed(lambda: self._open(path, "w"), lambda: original(tokenizer, path, *given, **named))
+        def save(tokenizer: Any, path: str, *args: Any, **kwargs: Any) -> None:
+            with self._policy.suspended():
+                self._observed(lambda: self._open(path, "w"), lambda: original(tokenizer, path, *args, **kwargs))
 
         with contextlib.suppress(TypeError):  # The class may be immutable.
             kind.save = save
@@ -148,7 +141,7 @@ class FileWatch:
         for stream in list(self._logs):
             self._watch_rows(stream)
 
-    def _watch_rows(self, stream: Any) -> None:
+    def _watch_rows(self, stream: IO[Any]) -> None:
         with contextlib.suppress(OSError, ValueError):
             if os.path.isfile(path := os.readlink(f"/proc/self/fd/{stream.fileno()}")):
                 stream.flush()
@@ -158,48 +151,50 @@ class FileWatch:
                 edits.watch(stream, self._files.writing)
                 self._logs.add(stream)
 
-    def _open_stream(self, open_: Any, file: Any, mode: str = "r", *given: Any, **named: Any) -> Any:
-        stream = self._observed(self._open, open_, file, mode, *given, **named)
+    def _open_stream(
+        self, open_: Callable[..., IO[Any]], file: AnyPath | int, mode: str = "r", *args: Any, **kwargs: Any
+    ) -> IO[Any]:
+        stream: IO[Any] = self._observed(self._open, open_, file, mode, *args, **kwargs)
         if not isinstance(file, int) and stream.writable() and _is_scripts_call():
             self._logs.add(stream)
             if "a" in mode or "r" in mode:
                 self._watch_rows(stream)
         return stream
 
-    def _observed(self, observe: Callable[..., None], call: Any, /, *given: Any, **named: Any) -> Any:
+    def _observed(self, observe: Callable[..., None], call: Any, /, *args: Any, **kwargs: Any) -> Any:
         try:
             if _is_scripts_call():
-                observe(*given, **named)
+                observe(*args, **kwargs)
         except (TypeError, ValueError, FileNotFoundError):
             pass  # The call itself reports wrong arguments.
         except OSError as error:
             terminal.warning(f"the drill cannot undo a change to the script's files: {error}")
-        with self._calls.suspended(False):  # An opener is the caller's code.
-            return call(*given, **named)
+        with self._policy.suspended(False):  # An opener is the caller's code.
+            return call(*args, **kwargs)
 
-    def _entry(self, path: Any, mode: int = 0, *, dir_fd: int | None = None) -> None:
+    def _entry(self, path: AnyPath, mode: int = 0, *, dir_fd: int | None = None) -> None:
         self._files.note(resolved(path, dir_fd))
 
-    def _link(self, src: Any, dst: Any, *_: Any, **named: Any) -> None:
-        self._files.note(resolved(dst, named.get("dir_fd", named.get("dst_dir_fd"))))
+    def _link(self, src: AnyPath, dst: AnyPath, *_: Any, **kwargs: Any) -> None:
+        self._files.note(resolved(dst, kwargs.get("dir_fd", kwargs.get("dst_dir_fd"))))
 
-    def _rename(self, src: Any, dst: Any, *, src_dir_fd: int | None = None, dst_dir_fd: int | None = None) -> None:
+    def _rename(
+        self, src: AnyPath, dst: AnyPath, *, src_dir_fd: int | None = None, dst_dir_fd: int | None = None
+    ) -> None:
         source = resolved(src, src_dir_fd)
         target = resolved(dst, dst_dir_fd)
-        paths = [source]
-        for folder, subfolders, names in () if os.path.islink(source) else os.walk(source):
-            paths += [os.path.join(folder, name) for name in (*subfolders, *names)]
+        paths = entries_below(source) or [source]
         for path in reversed(paths) if atomic_save.PARTIAL not in source else ():
             self._files.note(path)
         for path in paths:
             self._files.note(target + path.removeprefix(source))
 
-    def _open(self, file: Any, mode: str = "r", *_: Any, **__: Any) -> None:
+    def _open(self, file: AnyPath | int, mode: str = "r", *_: Any, **__: Any) -> None:
         for letter, flag in (("w", os.O_TRUNC), ("x", os.O_EXCL), ("a", os.O_APPEND)):
             if letter in mode and not isinstance(file, int):
                 self._open_descriptor(file, flag)
 
-    def _open_descriptor(self, path: Any, flags: int, mode: int = 0, *, dir_fd: int | None = None) -> None:
+    def _open_descriptor(self, path: AnyPath, flags: int, mode: int = 0, *, dir_fd: int | None = None) -> None:
         name = resolved(path, dir_fd)
         if name.startswith(("/proc/", "/sys/", "/dev/std")):
             return

@@ -13,7 +13,6 @@ from support.patch_sites import ANY, ROOT, own_attributes, patched_names, source
 PATCHES = (*patch_table.PATCHES, *tables.PATCHES)
 NOT_PATCHES = {
     # General functions, whose callers are checked.
-    "runtime/base/repeat/patches.py": {ANY, "suspended"},
     "runtime/protect/frameworks/framework_state.py": {ANY},
     "runtime/protect/state/deepspeed_engine.py": {ANY},
     # Values of Holdfast's own objects, of parsed options, of public settings, or of the script's restored state.
@@ -25,6 +24,7 @@ NOT_PATCHES = {
     "launcher/cli/run.py": {"signals_to_handle"},
     "launcher/cli/run_help.py": {"formatter_class"},
     "runtime/base/device/determinism.py": {"benchmark", "fill_uninitialized_memory"},
+    "runtime/base/repeat/files/interceptor.py": {"suspended"},
     "runtime/base/state/subclasses.py": {ANY},
     "runtime/protect/deprecated.py": {ANY},
     "runtime/protect/frameworks/transformers/integration.py": {"should_training_stop"},

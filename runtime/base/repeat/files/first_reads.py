@@ -6,23 +6,21 @@ text files from before the launch that its setup reads. A file that the job itse
 
 from __future__ import annotations
 
-import builtins
 import contextlib
 import hashlib
 import io
 import os
 import posix
 import sys
-import traceback
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, Final
+from typing import IO, Any, Final
 
 from holdfast.proto import env
 from holdfast.proto.log import terminal
 
 from ...compat.own_code import is_own
-from ..patches import Interceptor
+from .interceptor import AnyPath, FilePolicy, calling_modules
 from .ownership import birth_time, file_time, is_below
 from .process_files import short_text
 from .rehearsed import RehearsedFiles
@@ -46,23 +44,25 @@ class FirstReads:
         self._launched = birth_time(self._folder) or file_time()
         self._rehearsed = RehearsedFiles(environment)
         self._copied: dict[str, Path] = {}
-        self._calls = Interceptor()
-        self._calls.add({builtins.open: self._open})
+        self._policy = FilePolicy()
+        self._policy.handle(open=self._open)
 
     def close(self) -> None:
         """Stop observing. Another rank's setup may have changed a file by now, unless it clearly holds settings."""
-        self._calls.close()
+        self._policy.close()
         for path, copy in self._copied.items():
             is_clear = path.endswith((".yaml", ".yml", ".toml")) or _is_argument(path)
             if not is_clear and short_text(path) != short_text(copy):
                 with contextlib.suppress(OSError):
                     posix.unlink(copy)
 
-    def _open(self, open_: Any, file: Any, mode: str = "r", *given: Any, **named: Any) -> Any:
+    def _open(
+        self, open_: Callable[..., IO[Any]], file: AnyPath, mode: str = "r", *args: Any, **kwargs: Any
+    ) -> IO[Any]:
         with contextlib.suppress(OSError, TypeError, ValueError):  # The call itself reports wrong arguments.
-            if len(given) < 6 and not named.get("opener") and (copy := self._substitute(os.fsdecode(file), mode)):
-                named["opener"] = lambda _, flags: posix.open(copy, flags)
-        return open_(file, mode, *given, **named)
+            if len(args) < 6 and not kwargs.get("opener") and (copy := self._substitute(os.fsdecode(file), mode)):
+                kwargs["opener"] = lambda _, flags: posix.open(copy, flags)
+        return open_(file, mode, *args, **kwargs)
 
     def _substitute(self, name: str, mode: str) -> Path | None:
         """Note a call, and return the copy that it must read instead. The guard does not wrap posix's functions."""
@@ -113,9 +113,5 @@ def _is_setting(path: str) -> bool:
         return False
     if _is_argument(path):
         return True
-    for frame, _ in traceback.walk_stack(sys._getframe()):
-        module = str(frame.f_globals.get("__name__"))
-        package = module.partition(".")[0]
-        if package not in sys.stdlib_module_names and module not in (__name__, Interceptor.__module__):
-            return is_own(module) or package in PARSERS
-    return False
+    caller = next((module for module in calling_modules() if module != __name__), "")
+    return is_own(caller) or caller.partition(".")[0] in PARSERS

@@ -4,26 +4,24 @@
     Owner.EARLIER      the file is set aside, the operation is carried out, and close() puts the file back
     Owner.RUNNING_JOB  the operation changes only this process's view, which close() discards
 
-Python's file functions are wrapped, because an audit hook cannot redirect an operation, and cannot be removed once
-training resumes. Other programs and C libraries are not affected, but the operands of rm, mv and cp are set aside.
+Other programs and C libraries are not affected, but the operands of rm, mv and cp are set aside.
 """
 
 from __future__ import annotations
 
-import builtins
 import contextlib
 import errno
 import functools
 import os
 import shutil
 import stat
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
 from ..journal import SetupJournal
-from ..patches import Interceptor
 from . import commands, edits
+from .interceptor import AnyPath, FilePolicy, Handler
 from .open_logs import OpenLogs
 from .ownership import Owner, Repetition, birth_time, is_below, resolved
 from .process_files import short_text
@@ -36,27 +34,29 @@ class FolderRecorder:
 
     def __init__(self, journal: SetupJournal) -> None:
         self._journal = journal
-        self._calls = Interceptor()
-        naming: list[Any] = [os.link, os.symlink, os.rename, os.replace]
-        self._calls.add({os.mkdir: self._mkdir} | dict.fromkeys(naming, self._name))
+        self._policy = FilePolicy()
+        self._policy.handle(mkdir=self._mkdir, link=self._link, symlink=self._link, rename=self._rename)
 
     def close(self) -> None:
         """Stop recording."""
-        self._calls.close()
+        self._policy.close()
 
-    def _mkdir(self, mkdir: Any, path: Any, mode: int = 0o777, *, dir_fd: int | None = None) -> None:
+    def _mkdir(self, mkdir: Handler, path: AnyPath, mode: int = 0o777, *, dir_fd: int | None = None) -> None:
         mkdir(path, mode, dir_fd=dir_fd)
         self._journal.folders.add(resolved(path, dir_fd))
 
-    def _name(self, function: Any, src: Any, dst: Any, *given: Any, **named: Any) -> None:
-        function(src, dst, *given, **named)
-        target = resolved(dst, named.get("dst_dir_fd", named.get("dir_fd")))
-        if function in (os.link, os.symlink) or is_folder(target):
+    def _link(self, link: Handler, src: AnyPath, dst: AnyPath, *args: Any, **kwargs: Any) -> None:
+        link(src, dst, *args, **kwargs)
+        self._journal.names.add(resolved(dst, kwargs.get("dst_dir_fd", kwargs.get("dir_fd"))))
+
+    def _rename(self, rename: Handler, src: AnyPath, dst: AnyPath, **folders: int | None) -> None:
+        rename(src, dst, **folders)
+        if is_folder(target := resolved(dst, folders.get("dst_dir_fd"))):
             self._journal.names.add(target)
 
 
 class FileGuard:
-    """Wraps the file functions of this process from its construction until close(). `scratch` is a private folder."""
+    """Guards the files of this process from its construction until close(). `scratch` is a private folder."""
 
     def __init__(self, journal: SetupJournal, aside: SetAside, scratch: str, repetition: Repetition) -> None:
         self._journal = journal
@@ -69,37 +69,35 @@ class FileGuard:
         self._recorded: set[str] = set()
         self._copying: set[str] = set()
         self._leftovers = contextlib.ExitStack()  # removes the real names that renames in the view have needed
-        self._calls = Interceptor()
-        self._protection = Protection(journal, aside, scratch, repetition, self._calls)
+        self._policy = FilePolicy()
+        self._protection = Protection(journal, aside, scratch, repetition, self._policy)
         self._view = self._protection.view
         self._renewals = self._protection.renewals
-        self._calls.add(
-            {
-                **dict.fromkeys((os.remove, os.unlink), self._remove),
-                **dict.fromkeys((os.rename, os.replace), self._rename),
-                os.mkdir: self._mkdir,
-                os.rmdir: self._rmdir,
-                os.link: self._link,
-                os.symlink: self._symlink,
-                shutil.copyfile: self._copy,
-                os.truncate: self._truncate,
-                os.open: self._open_descriptor,
-                builtins.open: self._open,
-            }
+        self._policy.handle(
+            remove=self._remove,
+            rename=self._rename,
+            mkdir=self._mkdir,
+            rmdir=self._rmdir,
+            link=self._link,
+            symlink=self._symlink,
+            copy=self._copy,
+            truncate=self._truncate,
+            open_descriptor=self._open_descriptor,
+            open=self._open,
         )
 
     def supersede(self) -> None:
         """Call before joining() to keep what this setup has written instead of the first one's, such as its seed."""
         self._renewals.supersedes = True
         self._logs.flush()
-        with self._calls.suspended(), contextlib.suppress(OSError):
+        with self._policy.suspended(), contextlib.suppress(OSError):
             for path in self._renewals.logs_with_news():
                 self._aside.note(Note.RENEWED, path, os.lstat(path))
 
     def joining(self) -> None:
         """Prepare for the restore, which reads Holdfast's own files, and after which any rank may put files back."""
         self._logs.flush()  # These writes are still the setup's, and must be recorded.
-        with self._calls.suspended():
+        with self._policy.suspended():
             for path in [path for path in self._view.changes if is_below(path, self._repetition.busy_folders)]:
                 del self._view.changes[path]
             in_use = self._logs.unmovable() if not self._repetition.alone and self._aside.is_used() else set()
@@ -123,7 +121,7 @@ class FileGuard:
     def close(self) -> None:
         """Stop guarding, put the earlier files back, and continue them with the descriptors that are still open."""
         self.joining()
-        self._calls.close()
+        self._policy.close()
         self._aside.put_back()
         for path in self._renewals.candidates & self._view.changes.keys():
             with contextlib.suppress(OSError):
@@ -134,9 +132,9 @@ class FileGuard:
 
     def starts_child(self, command: Any, folder: Any) -> None:
         """Set aside what a command is about to destroy."""
-        if not self._calls.active:
+        if not self._policy.active:
             return
-        with self._calls.suspended(), contextlib.suppress(OSError, TypeError, ValueError):  # The call reports those.
+        with self._policy.suspended(), contextlib.suppress(OSError, TypeError, ValueError):  # The call reports those.
             for change in commands.changes(command, os.path.abspath(folder or ".")):
                 for path in entries_below(change.path):
                     with contextlib.suppress(FileNotFoundError):  # Another rank's command was first.
@@ -176,9 +174,9 @@ class FileGuard:
                     self._aside.retain(own, path)
         self._logs.reconnect()
 
-    # ---- the wrapped functions, each with its original as the first argument --------------------------
+    # ---- the handlers ---------------------------------------------------------------------------------
 
-    def _mkdir(self, mkdir: Any, path: Any, mode: int = 0o777, *, dir_fd: int | None = None) -> None:
+    def _mkdir(self, mkdir: Handler, path: AnyPath, mode: int = 0o777, *, dir_fd: int | None = None) -> None:
         folder = resolved(path, dir_fd)
         self._view.content(os.path.dirname(folder))
         try:
@@ -198,7 +196,7 @@ class FileGuard:
         self._earlier_folders.discard(folder)
         self._journal.folders.add(folder)
 
-    def _rmdir(self, rmdir: Any, path: Any, *, dir_fd: int | None = None) -> None:
+    def _rmdir(self, rmdir: Handler, path: AnyPath, *, dir_fd: int | None = None) -> None:
         folder = self._view.content(resolved(path, dir_fd))
         entries = [os.path.join(folder, name) for name in os.listdir(folder)]
         is_busy = self._repetition.alone and not self._protection.is_own(folder)
@@ -215,7 +213,7 @@ class FileGuard:
         self._protection.show_view()
         self._view.changes[folder] = None
 
-    def _remove(self, remove: Any, path: Any, *, dir_fd: int | None = None) -> None:
+    def _remove(self, remove: Handler, path: AnyPath, *, dir_fd: int | None = None) -> None:
         target = resolved(path, dir_fd)
         self._view.content(target)
         if self._protection.protect(target) is Owner.RUNNING_JOB:
@@ -224,7 +222,7 @@ class FileGuard:
             with self._aside.forgetting([target]):
                 remove(path, dir_fd=dir_fd)
 
-    def _truncate(self, truncate: Any, path: Any, length: int) -> None:
+    def _truncate(self, truncate: Handler, path: AnyPath | int, length: int) -> None:
         if not isinstance(path, int):
             target = os.path.realpath(os.fsdecode(path))
             content = self._view.content(target)
@@ -235,7 +233,7 @@ class FileGuard:
                 self._aside.detach(target, copies=True)
         truncate(path, length)
 
-    def _rename(self, rename: Any, src: Any, dst: Any, **folders: int | None) -> None:
+    def _rename(self, rename: Handler, src: AnyPath, dst: AnyPath, **folders: int | None) -> None:
         source = resolved(src, folders.get("src_dir_fd"))
         target = resolved(dst, folders.get("dst_dir_fd"))
         os.lstat(self._view.content(source))
@@ -243,7 +241,7 @@ class FileGuard:
             rename(src, dst, **folders)
             return
         if is_folder(source) and is_folder(target) and self._is_made_by_setup(target):
-            with self._calls.suspended(False):
+            with self._policy.suspended(False):
                 shutil.rmtree(target)
         if is_folder(target) and target not in self._view.changes and self._view.listdir(os.listdir, target):
             code = errno.ENOTEMPTY if is_folder(source) else errno.EISDIR
@@ -313,15 +311,15 @@ class FileGuard:
         )
         return "" if is_backup else source
 
-    def _copy(self, copyfile: Any, src: Any, dst: Any, **named: Any) -> Any:
+    def _copy(self, copyfile: Handler, src: AnyPath, dst: AnyPath, **kwargs: Any) -> object:
         source = self._view.follow(os.fsdecode(src))
         target = self._view.follow(os.fsdecode(dst))
         is_earlier = self._protection.is_earlier(source)
         is_own = target in self._journal.written and os.path.lexists(target) and not self._protection.is_earlier(target)
         self._copying.add(source)
         try:
-            with self._calls.suspended(False):
-                result = copyfile(src, dst, **named)
+            with self._policy.suspended(False):
+                result = copyfile(src, dst, **kwargs)
         finally:
             self._copying.discard(source)
         self._renewals.copied(source, target, is_earlier=is_earlier)
@@ -330,26 +328,26 @@ class FileGuard:
                 self._note_surplus(target, os.lstat(target), source=self._origin(source, target))
         return result
 
-    def _link(self, link: Any, src: Any, dst: Any, **named: Any) -> None:
-        source = resolved(src, named.get("src_dir_fd"))
-        target = resolved(dst, named.get("dst_dir_fd"))
+    def _link(self, link: Handler, src: AnyPath, dst: AnyPath, **kwargs: Any) -> None:
+        source = resolved(src, kwargs.get("src_dir_fd"))
+        target = resolved(dst, kwargs.get("dst_dir_fd"))
         status = os.lstat(self._view.content(source))
         is_earlier = self._protection.is_earlier(source)
         if self._free(target) or source in self._view.changes:
             self._view.changes[target] = self._view.content(source)
         else:
-            link(src, dst, **named)
+            link(src, dst, **kwargs)
             self._protection.vacated.discard(target)
             if is_earlier:
                 self._note_surplus(target, status, source=self._origin(source, target))
         self._renewals.copied(source, target, is_earlier=is_earlier)
 
-    def _symlink(self, symlink: Any, src: Any, dst: Any, *given: Any, **named: Any) -> None:
-        target = resolved(dst, named.get("dir_fd"))
+    def _symlink(self, symlink: Handler, src: AnyPath, dst: AnyPath, *args: Any, **kwargs: Any) -> None:
+        target = resolved(dst, kwargs.get("dir_fd"))
         if self._free(target):
             self._view.link(os.fsdecode(src), target)
         else:
-            symlink(src, dst, *given, **named)
+            symlink(src, dst, *args, **kwargs)
         self._renewals.replaced(target, from_scratch=False)
 
     def _free(self, path: str) -> bool:
@@ -360,7 +358,9 @@ class FileGuard:
             self._protection.protect(path)
         return self._view.is_removed(path)
 
-    def _open_descriptor(self, open_: Any, path: Any, flags: int, mode: int = 0o777, **folder: int | None) -> Any:
+    def _open_descriptor(
+        self, open_: Callable[..., int], path: AnyPath, flags: int, mode: int = 0o777, **folder: int | None
+    ) -> int:
         writes = flags & (os.O_WRONLY | os.O_RDWR | os.O_CREAT)
         if not flags & (os.O_WRONLY | os.O_TRUNC) and not self._renewals.has_read_changes:
             with contextlib.suppress(OSError):
@@ -379,7 +379,7 @@ class FileGuard:
             self._logs.add(descriptor, target)
         return descriptor
 
-    def _note_read(self, path: Any, dir_fd: int | None) -> None:
+    def _note_read(self, path: AnyPath, dir_fd: int | None) -> None:
         status = os.stat(path, dir_fd=dir_fd)
         if stat.S_ISREG(status.st_mode) and status.st_size and status.st_ctime >= self._journal.first_began:
             target = os.path.realpath(resolved(path, dir_fd))
@@ -402,14 +402,16 @@ class FileGuard:
         self._aside.detach(path, copies=False)
         return flags
 
-    def _open(self, open_: Any, file: Any, mode: str = "r", *rest: Any, **named: Any) -> Any:
-        if isinstance(file, int) or named.get("opener") or len(rest) > 5:
-            with self._calls.suspended(False):  # The opener is the caller's code.
-                return open_(file, mode, *rest, **named)
+    def _open(
+        self, open_: Callable[..., IO[Any]], file: AnyPath | int, mode: str = "r", *rest: Any, **kwargs: Any
+    ) -> IO[Any]:
+        if isinstance(file, int) or kwargs.get("opener") or len(rest) > 5:
+            with self._policy.suspended(False):  # The opener is the caller's code.
+                return open_(file, mode, *rest, **kwargs)
         if "x" in mode and self._is_left_over(os.path.realpath(os.fsdecode(file))):
             mode = mode.replace("x", "w")
         opener = functools.partial(self._open_descriptor, os.open, mode=0o666)
-        stream = open_(file, mode, *rest, **named | {"opener": opener})
+        stream = open_(file, mode, *rest, **kwargs | {"opener": opener})
         if stream.writable():
             path = self._view.follow(os.fsdecode(file))
             self._logs.add_stream(stream, path)
@@ -421,10 +423,10 @@ class FileGuard:
     @contextlib.contextmanager
     def _editing(self, path: str, descriptor: int, data: bytes, length: int | None) -> Iterator[None]:
         """See edits.Watcher."""
-        if not self._calls.active:
+        if not self._policy.active:
             yield
             return
-        with self._calls.suspended(), self._aside.locked():
+        with self._policy.suspended(), self._aside.locked():
             if not self._repetition.alone:
                 self._renewals.editing(path, os.fstat(descriptor).st_size)
                 self._aside.add_edit(path, descriptor, data, length)

@@ -11,9 +11,10 @@ import fcntl
 import os
 import shutil
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any, Self
 
+from .interceptor import AnyPath, FilePolicy, Handler
 from .ownership import resolved
 
 
@@ -85,20 +86,24 @@ class PrivateView:
         os.unlink(source)
         self.changes[path] = f"/proc/self/fd/{descriptor}"
 
-    def handlers(self) -> dict[Any, Callable[..., Any]]:
-        """The functions that must show the changes. Each handler takes the original as its first argument."""
-        on_content = dict.fromkeys((os.stat, os.lstat, os.chmod, os.utime), self._on_content)
-        return {**on_content, os.access: self._access, os.listdir: self.listdir, os.scandir: self._scandir}
+    def show(self, policy: FilePolicy) -> None:
+        """Make the functions that inspect files show the changes."""
+        policy.handle(
+            metadata=self._metadata, lstat=self._lstat, access=self._access, listdir=self.listdir, scandir=self._scandir
+        )
 
-    def _on_content(self, function: Any, path: Any, *given: Any, **named: Any) -> Any:
-        if isinstance(path, int) or (target := resolved(path, named.get("dir_fd"))) not in self.changes:
-            return function(path, *given, **named)
-        named.pop("follow_symlinks", None)
-        return (os.stat if function == os.lstat else function)(self.content(target), *given, **named)
+    def _metadata(self, function: Handler, path: AnyPath | int, *args: Any, **kwargs: Any) -> object:
+        if isinstance(path, int) or (target := resolved(path, kwargs.get("dir_fd"))) not in self.changes:
+            return function(path, *args, **kwargs)
+        kwargs.pop("follow_symlinks", None)
+        return function(self.content(target), *args, **kwargs)
 
-    def _access(self, access: Any, *given: Any, **named: Any) -> Any:
+    def _lstat(self, _: Handler, path: AnyPath, *, dir_fd: int | None = None) -> object:
+        return self._metadata(os.stat, path, dir_fd=dir_fd, follow_symlinks=False)
+
+    def _access(self, access: Handler, *args: Any, **kwargs: Any) -> object:
         with contextlib.suppress(FileNotFoundError):
-            return self._on_content(access, *given, **named)
+            return self._metadata(access, *args, **kwargs)
         return False
 
     def _folder(self, path: Any) -> str:

@@ -17,7 +17,7 @@ from typing import Final
 from holdfast.proto.log import terminal
 
 from ..journal import SetupJournal
-from ..patches import Interceptor
+from .interceptor import FilePolicy
 from .ownership import Owner, Repetition, birth_time
 from .private_view import PrivateView
 from .process_files import short_text
@@ -31,12 +31,12 @@ class Protection:
     """The protected files of one process. `scratch` is a private folder."""
 
     def __init__(
-        self, journal: SetupJournal, aside: SetAside, scratch: str, repetition: Repetition, calls: Interceptor
+        self, journal: SetupJournal, aside: SetAside, scratch: str, repetition: Repetition, policy: FilePolicy
     ) -> None:
         self._journal = journal
         self._aside = aside
         self._repetition = repetition
-        self._calls = calls
+        self._policy = policy
         self.view = PrivateView(scratch)
         self.renewals = Renewals(repetition.began)
         self.own_folders = {os.path.realpath(scratch)}
@@ -152,7 +152,7 @@ class Protection:
         """Make the functions that inspect files show this process's view."""
         if not self._shows_view:
             self._shows_view = True
-            self._calls.add(self.view.handlers())
+            self.view.show(self._policy)
 
     def prepare_edit(self, path: str) -> None:
         """Call before a file is changed in place, after which its times no longer show its owner."""

@@ -26,7 +26,7 @@ from holdfast.proto import env
 from holdfast.proto.log import terminal
 
 from . import edits
-from .set_aside import set_time
+from .set_aside import is_folder, set_time
 
 _ABSENT: Final = "absent"
 _FOLDER: Final = "folder"
@@ -57,7 +57,9 @@ class RehearsedFiles:
             self._note_time(path)
             self._write(path, _FOLDER)
         elif stat.S_ISREG(mode) or stat.S_ISLNK(mode):
-            self._write(path, self._preserve(path, copies=in_place), in_place=in_place)
+            backup = self._folder / uuid.uuid4().hex
+            _link_or_copy(path, backup, may_link=not in_place)
+            self._write(path, backup.name, in_place=in_place)
         self._noted.add(path)
         self._appended.discard(path)
 
@@ -98,15 +100,6 @@ class RehearsedFiles:
         with (self._private / "drill.lock").open("ab") as lock:
             fcntl.lockf(lock, fcntl.LOCK_EX)
             yield
-
-    def _preserve(self, path: str, *, copies: bool) -> str:
-        held = self._folder / uuid.uuid4().hex
-        if not copies:
-            with contextlib.suppress(OSError):
-                os.link(path, held, follow_symlinks=False)
-                return held.name
-        shutil.copy2(path, held, follow_symlinks=False)
-        return held.name
 
     def _write(self, path: str, earlier: str, *, in_place: bool = False, number: int = 0) -> None:
         """`number` is the size of a log, or the time of a folder."""
@@ -171,7 +164,7 @@ class RehearsedFiles:
         if in_place and os.path.isfile(path) and not os.path.islink(path):
             shutil.copy2(self._folder / earlier, path)
             return
-        if os.path.islink(path) or not os.path.isdir(path):
+        if not is_folder(path):
             with contextlib.suppress(FileNotFoundError, NotADirectoryError):
                 os.unlink(path)
         elif earlier != _FOLDER:
@@ -181,12 +174,17 @@ class RehearsedFiles:
             os.makedirs(path, exist_ok=True)
         elif earlier != _ABSENT:
             os.makedirs(os.path.dirname(path), exist_ok=True)
-            try:  # The earlier file keeps its name here, so that an interrupted undo() can be repeated.
-                os.link(self._folder / earlier, path, follow_symlinks=False)
-            except OSError:
-                shutil.copy2(self._folder / earlier, path, follow_symlinks=False)
+            _link_or_copy(self._folder / earlier, path)  # An interrupted undo() can then be repeated.
 
     def keep(self) -> None:
         """Accept the changes, because the job keeps the drill's steps."""
         if not (self._folder / "undone").exists():
             shutil.rmtree(self._folder, ignore_errors=True)
+
+
+def _link_or_copy(source: str | Path, target: str | Path, *, may_link: bool = True) -> None:
+    if may_link:
+        with contextlib.suppress(OSError):
+            os.link(source, target, follow_symlinks=False)
+            return
+    shutil.copy2(source, target, follow_symlinks=False)

@@ -15,6 +15,7 @@ from holdfast.proto import env
 from holdfast.runtime.base.drill.file_watch import FileWatch
 from holdfast.runtime.base.inventory.places import root
 from holdfast.runtime.base.repeat.atomic_save import atomic
+from holdfast.runtime.base.repeat.files.interceptor import FilePolicy
 from holdfast.runtime.base.repeat.files.rehearsed import RehearsedFiles
 
 from support.repeated_files import tick
@@ -116,3 +117,20 @@ def test_changes_are_undone_once_and_not_after_they_were_accepted(environment):
         Path("state.json").write_text("trained")
         RehearsedFiles(environment).undo()
         assert Path("state.json").read_text() == "trained"
+
+
+def test_policies_share_one_wrapper_which_goes_even_if_the_older_policy_closes_first(environment):
+    original = os.remove
+    before = tree()
+    refused = []
+    older = FilePolicy()
+    older.handle(remove=lambda remove, path: refused.append(path))
+    with contextlib.closing(older), process(environment):
+        assert os.remove.__wrapped__ is original
+        os.remove("log")
+        older.close()
+        os.remove("best.pt")
+    assert os.remove is original
+    assert (refused, before.keys() - tree().keys()) == (["log"], {Path("best.pt")})
+    RehearsedFiles(environment).undo()
+    assert tree() == before
