@@ -6,7 +6,7 @@ The format is private to one version of Holdfast, and traces are not kept.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final, Literal, NamedTuple
 
@@ -54,6 +54,11 @@ def variable_name(key: str) -> str:
     return f"{path} in {scope}" if scope else path
 
 
+def differing_names(before: Mapping[str, object], after: Mapping[str, object]) -> list[str]:
+    """The names whose digests differ, or that only one side has."""
+    return [name for name in {**before, **after} if before.get(name) != after.get(name)]
+
+
 class Variable(NamedTuple):
     """One of the script's variables, or something that it holds."""
 
@@ -97,6 +102,10 @@ class TraceRecord:
     def position(self) -> tuple[int, int]:
         """Orders the steps of a script."""
         return self.trainer, self.step
+
+    def unrestored_in(self, restored: TraceRecord) -> list[str]:
+        """The tensors that a process lacks after restoring this step. No nondeterministic kernel explains those."""
+        return [name for name, digest in self.tensors.items() if restored.tensors.get(name) != digest]
 
     def encode(self) -> str:
         """One line of a trace."""

@@ -58,12 +58,16 @@ class TracedJob:
     program: Sequence[str]
     steps: int
     start_deadline_s: float
+    drills: bool = False
 
     def command(self, folder: Path, kills: Sequence[ScriptedFault]) -> list[str]:
         """Return the command of one run. If an option appears twice, the last value applies."""
         own = [*ISOLATED, f"--log-dir={folder}", f"--events={folder / 'events.jsonl'}"]
         # A run that recovers from the script's own failure would not be uninterrupted.
-        own += [f"--max-restarts={MANAGED_BUDGET if kills else 0}", f"--faults={';'.join(map(str, kills))}"]
+        restarts = MANAGED_BUDGET if kills or self.drills else 0
+        own += [f"--max-restarts={restarts}", f"--faults={';'.join(map(str, kills))}"]
+        if self.drills:
+            own.append("--drill")
         return [*RUN_COMMAND, *self.options, *own, *self.program]
 
     def run(self, folder: Path, kills: Sequence[ScriptedFault] = ()) -> TracedRun:

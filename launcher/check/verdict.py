@@ -7,7 +7,8 @@ from dataclasses import asdict, dataclass
 from typing import Any, Final
 
 from holdfast.proto.faults import ScriptedFault
-from holdfast.proto.trace import GENERATORS_NAME, KIND_NAMES
+from holdfast.proto.messages.drill import listed
+from holdfast.proto.trace import GENERATORS_NAME, KIND_NAMES, users_names
 
 from .compare import Determinism, Divergence, LostVariable, Reproduction
 
@@ -30,6 +31,16 @@ NO_CAUSE: Final = (
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class DrillResult:
+    """The fields of a `drill` event."""
+
+    outcome: str
+    reason: str = ""
+    equal: Sequence[str] = ()
+    lost: Sequence[str] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class CheckVerdict:
     """The combined result of the runs."""
 
@@ -38,41 +49,72 @@ class CheckVerdict:
     kills: Sequence[ScriptedFault] = ()
     """The kills that fired."""
     reproduction: Reproduction | None = None
-    """None if the script is not deterministic, because a recovery then has no reference."""
+    """None if the script is neither deterministic nor merely noisy, because a recovery then has no reference."""
+    drill: DrillResult | None = None
+    """Only for a noisy script whose run with kills has shown no difference."""
     failure: str = ""
     """The end of the log, if the run with kills failed."""
 
     @property
+    def survives_kills(self) -> bool:
+        """Whether the run with kills has shown no difference."""
+        return self.reproduction is not None and self.reproduction.is_equal and not self.failure
+
+    @property
+    def reproduced(self) -> bool | None:
+        """Whether a recovery reproduces all that is repeatable. None if that has not been checked."""
+        if self.reproduction is None:
+            return None
+        if not (self.survives_kills and self.determinism.is_noisy):
+            return self.survives_kills
+        if self.drill is None or self.drill.outcome == "skipped":
+            return None
+        return self.drill.outcome == "passed"
+
+    @property
     def passed(self) -> bool:
-        """Whether the script is deterministic and recovery reproduces it."""
-        return self.reproduction is not None and self.reproduction.holds and not self.failure
+        """Whether recovery has been checked, and no difference found."""
+        return bool(self.reproduced)
 
     def causes(self) -> Sequence[LostVariable]:
         """The variables that probably explain a failed recovery, most likely first."""
-        found = self.reproduction
-        if found is None or self.passed:
+        killed = self.reproduction
+        if killed is None or self.reproduced is not False:
             return ()
-        if found.tensors is None and found.state is None and found.lost_results:
-            return found.lost_results
-        return found.lost
+        if killed.tensors is None and killed.state is None and killed.lost_results:
+            return killed.lost_results
+        return killed.lost
 
     def notes(self) -> list[str]:
         """Differences that do not affect the verdict."""
-        found, notes = self.reproduction, []
+        killed = self.reproduction
+        if killed is None:
+            return []
+        notes = []
+        effect = "without effect on these steps"
+        if self.determinism.is_noisy:
+            effect = "with an effect that the noise may hide"
+            notes.append("not deterministic, so not compared: the weights and optimizer state after a repeated step")
+        if self.drill is not None and self.drill.reason:
+            notes.append(f"drill {self.drill.outcome}: {self.drill.reason}")
         volatile = sorted(name for name in self.determinism.volatile if not name.startswith(f"{GENERATORS_NAME}."))
-        if self.determinism.holds and volatile:
-            notes.append(f"not compared, because the two uninterrupted runs differ in them: {_listed(volatile)}")
-        if self.determinism.holds and self.determinism.unseeded:
-            notes.append(f"not seeded, without effect on these steps: {_generators(self.determinism)}")
-        if found is None or found.tensors is not None or found.state is not None:
-            return notes
-        if found.logged:
-            notes.append(f"different after a kill, without effect on these steps: {_listed(found.logged)}")
-        if lost := [_name(one) for one in found.lost if one.own and one.lasting and one not in self.causes()]:
+        if volatile:
             notes.append(
-                f"lost at a restart, without effect on these steps: {_listed(lost, CAUSES_SHOWN)}. Protect any that "
-                "later steps depend on"
+                f"not compared, because the two uninterrupted runs differ in them: {listed(volatile, NAMES_SHOWN)}"
             )
+        if self.determinism.unseeded:
+            notes.append(f"not seeded, {effect}: {_generators(self.determinism)}")
+        if killed.tensors is not None or killed.state is not None:
+            return notes
+        if killed.logged:
+            notes.append(f"different after a kill, {effect}: {listed(killed.logged, NAMES_SHOWN)}")
+        others = [variable for variable in killed.lost if variable not in self.causes()]
+        lost = [_name(variable) for variable in others if variable.own and variable.lasting]
+        if self.drill is not None:
+            lost += [name for name in users_names(self.drill.lost) if name not in lost]
+        if lost:
+            names = listed(lost, CAUSES_SHOWN)
+            notes.append(f"lost at a restart, {effect}: {names}. Protect any that later steps depend on")
         return notes
 
     def lines(self) -> Iterator[str]:
@@ -82,77 +124,88 @@ class CheckVerdict:
         yield from (f"note: {note}" for note in self.notes())
 
     def _determinism_lines(self) -> Iterator[str]:
-        found = self.determinism
-        if found.holds:
+        unbroken = self.determinism
+        if unbroken.is_equal:
             ranks = f"{self.ranks} rank{'s' * (self.ranks != 1)}"
-            yield f"deterministic: yes (two uninterrupted runs of {found.last_steps[0]} steps on {ranks} are equal)"
+            yield f"deterministic: yes (two uninterrupted runs of {unbroken.last_steps[0]} steps on {ranks} are equal)"
             return
         yield "deterministic: NO"
-        if found.tensors is not None:
-            yield f"  Two uninterrupted runs differ {_where(found.tensors)}"
+        if unbroken.tensors is not None:
+            yield f"  Two uninterrupted runs differ {_where(unbroken.tensors)}"
         else:
-            yield "  One uninterrupted run ended after {} steps, the other after {}.".format(*found.last_steps)
-        if found.unseeded:
-            yield f"  Not seeded: {_generators(found)}"
+            yield "  One uninterrupted run ended after {} steps, the other after {}.".format(*unbroken.last_steps)
+        if unbroken.unseeded and not unbroken.is_noisy:
+            yield f"  Not seeded: {_generators(unbroken)}"
         yield f"  {SEED_ADVICE}"
 
     def _recovery_lines(self) -> Iterator[str]:
-        found = self.reproduction
-        if found is None:
+        killed = self.reproduction
+        if killed is None:
             yield "recovery reproduces it: not checked, because there is no repeatable run to compare with"
             return
         kills = ", ".join(f"rank {kill.rank} in step {kill.step}" for kill in self.kills) or "no rank"
-        yield f"recovery reproduces it: {'yes' if self.passed else 'NO'} (killed {kills})"
-        if self.passed:
-            return
-        if found.tensors is not None:
-            yield f"  Training differs {_where(found.tensors)}"
-        if found.state is not None and (found.tensors is None or found.state.step <= found.tensors.step):
-            yield f"  Protected state differs {_where(found.state)}"
+        if self.reproduced is None:
+            yield "recovery reproduces it: not checked, because no step could be repeated from the same weights"
+        elif not self.reproduced:
+            yield f"recovery reproduces it: NO (killed {kills})"
+            yield from self._difference_lines(killed)
+        elif self.drill is not None:
+            yield f"recovery reproduces it: yes, as far as it is repeatable (killed {kills})"
+            yield f"  Equal in a drill: {', '.join(self.drill.equal)}"
+        else:
+            yield f"recovery reproduces it: yes (killed {kills})"
+
+    def _difference_lines(self, killed: Reproduction) -> Iterator[str]:
+        if killed.tensors is not None:
+            yield f"  Training differs {_where(killed.tensors)}"
+        if killed.state is not None and (killed.tensors is None or killed.state.step <= killed.tensors.step):
+            yield f"  Protected state differs {_where(killed.state)}"
         if self.failure:
             yield "  The run with kills failed. Its log ends with:"
             yield from (f"    | {line}" for line in self.failure.splitlines())
-        elif len(set(found.last_steps)) > 1:
-            yield "  The uninterrupted run ended after {} steps, the run with kills after {}.".format(*found.last_steps)
-        elif found.tensors is None and found.state is None:
-            yield "  The protected state is equal, but unprotected weights or optimizer state differ at the end."
+        elif len(set(killed.last_steps)) > 1:
+            yield "  The uninterrupted run ended after {} steps, the run with kills after {}.".format(
+                *killed.last_steps
+            )
+        elif self.drill is not None:
+            yield "  A drill has failed: see the note below."
+        elif killed.tensors is None and killed.state is None:
+            yield "  Unprotected weights or optimizer state differ at the end."
         if causes := self.causes():
             yield "  Likely cause: a restart loses these variables."
-            yield from (f"    {_described(one)}" for one in causes[:CAUSES_SHOWN])
+            yield from (f"    {_described(cause)}" for cause in causes[:CAUSES_SHOWN])
             if len(causes) > CAUSES_SHOWN:
                 yield f"    and {len(causes) - CAUSES_SHOWN} more (--json lists all)"
             yield f"  {PROTECT_ADVICE}"
-        elif not self.failure:
+        elif not self.failure and self.drill is None:
             yield f"  {NO_CAUSE}"
 
     def as_json(self) -> dict[str, Any]:
         """Return the report as JSON-compatible values."""
-        found = self.reproduction
-        first = self.determinism.tensors if found is None else found.tensors or found.state
+        killed = self.reproduction
+        first = self.determinism.tensors
+        if killed is not None:
+            first = killed.tensors or killed.state or first
         fields = ("name", "scope", "kind", "rank", "step", "unbroken", "restarted")
         return {
             "passed": self.passed,
-            "deterministic": self.determinism.holds,
-            "reproduced": None if found is None else self.passed,
+            "deterministic": self.determinism.is_equal,
+            "reproduced": self.reproduced,
             "steps": self.determinism.last_steps[0],
             "ranks": self.ranks,
             "kills": [{"rank": kill.rank, "step": kill.step} for kill in self.kills],
-            "resumed_from": [] if found is None else list(found.resumed_from),
+            "resumed_from": [] if killed is None else list(killed.resumed_from),
             "difference": None if first is None else asdict(first),
-            "causes": [{name: getattr(one, name) for name in fields} for one in self.causes()],
+            "causes": [{name: getattr(cause, name) for name in fields} for cause in self.causes()],
             "unseeded": [_generator(name) for name in self.determinism.unseeded],
             "failure": self.failure or None,
             "notes": self.notes(),
         }
 
 
-def _listed(names: Sequence[str], most: int = NAMES_SHOWN) -> str:
-    return ", ".join(names[:most]) + (f" and {len(names) - most} more" if len(names) > most else "")
-
-
 def _where(divergence: Divergence) -> str:
     trainer = f" of Trainer {divergence.trainer}" if divergence.trainer > 1 else ""
-    return f"from step {divergence.step}{trainer} on rank {divergence.rank}: {_listed(divergence.names)}"
+    return f"from step {divergence.step}{trainer} on rank {divergence.rank}: {listed(divergence.names, NAMES_SHOWN)}"
 
 
 def _generator(name: str) -> str:
@@ -161,7 +214,7 @@ def _generator(name: str) -> str:
 
 
 def _generators(determinism: Determinism) -> str:
-    return _listed([_generator(name) for name in determinism.unseeded], CAUSES_SHOWN)
+    return listed([_generator(name) for name in determinism.unseeded], CAUSES_SHOWN)
 
 
 def _name(variable: LostVariable) -> str:

@@ -2,7 +2,7 @@
 
     two uninterrupted runs ──▶ deterministic? ──▶ run with kills ──▶ equal at every step? ──▶ verdict
 
-The exit code is 0 if both properties hold, 1 if one does not, and 2 if the check could not be completed.
+If only its arithmetic is not repeatable, a fourth run with --drill repeats steps from the same weights.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import signal
 import sys
 import tempfile
 from collections.abc import Iterator, Sequence
+from dataclasses import fields, replace
 from pathlib import Path
 from typing import Final
 
@@ -28,7 +29,7 @@ from holdfast.proto.log import job_log
 from ..check.compare import commits, compare_recovered, compare_unbroken, step_count
 from ..check.kills import plan_kills, steps_needed, unfired
 from ..check.runs import ISOLATED, TracedJob, TracedRun
-from ..check.verdict import CheckVerdict
+from ..check.verdict import CheckVerdict, DrillResult
 from . import run
 from .arguments import parse_on_cluster
 from .inner_command import check_conflicts
@@ -40,11 +41,12 @@ EXAMPLES: Final = """examples:
   holdfast check -- --nproc-per-node 2 train.py --config small.toml
   holdfast check --steps 120 --kills 8 --json -- --nproc-per-node 8 train.py
 
-The script runs three times and writes its own files each time. Holdfast's checkpoints are neither read nor written.
+The script runs three times, or four with nondeterministic kernels, and writes its own files each time.
+Holdfast's checkpoints are neither read nor written.
 
 exit codes:
-  0   the script is deterministic, and recovery reproduces it
-  1   the script is not deterministic, or recovery does not reproduce it
+  0   recovery reproduces the script; with nondeterministic kernels, all that is repeatable
+  1   it does not, or the script has no repeatable run to compare with
   2   not checked: invalid arguments, or the script fails, protects nothing or is too short
 """
 
@@ -110,7 +112,7 @@ def split_command(words: Sequence[str]) -> tuple[list[str], list[str]]:
 
 
 def check(job: TracedJob, kill_count: int, folder: Path) -> CheckVerdict:
-    """Execute the three runs in `folder` and compare them. Raises ConfigError if they are inconclusive."""
+    """Execute the runs in `folder` and compare them. Raises ConfigError if they are inconclusive."""
     job_log.info(f"run 1 of 3: uninterrupted, up to {job.steps} steps")
     reference = _run_uninterrupted(job, folder / "unbroken-1")
     records = commits(reference.trace)
@@ -122,7 +124,7 @@ def check(job: TracedJob, kill_count: int, folder: Path) -> CheckVerdict:
         raise ConfigError(f"the job ends after {steps} steps, too few to kill and recover it{interval}: {advice}")
     job_log.info("run 2 of 3: uninterrupted again")
     determinism = compare_unbroken(reference.trace, _run_uninterrupted(job, folder / "unbroken-2").trace)
-    if not determinism.holds:
+    if not (determinism.is_equal or determinism.is_noisy):
         return CheckVerdict(ranks=ranks, determinism=determinism)
     kills = plan_kills(steps, kill_count, ranks, every)
     job_log.info(f"run 3 of 3: with kills in steps {', '.join(str(kill.step) for kill in kills)}")
@@ -138,11 +140,24 @@ def check(job: TracedJob, kill_count: int, folder: Path) -> CheckVerdict:
         reproduction=reproduction,
         failure="" if killed.exit_code == 0 else killed.log_tail or f"exit code {killed.exit_code}",
     )
-    if verdict.passed and missing:
+    if verdict.survives_kills and missing:
         raise ConfigError(f"rank {missing[0].rank} was not killed in step {missing[0].step}{_quoted(killed)}")
-    if verdict.passed and not any(reproduction.resumed_from):
+    if verdict.survives_kills and not any(reproduction.resumed_from):
         raise ConfigError("every restart began at step 0, so no state was restored: increase --steps")
+    if verdict.survives_kills and determinism.is_noisy:
+        job_log.info("one more run: with a drill, because the script is not deterministic")
+        return replace(verdict, drill=_run_drill(job, folder / "drilled"))
     return verdict
+
+
+def _run_drill(job: TracedJob, folder: Path) -> DrillResult:
+    ended = replace(job, drills=True).run(folder)
+    for event in ended.events:
+        if event["event"] == "drill":
+            return DrillResult(
+                **{field.name: event[field.name] for field in fields(DrillResult) if field.name in event}
+            )
+    raise ConfigError(f"the run with a drill ended without a verdict{_quoted(ended)}")
 
 
 def _run_uninterrupted(job: TracedJob, folder: Path) -> TracedRun:

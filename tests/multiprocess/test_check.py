@@ -74,6 +74,27 @@ def test_unprotected_state_is_flagged_and_named(check, kind):
     assert not re.search(r"(?<!NOT )(?<!not )\bexact\b", (checked.folder / "kept/killed/log.txt").read_text())
 
 
+@pytest.mark.parametrize(("kind", "ranks"), [("nothing", 1), pytest.param("clock", 2, marks=pytest.mark.long)])
+def test_a_noisy_script_that_is_restored_correctly_passes_and_is_told_what_was_compared(check, kind, ranks):
+    checked = check(
+        "--steps", 10, "--kills", ranks, "--", "--nproc-per-node", ranks, FORGETFUL, "--kind", kind, "--noisy"
+    )
+    assert checked.code == 0, checked.out + checked.err
+    assert "deterministic: NO" in checked.out
+    assert re.search("Equal in a drill: the restored state, the batches, .*the first loss\n", checked.out)
+    assert "not compared: the weights" in checked.out
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", LOST)
+def test_lost_state_of_a_noisy_script_is_named(check, kind):
+    checked = check("--json", *SHORT, "--", FORGETFUL, "--kind", kind, "--noisy")
+    if kind == "optimizer":  # It only scales the update, as the noise does.
+        assert f"noise may hide: {LOST[kind]}" in checked.result["notes"][-1]
+    else:
+        assert (checked.code, checked.result["reproduced"], checked.causes[:1]) == (1, False, [LOST[kind]])
+
+
 TRAINER = """
 import holdfast, torch
 from torch import nn

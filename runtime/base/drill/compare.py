@@ -4,9 +4,8 @@
                                 └─ differs for no known reason ──▶ third pass ─┬─ equals the second: state is lost
                                                                                └─ differs again: nondeterministic
 
-A variable is *lost* if training had changed it, and the new process begins with another value. That fails the drill if
-the repeated steps differ, or if it is a module, an optimizer or a scheduler. Other lost variables are only named,
-because nothing shows whether they feed the training or a log.
+A lost variable (proto/lost_variables.py) fails the drill if the repeated steps differ, or if it is a module, an
+optimizer or a scheduler. Others are only reported, because nothing shows whether they feed the training or a log.
 """
 
 from __future__ import annotations
@@ -16,8 +15,9 @@ import math
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Final
 
+from holdfast.proto.lost_variables import VariableHistory, digest_of
 from holdfast.proto.messages.drill import REPEATED_UPDATES, DrillReport
 from holdfast.proto.trace import (
     GENERATORS_NAME,
@@ -27,6 +27,7 @@ from holdfast.proto.trace import (
     UNREAD,
     TraceRecord,
     Variable,
+    differing_names,
     variable_name,
 )
 
@@ -35,8 +36,6 @@ LOSS: Final = "loss"
 """The keys of TraceRecord.logged."""
 LOSS_TOLERANCE: Final = 0.01
 """Nondeterministic kernels change the loss of equal weights and batches by far less than this fraction."""
-CARRIED: Final = 0.1
-"""A tensor that keeps this fraction of its difference through a step accumulates. Otherwise the step overwrites it."""
 FIRST_LOSS: Final = "the first loss"
 WEIGHTS: Final = "the updated weights and optimizer state"
 Steps = Sequence[TraceRecord]
@@ -168,7 +167,7 @@ def _differing(steps: Steps, others: Steps) -> dict[str, str]:
     found: dict[str, str] = {}
     for part, read in _PARTS.items():
         for step, before, after in zip(steps, read(steps), read(others), strict=False):
-            if names := _names(before, after):
+            if names := differing_names(before, after):
                 found.setdefault(part, f"in step {step.step} ({names[0]})".removesuffix(" ()"))
     return found
 
@@ -184,14 +183,9 @@ def _values(steps: Steps, name: str) -> list[str | None]:
     return [step.state.get(name) for step in steps if step.state]
 
 
-def _names(before: Mapping[str, Any], after: Mapping[str, Any]) -> list[str]:
-    return [name for name in {**before, **after} if before.get(name) != after.get(name)]
-
-
 def _certain_difference(first: Pass, second: Pass) -> str:
     """A difference that no nondeterministic kernel explains; empty if there is none."""
-    restored = second.base.tensors
-    if names := [name for name, digest in first.base.tensors.items() if restored.get(name) != digest]:
+    if names := first.base.unrestored_in(second.base):
         return f"the restored state of step {first.base.step} differed ({names[0]})"
     if len(second.steps) < len(first.steps):
         return f"training ended before step {first.steps[len(second.steps)].step}"
@@ -208,43 +202,6 @@ def _certain_difference(first: Pass, second: Pass) -> str:
 # ---- the variables ------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class _History:
-    """One variable in the first two passes. None stands for a moment at which it did not exist."""
-
-    initial: Variable | None
-    base: Variable
-    resumed: Variable | None
-    later: list[tuple[Variable | None, Variable | None]]
-
-    @property
-    def is_trained(self) -> bool:
-        """Whether the first pass has changed it."""
-        return _digest(self.initial) != self.base.digest
-
-    @property
-    def is_lost(self) -> bool:
-        """A time, or a generator without a seed, differs in every process. So those count only if they were reset."""
-        if not self.is_trained or _digest(self.resumed) == self.base.digest:
-            return False
-        is_reset = _digest(self.resumed) == _digest(self.initial)
-        return is_reset or self.base.kind not in ("value", "container", "generator")
-
-    def lasts(self, *, exact: bool) -> bool:
-        """Unless the steps were `exact`, a tensor that they overwrite differs too, though only slightly."""
-        if not self.later or any(_digest(before) == _digest(after) for before, after in self.later):
-            return False
-        before, after = self.later[0]
-        if exact or not self.base.tensors or before is None or after is None:
-            return True
-        reference = self.resumed if self.resumed is not None and self.resumed.tensors else before
-        return abs(after.magnitude - before.magnitude) > CARRIED * abs(reference.magnitude - self.base.magnitude)
-
-
-def _digest(variable: Variable | None) -> str | None:
-    return None if variable is None else variable.digest
-
-
 def _lost(first: Pass, second: Pass, *, exact: bool, by_script: bool) -> list[_Lost]:
     """The lost variables, most likely cause first. The parts of a lost object are left out."""
     outer = set(first.outer)
@@ -256,7 +213,7 @@ def _lost(first: Pass, second: Pass, *, exact: bool, by_script: bool) -> list[_L
         if by_script and is_forgotten and not history.is_trained:  # One that the setup has run may be finished.
             found.append(_Lost(key, _described(key, history), own=True, lasting=True, matters=not base.has_run))
         is_summary = base.covered and base.kind in ("stateful", "iterator")  # Its parts are compared one by one.
-        if key.startswith(inside) or is_summary or not history.is_lost:
+        if key.startswith(inside) or is_summary or not history.is_lost():
             continue
         lasting = history.lasts(exact=exact)
         matters = lasting and _is_trained_object(key, history, outer)
@@ -273,23 +230,23 @@ def _recreated(first: Pass, second: Pass) -> list[_Lost]:
     return [
         _Lost(key, variable_name(key), own=True, lasting=True, matters=False)
         for key, history in _histories(first, second)
-        if history.base.own and history.base.digest.startswith("#") and not history.is_trained
-        if _digest(history.resumed) != history.base.digest
+        if history.base.own and history.base.digest.startswith("#") and history.is_rebuilt
     ]
 
 
-def _histories(first: Pass, second: Pass) -> Iterator[tuple[str, _History]]:
+def _histories(first: Pass, second: Pass) -> Iterator[tuple[str, VariableHistory]]:
     pairs = zip(first.steps, second.steps, strict=False)
     updates = [(before.variables, after.variables) for before, after in pairs if before.variables and after.variables]
     for key, base in first.base.variables.items():
         later = [(before.get(key), after.get(key)) for before, after in updates]
         initial = first.start.variables.get(key)
         resumed = second.start.variables.get(key)
-        if UNREAD not in map(_digest, (initial, base, resumed)):
-            yield key, _History(initial=initial, base=base, resumed=resumed, later=later)
+        history = VariableHistory(initial=initial, base=base, resumed=resumed, later=later)
+        if history.is_read and digest_of(initial) != UNREAD:
+            yield key, history
 
 
-def _is_trained_object(key: str, history: _History, outer: Collection[str]) -> bool:
+def _is_trained_object(key: str, history: VariableHistory, outer: Collection[str]) -> bool:
     """Whether it is a module, an optimizer or a scheduler, other than a copy that the loop makes for a while."""
     base = history.base
     if key not in outer and _holder(key) not in outer:
@@ -319,9 +276,9 @@ def _is_inside(key: str, others: Collection[str]) -> bool:
     return bool(holder) and (holder in others or _is_inside(holder, others))
 
 
-def _described(key: str, history: _History) -> str:
+def _described(key: str, history: VariableHistory) -> str:
     base = history.base
-    resumed = _digest(history.resumed) or "#"
+    resumed = digest_of(history.resumed) or "#"
     notes = [KIND_NAMES[base.kind]] if base.kind in KIND_NAMES else []
     if not (base.digest.startswith("#") or resumed.startswith("#")):
         notes.append(f"{resumed} instead of {base.digest}")

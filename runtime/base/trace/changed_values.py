@@ -1,4 +1,4 @@
-"""Follows every value of the user's that no snapshot includes, so that a recovery can name those that have changed.
+"""Follows the user's values that no snapshot includes, so that a recovery can report those that have changed.
 
     before the first step    note a digest of each value
     at each later search     a value that differs is *changed*; snapshots list it, with its first and last digest
@@ -22,6 +22,7 @@ from typing import Final
 import numpy as np
 import torch
 
+from holdfast.proto.lost_variables import is_lost
 from holdfast.proto.trace import UNREAD, variable_name
 
 from ..inventory.digests import combined, identity_digest, simple_digest
@@ -67,21 +68,6 @@ class Change:
         return Change(*json.loads(text))
 
 
-def is_lost(change: Change, now: str, *, is_per_epoch: bool, remembered: Collection[str]) -> bool:
-    """Decide from the digest `now`, with which a new process begins its first step.
-
-    Args:
-        change: What the earlier processes have seen.
-        now: The new process's digest.
-        is_per_epoch: Whether the loop over epochs creates the variable.
-        remembered: The digests of the values in run.memory.
-    """
-    if now in (change.first, UNREAD):
-        return True
-    is_derived = is_per_epoch or _INTEGER.fullmatch(now) is not None  # as the number of the epoch or the step is
-    return not (is_derived or now == change.last or now in remembered)
-
-
 @dataclass(slots=True)
 class _Followed:
     first: str
@@ -116,10 +102,11 @@ class ChangedValues:
         for change in list(self.changes.values()):
             followed = self._followed.get(change.place)
             now = followed.first if followed else ABSENT
-            is_per_epoch = self._is_per_epoch(change.root)
+            # The script may have computed it from the epoch or the step, or have read it from run.memory.
+            is_derived = self._is_per_epoch(change.root) or bool(_INTEGER.fullmatch(now)) or now in remembered
             if change.root not in self.roots or (followed is None and change.place in protected):
                 del self.changes[change.place]  # The script has been changed, or creates the variable in its loop.
-            elif is_lost(change, now, is_per_epoch=is_per_epoch, remembered=remembered):
+            elif is_lost(initial=change.first, trained=change.last, resumed=now, may_differ=is_derived):
                 lost.append(change.name)
         return lost
 
@@ -136,7 +123,7 @@ class ChangedValues:
                 self.roots.discard(place.name)
 
     def look(self, inventory: Inventory, places: Sequence[Place], reported: Collection[str]) -> list[Change]:
-        """Compare with the last search. The places in `reported`, and their parts, are named elsewhere.
+        """Compare with the last search. The places in `reported`, and their parts, are reported elsewhere.
 
         Returns:
             The new changes, without those that a script evidently handles itself.
@@ -144,21 +131,21 @@ class ChangedValues:
         watched = list(self._watched(places))
         is_lost_place = _Restoration(inventory, watched, self._followed).loses
         # An average is often a plain copy in its first steps, so it comes back in a drill.
-        named = {*reported, *self.cleared.difference(place.name for place in watched if place.kind == "weights")}
-        found = []
+        excluded = {*reported, *self.cleared.difference(place.name for place in watched if place.kind == "weights")}
+        new = []
         for place in watched:
-            if any(outer.name in named for outer in _with_parents(place)):
+            if any(outer.name in excluded for outer in _with_parents(place)):
                 self.changes.pop(place.name, None)
                 continue
             for change in self._changes_of(inventory, place, is_lost_place):
                 if change.place in self.changes:
                     self.changes[change.place] = replace(self.changes[change.place], last=change.last)
-                elif len(self.changes) < CHANGES_MAX and change.place not in named:
+                elif len(self.changes) < CHANGES_MAX and change.place not in excluded:
                     self.changes[change.place] = change
-                    found.append(change)
+                    new.append(change)
         self._readings = [clock() for clock in _CLOCKS]
         remembered = _remembered(inventory)
-        return [change for change in found if not self._is_per_epoch(change.root) and change.last not in remembered]
+        return [change for change in new if not self._is_per_epoch(change.root) and change.last not in remembered]
 
     def clear(self) -> None:
         """Leave the changes so far to the drill, which has compared these values in two processes."""

@@ -10,7 +10,7 @@ import contextlib
 import os
 import sys
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final, Literal, NoReturn
 
@@ -20,7 +20,7 @@ from torch.utils.hooks import RemovableHandle
 
 from holdfast.ckpt.memory.history import expanded
 from holdfast.proto import env
-from holdfast.proto.trace import GENERATORS_NAME, MEMORY_NAME, TraceRecord, Variable
+from holdfast.proto.trace import GENERATORS_NAME, MEMORY_NAME, TraceRecord
 
 from ..inventory.coverage import Protection
 from ..inventory.digests import combined, simple_digest, tensor_digest
@@ -60,7 +60,9 @@ class Tracer:
         self._rank, self._incarnation = int(os.environ.get("RANK", "0")), int(os.environ.get(env.INCARNATION, "0"))
         self._path = Path(folder) / f"{self._rank}.{self._incarnation}.jsonl"
         self._path.touch()  # Distinguishes a script that never commits from one that protects nothing.
-        self._resuming = self._incarnation > 0
+        self._has_committed = False
+        self._restored: dict[str, str] = {}
+        self._start = ""  # It is written with the first commit, because the check waits for a trace that is not empty.
         self._hook: RemovableHandle | None = None
 
     @staticmethod
@@ -72,8 +74,8 @@ class Tracer:
 
     def await_forward(self) -> None:
         """Take the first forward pass as the moment of resuming, for a loop that does not announce its start."""
-        if self._resuming:
-            self._hook = register_module_forward_pre_hook(self._on_forward)
+        self._restored = entry_digests(self._owner.entries())
+        self._hook = register_module_forward_pre_hook(self._on_forward)
 
     def _on_forward(self, *_: Any) -> None:
         if not torch.compiler.is_compiling():
@@ -82,18 +84,20 @@ class Tracer:
     def resumed(self) -> None:
         """Record the variables before the loop's first step. If this is called several times, the last call counts."""
         self._remove_hook()
-        if self._resuming:
-            self._write("resume", variables=self._variables(self._owner.entries()))
+        if not self._has_committed:
+            self._start = self._line("resume", tensors=self._restored or entry_digests(self._owner.entries()))
 
     def committed(self, loss: float, finish: Callable[[], None] | None = None) -> None:
         """Record a committed step. After the last step to trace, call `finish` and exit the process."""
         self._remove_hook()
-        self._resuming = False
-        entries = self._owner.entries()
-        tensors = entry_digests(entries)
+        self._has_committed = True
+        tensors = entry_digests(self._owner.entries())
         state, logged = map(leaf_digests, split_metadata(self._owner.metadata()))
         logged["loss"] = repr(float(loss))
-        self._write("commit", tensors=tensors, state=state, logged=logged, variables=self._variables(entries))
+        line = self._line("commit", tensors=tensors, state=state, logged=logged)
+        with self._path.open("a", encoding="ascii") as file:
+            file.write(self._start + line)
+        self._start = ""
         if finish is not None and self._owner.step >= self.last_step:
             finish()
             self.exit()
@@ -105,20 +109,16 @@ class Tracer:
                 stream.flush()
         os._exit(0)
 
-    @staticmethod
-    def _variables(entries: Sequence[Entry]) -> dict[str, Variable]:
-        return script_variables(Protection(entries=entries))
-
     def _remove_hook(self) -> None:
         if self._hook is not None:
             self._hook.remove()
         self._hook = None
 
-    def _write(self, event: Literal["commit", "resume"], **fields: Any) -> None:
+    def _line(self, event: Literal["commit", "resume"], **fields: Any) -> str:
+        fields["variables"] = script_variables(Protection(entries=self._owner.entries()))
         fields |= {"rank": self._rank, "incarnation": self._incarnation, "trainer": self._trainer}
         record = TraceRecord(event=event, step=self._owner.step, snapshot_every=self._snapshot_every, **fields)
-        with self._path.open("a", encoding="ascii") as file:
-            file.write(record.encode())
+        return record.encode()
 
 
 def entry_digests(entries: Iterable[Entry]) -> dict[str, str]:

@@ -15,7 +15,7 @@ from torch import nn
 
 from holdfast.launcher.check.compare import compare_recovered, compare_unbroken
 from holdfast.launcher.check.kills import plan_kills, steps_needed, unfired
-from holdfast.launcher.check.verdict import CheckVerdict
+from holdfast.launcher.check.verdict import CheckVerdict, DrillResult
 from holdfast.launcher.cli.check import split_command
 from holdfast.proto.trace import TraceRecord, Variable
 from holdfast.runtime.base.inventory.coverage import Protection
@@ -92,7 +92,7 @@ def verdict(first=None, second=None, killed=None, **changed):
     first, second = first or trace(**changed), second or trace(**changed)
     determinism = compare_unbroken(first, second)
     reproduction = compare_recovered(first, killed or trace(killed=True, **changed), determinism)
-    return CheckVerdict(ranks=1, determinism=determinism, reproduction=reproduction if determinism.holds else None)
+    return CheckVerdict(ranks=1, determinism=determinism, reproduction=reproduction if determinism.is_equal else None)
 
 
 def counter(step, restarted, kind="value"):
@@ -111,7 +111,7 @@ def test_weights_that_differ_between_uninterrupted_runs_are_not_deterministic():
 
 
 def test_runs_of_different_lengths_never_pass():
-    assert not verdict(second=trace(last=STEPS - 1)).determinism.holds
+    assert not verdict(second=trace(last=STEPS - 1)).determinism.is_equal
     assert not verdict(killed=trace(killed=True, last=STEPS - 1)).passed
     assert not verdict(killed=trace(killed=True, last=STEPS + 1)).passed
 
@@ -171,6 +171,59 @@ def test_the_cause_is_what_differs_on_resuming_and_not_what_follows_from_it():
     result = verdict(tensors=lambda step, restarted: {"w": f"#{step}{restarted}"}, variables=variables)
     assert [one.name for one in result.causes()] == ["count", "holder.lazy", "library.calls", "initialised"]
     assert "    count: 0 instead of 4 after step 4" in list(result.lines())
+
+
+def noisy(*, outcome="passed", restores=True, state=lambda run, step: {}, variables=lambda run, step, restarted: {}):
+    """The verdict on three runs that begin with equal weights and then drift apart."""
+
+    def run(number):
+        fields = {
+            "tensors": lambda step, restarted: {"w": f"#{number} {step} {bool(restarted) and not restores}"},
+            "state": lambda step, _: state(number, step),
+            "variables": lambda step, restarted: variables(number, step, restarted),
+        }
+        start = TraceRecord(event="resume", rank=0, incarnation=0, step=0, variables=variables(number, 0, 0))
+        return [start, *trace(killed=number == 3, **fields)]
+
+    determinism = compare_unbroken(run(1), run(2))
+    reproduction = compare_recovered(run(1), run(3), determinism)
+    return CheckVerdict(ranks=1, determinism=determinism, reproduction=reproduction, drill=DrillResult(outcome=outcome))
+
+
+@pytest.mark.parametrize(("outcome", "reproduced"), [("passed", True), ("failed", False), ("skipped", None)])
+def test_a_noisy_script_passes_only_with_its_drill(outcome, reproduced):
+    result = noisy(outcome=outcome).as_json()
+    assert (result["passed"], result["deterministic"], result["reproduced"]) == (bool(reproduced), False, reproduced)
+    assert "not compared: the weights" in result["notes"][0]
+
+
+def test_noise_does_not_excuse_a_wrong_restore_or_another_learning_rate():
+    assert (noisy(restores=False).passed, noisy(restores=False).reproduction.tensors.step) == (False, RESUME)
+    assert not noisy(state=lambda run, step: {"param_groups[*].lr": str(run == 3 and step > RESUME)}).passed
+
+
+def test_drawing_from_an_unseeded_generator_is_not_noise():
+    assert noisy(state=lambda run, step: {"rng.numpy.keys": f"#{run}", "rng.torch": f"#{step}"}).determinism.is_noisy
+    drawing = noisy(state=lambda run, step: {"rng.numpy.keys": f"#{run}", "rng.numpy.position": str(step)})
+    assert not drawing.determinism.is_noisy
+
+
+def test_in_a_noisy_script_a_lost_average_fails_a_lost_sum_is_noted_and_a_time_or_scratch_copy_is_no_cause():
+    def variables(run, step, restarted):
+        def weights(updates):
+            return Variable(f"#{run * updates}", "weights", tensors=2, magnitude=updates * (1 + 1e-4 * run))
+
+        since_start = step - RESUME * restarted
+        return {
+            ":average": weights(since_start),
+            ":scratch": weights(step if step > RESUME + 1 else since_start),
+            ":total": Variable(str(since_start * (1 + 1e-4 * run))),
+            ":now": Variable(str(100 * run + step + 10 * restarted)),
+        }
+
+    result = noisy(variables=variables)
+    assert (result.passed, [cause.name for cause in result.causes()]) == (False, ["average"])
+    assert "noise may hide: scratch, total." in result.notes()[-1]
 
 
 def test_a_record_round_trips_through_its_encoding():
