@@ -20,7 +20,6 @@ from ..device.backend import generators
 
 States = dict[str, bytes]
 """Generator states by the generator's name."""
-KINDS: Final = (random.Random, np.random.Generator, np.random.RandomState, torch.Generator)
 _PYTHON: Final = struct.Struct("<625I?d")
 _NUMPY: Final = struct.Struct("<2496siid")
 _PYTHON_GLOBAL: Final = vars(random)["_inst"]

@@ -2,13 +2,7 @@
 
 from __future__ import annotations
 
-import contextlib
-import random
 from collections.abc import Iterable, Mapping
-from typing import Any
-
-import numpy as np
-import torch
 
 from ..inventory.budget import Budget, ValueReader
 from ..inventory.digests import combined, generator_digest
@@ -16,19 +10,22 @@ from ..inventory.mapped import MappedFiles
 from ..inventory.parts import ITEMS_MAX, container_items
 from ..inventory.places import Contained
 from ..inventory.walk import Place
+from ..state.plain_data import generator_state, set_generator_state
+from ..state.value_bytes import from_bytes, to_bytes
 
 
-def generator_states(variables: Iterable[Place]) -> dict[str, Any]:
-    """The state of each generator by its name, as JSON values."""
-    return {place.name: _state(place.value) for place in variables if generator_digest(place.value)}
+def generator_states(variables: Iterable[Place]) -> dict[str, str]:
+    """The state of each generator by its name, as text."""
+    generators = [place for place in variables if generator_digest(place.value)]
+    return {place.name: to_bytes(generator_state(place.value, of_base=True)).hex() for place in generators}
 
 
-def set_generators(variables: Iterable[Place], states: Mapping[str, Any]) -> None:
+def set_generators(variables: Iterable[Place], states: Mapping[str, str]) -> None:
     """Restore the result of generator_states()."""
     for place in variables:
         if place.name in states and generator_digest(place.value):
-            with contextlib.suppress(TypeError, ValueError, LookupError, RuntimeError):  # It is of another kind now.
-                _set_state(place.value, states[place.name])
+            with Contained():  # It is of another kind now.
+                set_generator_state(place.value, from_bytes(bytes.fromhex(states[place.name])), of_base=True)
 
 
 def data_digests(variables: Iterable[Place]) -> dict[str, str]:
@@ -45,32 +42,3 @@ def data_digests(variables: Iterable[Place]) -> dict[str, str]:
                 digests[place.name] = combined(reader.digest(part) or "" for part in parts)
             budget.spend(place, reader.spent_bytes)
     return digests
-
-
-def _state(generator: Any) -> Any:
-    if isinstance(generator, torch.Generator):
-        return generator.get_state().tolist()
-    if isinstance(generator, random.Random):
-        version, internal, gauss = random.Random.getstate(generator)
-        return [version, list(internal), gauss]
-    if isinstance(generator, np.random.RandomState):
-        return _with_lists(generator.get_state(legacy=False))
-    return _with_lists(generator.bit_generator.state)
-
-
-def _with_lists(state: Any) -> Any:
-    if isinstance(state, dict):
-        return {key: _with_lists(value) for key, value in state.items()}
-    return state.tolist() if isinstance(state, np.ndarray) else state
-
-
-def _set_state(generator: Any, state: Any) -> None:
-    if isinstance(generator, torch.Generator):
-        generator.set_state(torch.tensor(state, dtype=torch.uint8))
-    elif isinstance(generator, random.Random):
-        version, internal, gauss = state
-        random.Random.setstate(generator, (version, tuple(internal), gauss))
-    elif isinstance(generator, np.random.RandomState):
-        generator.set_state(state)
-    else:
-        generator.bit_generator.state = state

@@ -7,6 +7,7 @@
     places.py      the script's variables and everything that they lead to, classified
     digests.py     whether a value has changed; iterators.py does that for iterators
     budget.py      how much a search reads; mapped.py finds the arrays that are files
+    limits.py      how much of what has changed is stored or reported
 
 Invariant: nothing here runs the user's code.
 """

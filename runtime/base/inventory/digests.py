@@ -26,6 +26,7 @@ import torch
 from ..state.digest import hash_of, host_bytes, sample_by_index, sample_with_ends
 from ..state.dtensor import local_of
 from ..state.inspection import attributes_of, is_of
+from ..state.plain_data import generator_state
 from .parts import ITEMS_MAX, NESTING_MAX, container_items
 
 SAMPLE_ELEMENTS: Final = 4096
@@ -142,12 +143,10 @@ def generator_digest(value: Any) -> str | None:
         return tensor_digest(value.get_state())
     if issubclass(kind, random.Random):
         return combined([repr(random.Random.getstate(value))])
-    if kind is np.random.RandomState:
-        state = value.get_state(legacy=False)
-    elif kind is np.random.Generator and type(value.bit_generator) in _BIT_GENERATORS:
-        state = value.bit_generator.state
-    else:
+    is_known = kind is np.random.Generator and type(value.bit_generator) in _BIT_GENERATORS
+    if not (is_known or kind is np.random.RandomState):
         return None
+    state = generator_state(value)
     return combined(simple_digest(part) or "" for part in (*state.values(), *state["state"].values()))
 
 

@@ -13,6 +13,7 @@ from typing import Any, Final
 import torch
 
 from ..state.inspection import all_items, attributes_of, is_of
+from ..state.plain_data import CONTAINERS, SCALARS
 
 ITEMS_MAX: Final = 2048
 """So many values of one container are read, including those of the containers in it."""
@@ -20,9 +21,7 @@ NESTING_MAX: Final = 4
 ZERO_COUNTERS: Final = ("applied_pre_backward_ref_cnt", "ds_grads_remaining")
 """DeepSpeed's ZeRO-3 sets these on modules to decide when to fetch parameters. No result depends on them."""
 MODULE_INTERNALS: Final = frozenset((*vars(torch.nn.Module()), *ZERO_COUNTERS))
-CONTAINERS: Final[tuple[Any, ...]] = (dict, list, tuple, deque, set, frozenset)
 _OPTIMIZER_INTERNALS: Final = frozenset({"state", "param_groups", "defaults", "_opt_called"})
-_PLAIN: Final = frozenset({types.NoneType, bool, int, float, str, bytes})
 
 
 def package_of(value: object) -> str:
@@ -134,7 +133,7 @@ def optimized_by(optimizer: object) -> list[Any]:
 
 def is_plain(value: object) -> bool:
     """Whether it is None, a number, a string or bytes."""
-    return type(type(value)) is type and type(value) in _PLAIN  # A metaclass may make a class unhashable.
+    return type(type(value)) is type and type(value) in SCALARS  # A metaclass may make a class unhashable.
 
 
 def container_items(value: Any, limit: int) -> tuple[int, list[tuple[Any, Any]]] | None:

@@ -11,7 +11,6 @@ import io
 import itertools
 import logging
 import math
-import random
 import sys
 import types
 import weakref
@@ -30,6 +29,7 @@ from holdfast.proto.trace import UNREAD, VariableKind
 
 from ..compat.own_code import is_own
 from ..state.inspection import all_items, attributes_of, is_of, locals_of, script_frames
+from ..state.plain_data import ARRAYS, CONTAINERS, GENERATORS
 from .budget import ITEM_BYTES, Budget, ValueReader
 from .coverage import Coverage, Protection
 from .digests import BUFFERS, combined, plain_digests, plain_tensor, simple_digest
@@ -37,7 +37,6 @@ from .iterators import position_of
 from .mapped import MappedFiles
 from .ownership import NAMESPACES, names_of_class, names_of_framework
 from .parts import (
-    CONTAINERS,
     ITEMS_MAX,
     container_items,
     contents,
@@ -60,8 +59,6 @@ EXPANDED_MAX: Final = 16
 """A container up to this length is listed item by item, if it is a dictionary or holds objects."""
 OBJECTS_MAX: Final = 256
 """Of any other container, only so many objects are listed."""
-ARRAYS: Final = (torch.Tensor, np.ndarray)
-_GENERATORS: Final = (torch.Generator, random.Random, np.random.RandomState, np.random.Generator)
 _CODE: Final = (type, types.FunctionType)
 _BINDINGS: Final = ("method", "partial")
 
@@ -173,7 +170,7 @@ class Inventory:
         if is_of(value, ARRAYS):
             place.tensors = self._arrays([value])
             place.kind = "tensor" if any(map(_may_be_state, place.tensors)) else "value"
-        elif is_of(value, _GENERATORS):
+        elif is_of(value, GENERATORS):
             place.kind = "generator"
         elif _length(value) > OBJECTS_MAX and not self._listing.allows(place):
             place.is_unread = True
@@ -384,7 +381,7 @@ def _is_small(value: Any) -> bool:
 def _is_object(value: object) -> bool:
     if is_of(value, (*SCALARS, *ARRAYS, Enum)) or type(value) in CONTAINERS:
         return False
-    if is_of(value, (*_GENERATORS, types.MethodType)):
+    if is_of(value, (*GENERATORS, types.MethodType)):
         return True
     return any(has_method(value, name) for name in ("__next__", "__dict__", "__slots__"))
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 import json
 import re
 import time
-from collections import defaultdict, deque
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import astuple, dataclass, replace
 from enum import Enum
@@ -26,14 +26,14 @@ from holdfast.proto.lost_variables import is_lost
 from holdfast.proto.trace import UNREAD, variable_name
 
 from ..inventory.digests import combined, identity_digest, simple_digest
+from ..inventory.limits import REPORTED_CHANGES_MAX
 from ..inventory.ownership import place_mark
-from ..inventory.parts import CONTAINERS, contents, parts_of
-from ..inventory.places import ARRAYS, Inventory
+from ..inventory.parts import contents, parts_of
+from ..inventory.places import Inventory
 from ..inventory.walk import SCALARS, Place
 from ..state.inspection import is_of
+from ..state.plain_data import ARRAYS, CONTAINERS, MUTABLE_CONTAINERS, write_count
 
-CHANGES_MAX: Final = 256
-"""More names would make no verdict clearer, and each is in every snapshot."""
 ABSENT: Final = ""
 """The digest of an attribute that does not exist."""
 _CLOCKS: Final = (time.time, time.monotonic, time.perf_counter)
@@ -140,7 +140,7 @@ class ChangedValues:
             for change in self._changes_of(inventory, place, is_lost_place):
                 if change.place in self.changes:
                     self.changes[change.place] = replace(self.changes[change.place], last=change.last)
-                elif len(self.changes) < CHANGES_MAX and change.place not in excluded:
+                elif len(self.changes) < REPORTED_CHANGES_MAX and change.place not in excluded:
                     self.changes[change.place] = change
                     new.append(change)
         self._readings = [clock() for clock in _CLOCKS]
@@ -292,9 +292,7 @@ def _mutables(value: object) -> list[object]:
 
 def _is_mutable(value: object) -> bool:
     """A tensor counts once it has been written."""
-    if type(value) is torch.Tensor:
-        return not value.is_inference() and value._version > 0
-    return is_of(value, (dict, list, set, deque, np.ndarray))
+    return bool(write_count(value)) or is_of(value, (*MUTABLE_CONTAINERS, np.ndarray))
 
 
 def _is_activation(value: object) -> bool:

@@ -3,8 +3,8 @@
     before the first step, after updates 1 to 4, then at growing intervals    search ──▶ compare with the last search
 
 A module, tensor, generator or iterator that has changed often enough in a row is reported once. A module, an optimizer
-or a scheduler is *essential*, and puts recoveries in doubt. Anything else may only feed a log, so a recovery just names
-it, like the values of changed_values.py. What a library keeps gets no warning.
+or a scheduler is *essential*, and leaves recoveries unverified. Anything else may only feed a log, so a recovery just
+reports it as lost, like the values of changed_values.py. What a library keeps gets no warning.
 
 Changes are found from samples of the values, because torch does not count writes through `.data`. Invariants: between
 two searches, none of the script's values is kept alive, and no error of a search reaches the script.
@@ -37,6 +37,7 @@ from holdfast.proto.messages.drill import listed
 from holdfast.proto.trace import IN_LIBRARY, UNREAD, users_names
 
 from ..inventory.coverage import Protection
+from ..inventory.limits import STATISTIC_ELEMENTS
 from ..inventory.ownership import place_mark
 from ..inventory.parts import declares_state, parts_of, transient_buffers
 from ..inventory.places import Contained, Inventory, root, variable_names
@@ -45,12 +46,10 @@ from ..rank.session import Session
 from ..state.inspection import attributes_of, is_of, living
 from .carried import CARRIED, CarriedTensors
 from .changed_values import Change, ChangedValues
-from .doubted import DoubtedState, may_yield_data
 from .not_given import NotGiven
+from .unverified import UnverifiedState, may_yield_data
 
 FIRST_UPDATES: Final = 4
-STATISTIC_ELEMENTS: Final = 8
-"""A tensor variable up to this size is taken for a sum of losses and counts."""
 CHANGED: Final = "training has changed {}, which a restart loses. If later steps depend on that, {}"
 _HEAP: Final = "heap"
 _ANY_LOADER: Final = "the position of a DataLoader (use run.batches)"
@@ -287,13 +286,13 @@ class UnprotectedState:
             return []
         return [name for name in users_names(names) if name.startswith(tuple(self._modules))]
 
-    def locate(self, protection: Protection) -> DoubtedState:
+    def locate(self, protection: Protection) -> UnverifiedState:
         """Find the state in `names` among the variables of this process."""
         with Contained():
             return self._locate(protection)
-        return DoubtedState()
+        return UnverifiedState()
 
-    def _locate(self, protection: Protection) -> DoubtedState:
+    def _locate(self, protection: Protection) -> UnverifiedState:
         inventory = Inventory(protection, self._modules)
         located: dict[str, list[Place]] = {name: [] for name in self.names}
         for place in self._places(inventory):
@@ -306,9 +305,9 @@ class UnprotectedState:
         # Beside another source of data, an iterator may have had no part in the compared step.
         if len(iterators) == 1 and protection.by_script and protection.steps is None:
             sources += iterators
-        doubted = DoubtedState(tuple(sources), frozenset(map(id, protection.objects)), protection.program)
-        doubted.watch(located)
-        return doubted
+        unverified = UnverifiedState(tuple(sources), frozenset(map(id, protection.objects)), protection.program)
+        unverified.watch(located)
+        return unverified
 
     def close(self) -> None:
         """Remove the search's hooks, because training has ended."""

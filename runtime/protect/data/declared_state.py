@@ -8,10 +8,11 @@ from typing import Any, Final
 
 from torch import nn
 
+from ...base.inventory.limits import STEP_COST_MAX
 from ...base.inventory.places import Contained
 from ..state.values import has_state
 from .introspection import SAMPLERS
-from .path_values import STEP_COST_MAX, decode, encode
+from .path_values import decode, encode
 
 DECLARED: Final = ".state_dict()"
 """Follows an object's path in the name of its declared state."""

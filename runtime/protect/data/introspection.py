@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset, Sampler
 
 from holdfast.proto.errors import ConfigError
 
-from ...base.data.generators import KINDS, of_process
+from ...base.data.generators import of_process
 from ...base.data.hugging_face import loses_samples
 from ...base.data.loaders import (
     has_state,
@@ -33,6 +33,7 @@ from ...base.data.stream import CPU
 from ...base.inventory.ownership import Program, packages_of
 from ...base.inventory.walk import SCALARS, Place, Walk
 from ...base.state.inspection import CONTAINERS, attributes_of, is_of
+from ...base.state.plain_data import GENERATORS, is_generator
 
 OBJECTS_MAX: Final = 5000
 HOLDERS_MAX: Final = 256
@@ -98,7 +99,7 @@ def own_generators(loader: Any) -> dict[str, Any]:
     holders = [one for layer in layers(loader) for one in nested(layer)]
     for number, holder in enumerate([*holders, *wrapped_samplers(holders[-1])]):
         for name, value in parts_of(holder):
-            if isinstance(value, KINDS) and not isinstance(value, random.SystemRandom) and id(value) not in seen:
+            if is_generator(value) and id(value) not in seen:
                 seen.add(id(value))
                 found[f"{number}{name}"] = value
     return found
@@ -167,7 +168,7 @@ def path_objects(
             path = place.name
             thing = place.value
             is_root = any(thing is root for _, root in roots)
-            if is_of(thing, KINDS):
+            if is_of(thing, GENERATORS):
                 if path.rpartition(".")[0] not in found.holders or path.endswith("]"):
                     found.generators[path] = thing
             elif len(found.holders) < HOLDERS_MAX and _is_holder(thing, program, is_root=is_root):
@@ -249,7 +250,7 @@ def reading_generators(dataset: Any, collator: Any) -> dict[str, Any]:
 
 def _generators_in(roots: Sequence[tuple[str, Any]], without: Sequence[Any]) -> Iterator[tuple[str, Any]]:
     places = _places(roots, set(map(id, without)), enters_models=True)
-    return ((place.key, place.value) for place in places if is_of(place.value, KINDS))
+    return ((place.key, place.value) for place in places if is_of(place.value, GENERATORS))
 
 
 def _places(roots: Sequence[tuple[str, Any]], seen: set[int], *, enters_models: bool = False) -> Iterator[Place]:
@@ -258,7 +259,7 @@ def _places(roots: Sequence[tuple[str, Any]], seen: set[int], *, enters_models: 
     def below(place: Place) -> list[Place]:
         thing = place.value
         place.kind = "object"
-        if id(thing) in seen or is_of(thing, KINDS) or (_is_trained(thing) and not enters_models):
+        if id(thing) in seen or is_of(thing, GENERATORS) or (_is_trained(thing) and not enters_models):
             return []
         owner = place.key if type(thing) in CONTAINERS else name_of(thing)
         parts = [(key, part) for key, part in parts_of(thing) if not is_of(part, SCALARS)]

@@ -22,23 +22,22 @@ from holdfast.proto.trace import IN_LIBRARY
 
 from ...base.data.generators import Generators, States, changed
 from ...base.data.loaders import name_of
+from ...base.inventory.limits import COST_MAX, EPOCH_CHANGES_MAX, STEP_COST_MAX
 from ...base.inventory.ownership import Program
 from ...base.inventory.places import Contained
 from ...base.state.digest import hash_of
 from ...base.state.inspection import attributes_of, is_of, set_attribute
+from ...base.state.plain_data import is_generator
 from .declared_state import DECLARED, declared_by, declared_states, is_within, load_declared
 from .introspection import SAMPLERS, PathObjects, is_handle, is_hidden_position
 from .path_caches import Caches, Update
 from .path_changes import Change, changes_in, filled_with, has_switched
 from .path_values import (
     ASSIGNED,
-    COST_MAX,
     IN_PLACE,
-    STEP_COST_MAX,
     cost_of,
     decode,
     encode,
-    is_generator,
     is_generator_state,
     keeps_class,
     sampled_items,
@@ -47,8 +46,6 @@ from .path_values import (
 )
 from .shared_values import Probe, probes_of
 
-CHANGES_MAX: Final = 4
-"""A value above STEP_COST_MAX is stored only while it changes at most this often in an epoch."""
 LARGE: Final = b"*" + ASSIGNED
 """The state of an attribute into which a read has loaded more than COST_MAX."""
 _ABSENT: Final = object()
@@ -207,7 +204,7 @@ class PathAttributes:
             attribute.large = value
             self.now[name] = LARGE
             return Update(LARGE, {Change.DATA})
-        if data is None or attribute.changes > CHANGES_MAX:
+        if data is None or attribute.changes > EPOCH_CHANGES_MAX:
             is_cache = in_read and may_be_cache and gains_data
             self._lose(name, is_quiet=is_cache or (was_unset and is_handle(value)))
             return None

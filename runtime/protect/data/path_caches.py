@@ -15,14 +15,9 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Final
 
+from ...base.inventory.limits import FILLS_MAX, READS_MAX
 from .path_changes import Change
-
-FILLS_MAX: Final = 8
-"""The most reads that a restart repeats for one attribute."""
-READS_MAX: Final = 32
-"""The same for all attributes."""
 
 
 @dataclass(frozen=True, slots=True)

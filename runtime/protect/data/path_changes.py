@@ -10,9 +10,9 @@ from typing import Any, Final
 import numpy as np
 import torch
 
-from .path_values import array_bytes, encode, is_equal
+from ...base.state.plain_data import are_like_arrays, array_bytes, is_equal
+from .path_values import encode
 
-_ARRAYS: Final = (np.ndarray, torch.Tensor)
 _LISTS: Final = (list, deque)
 
 
@@ -42,7 +42,7 @@ def changes_in(first: Any, before: Any, after: Any) -> set[Change]:
         return {Change.MARK if before < after else Change.OVERWRITTEN}
     if isinstance(before, _LISTS) and isinstance(after, _LISTS):
         return _changes_in_list(first if isinstance(first, _LISTS) else [], before, after)
-    if _are_like_arrays(before, after):
+    if are_like_arrays(before, after):
         return {_change_in_array(first, before, after)}
     if before is None or is_equal(first, before):
         return {filled_with(after)}
@@ -66,17 +66,11 @@ def _changes_in_list(first: Any, before: Any, after: Any) -> set[Change]:
     return appended.union(*map(changes_in, firsts, before, after))
 
 
-def _are_like_arrays(left: Any, right: Any) -> bool:
-    if not isinstance(left, _ARRAYS) or type(left) is not type(right):
-        return False
-    return bool(left.shape == right.shape and left.dtype == right.dtype)
-
-
 def _change_in_array(first: Any, before: Any, after: Any) -> Change:
     def elements(array: Any) -> np.ndarray[Any, Any]:
         return np.frombuffer(array_bytes(array), np.uint8).reshape(-1, array.itemsize)
 
-    blank = elements(first) if _are_like_arrays(first, before) else 0
+    blank = elements(first) if are_like_arrays(first, before) else 0
     was_filled = (elements(before) != blank).any(axis=1)
     if (elements(before) != elements(after))[was_filled].any():
         return Change.OVERWRITTEN
@@ -107,7 +101,7 @@ def merged(first: Any, saved: Any, own: Any, *, in_place: bool) -> Any:
         return _merged_dict(first, saved, own, in_place=in_place)
     if in_place and isinstance(saved, list) and len(first) == len(saved) == len(own):
         return _merged_list(first, saved, own)
-    if in_place and _are_like_arrays(first, saved) and _are_like_arrays(first, own) and saved.ndim:
+    if in_place and are_like_arrays(first, saved) and are_like_arrays(first, own) and saved.ndim:
         rows = _merged_list(first.tolist(), saved.tolist(), own.tolist())
         return saved.new_tensor(rows) if isinstance(saved, torch.Tensor) else np.array(rows, saved.dtype)
     return saved

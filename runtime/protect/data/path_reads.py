@@ -14,6 +14,7 @@ import torch
 
 from ...base.data.generators import Generators, States, changed, of_process
 from ...base.data.stream import CPU
+from ...base.inventory.limits import STEP_COST_MAX
 from ...base.inventory.places import Contained
 from ...base.repeat import launch
 from ...base.state.digest import hash_of
@@ -22,7 +23,7 @@ from .introspection import SAMPLERS
 from .path_attributes import PathAttributes
 from .path_caches import Read
 from .path_changes import merged
-from .path_values import IN_PLACE, STEP_COST_MAX, decode, encode, is_container_state, value_of
+from .path_values import IN_PLACE, decode, encode, is_container_state, value_of
 
 Fetch = Callable[[Any], Any]
 """Reads and collates the samples with these indices."""

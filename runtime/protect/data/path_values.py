@@ -7,7 +7,6 @@ the same bytes, so a value that is restored does not count as changed.
 from __future__ import annotations
 
 import copy
-import json
 import math
 import random
 import re
@@ -21,37 +20,28 @@ import torch
 from holdfast.ckpt.memory import metadata
 from holdfast.proto.errors import ConfigError
 
-from ...base.data.generators import KINDS, Generators
-from ...base.state.digest import host_bytes
+from ...base.data.generators import Generators
+from ...base.inventory.parts import is_plain
 from ...base.state.inspection import all_items, is_of
+from ...base.state.plain_data import CONTAINERS, GENERATORS, is_equal, is_generator, refill, write_count
+from ...base.state.value_bytes import from_bytes, to_bytes
 from ..state.values import Packer, Unpacker, is_storable
 from .shared_values import is_shared
 
-COST_MAX: Final = 1 << 25
-"""The largest value that is stored, as cost_of() measures it: 32 MiB of arrays, or half a million numbers in a list."""
-STEP_COST_MAX: Final = 1 << 19
-"""The largest value that is encoded in each step."""
 IN_PLACE: Final = b"="
 ASSIGNED: Final = b":"
 """An attribute's *state* is its encoded value and one of these two. That of an absent attribute is empty."""
 SAMPLED: Final = 64
 """The number of a container's items that stand for all of them."""
-_SCALARS: Final = (type(None), bool, int, float, str, bytes)
-_CONTAINERS: Final = (dict, list, tuple, set, frozenset, deque)
 _DICTS: Final = (Counter, OrderedDict, defaultdict)
 """These keep their class only if they are filled in place, so they must not be inside a container."""
-_OBJECT_TAGS: Final = re.compile(r'\["t", "(attributes|generator|state_dict|unchanged)"')
+_OBJECT_TAGS: Final = re.compile(rb'\["t", "(attributes|generator|state_dict|unchanged)"')
 """What a Packer makes of an object, which could be restored only into the same object."""
 _SCALAR_COST: Final = 64
 _OBJECT_COST: Final = 1024
 _DEPTH: Final = 4
 _NEW_GENERATORS: Final = (random.Random, np.random.default_rng, np.random.RandomState, torch.Generator)
-"""In the order of KINDS."""
-
-
-def is_generator(value: object) -> bool:
-    """Whether it is a random generator that has a state."""
-    return is_of(value, KINDS) and not is_of(value, random.SystemRandom)
+"""In the order of GENERATORS."""
 
 
 def sampled_items(value: object) -> tuple[int, list[object]]:
@@ -60,48 +50,30 @@ def sampled_items(value: object) -> tuple[int, list[object]]:
         return len(value), value[:: len(value) // SAMPLED + 1]
     if type(value) is dict:
         return len(value), list(islice(value.values(), SAMPLED))
-    kind: Any = next(kind for kind in _CONTAINERS if is_of(value, kind))
+    kind: Any = next(kind for kind in CONTAINERS if is_of(value, kind))
     length: int = kind.__len__(value)
     if kind in (list, tuple):
         return length, list(kind.__getitem__(value, slice(None, None, length // SAMPLED + 1)))
-    return length, [item for _, item in list(islice(all_items(value, kinds=_CONTAINERS), SAMPLED))]
+    return length, [item for _, item in list(islice(all_items(value, kinds=CONTAINERS), SAMPLED))]
 
 
 def stamp_of(value: object) -> tuple[object, object]:
     """A cheap summary that shows most changes in place, and the objects whose addresses it needs to stay in use."""
-    if is_of(value, _CONTAINERS):
+    if is_of(value, CONTAINERS):
         length, items = sampled_items(value)
         return (length, *map(id, items)), items
     if type(value) is np.ndarray and not is_shared(value):
         return (value.shape, value.flat[:: value.size // SAMPLED + 1].tobytes()), None
-    if type(value) is torch.Tensor and not value.is_inference() and not is_shared(value):
-        return value._version, None
+    if type(value) is torch.Tensor and not is_shared(value):
+        return write_count(value), None
     if is_generator(value):
         return Generators({"": value}).get(), None
     return None, None
 
 
-def array_bytes(array: Any) -> bytes:
-    """The contents of an array or a tensor."""
-    return bytes((host_bytes(array).numpy() if isinstance(array, torch.Tensor) else array).tobytes())
-
-
-def is_equal(left: Any, right: Any) -> bool:
-    """Whether two plain values are equal, and of the same types."""
-    if isinstance(left, dict) and isinstance(right, dict):
-        return list(left) == list(right) and all(map(is_equal, left.values(), right.values()))
-    if type(left) is not type(right):
-        return False
-    if isinstance(left, (list, tuple, deque)):
-        return len(left) == len(right) and all(map(is_equal, left, right))
-    if isinstance(left, (np.ndarray, torch.Tensor)):
-        return bool((left.shape, left.dtype, array_bytes(left)) == (right.shape, right.dtype, array_bytes(right)))
-    return repr(left) == repr(right) if isinstance(left, (float, np.floating)) else bool(left == right)
-
-
 def cost_of(value: object, depth: int = 0) -> float:
     """Estimate the work of encoding it, in bytes of an array that take as long. Infinite unless it is plain data."""
-    if type(value) in _SCALARS or metadata.is_numpy_scalar(value):
+    if is_plain(value) or metadata.is_numpy_scalar(value):
         return _SCALAR_COST + (len(value) if isinstance(value, (str, bytes)) else 0)
     if type(value) is np.ndarray and value.dtype.kind in "biufc" and not is_shared(value):
         return _OBJECT_COST + value.nbytes
@@ -109,7 +81,7 @@ def cost_of(value: object, depth: int = 0) -> float:
         return _OBJECT_COST + value.nbytes
     if is_generator(value) and not depth:
         return _OBJECT_COST
-    is_container = type(value) in _CONTAINERS or (type(value) in _DICTS and not depth)
+    is_container = type(value) in CONTAINERS or (type(value) in _DICTS and not depth)
     if not is_container or depth == _DEPTH:
         return math.inf
     length, items = sampled_items(value)
@@ -130,20 +102,15 @@ class _SortingPacker(Packer):
 
 
 def encode(value: object) -> bytes | None:
-    """A line of JSON and then the contents of the arrays, or None if cost_of() has overlooked an object."""
+    """The value's bytes, or None if cost_of() has overlooked an object."""
     if is_generator(value):
-        kind = next(number for number, kind in enumerate(KINDS) if is_of(value, kind))
+        kind = next(number for number, kind in enumerate(GENERATORS) if is_of(value, kind))
         return b"%d\n" % kind + Generators({"": value}).get()[""]
     try:
-        coded, tensors = metadata.encode(_SortingPacker().pack(value), is_tensor=torch.is_tensor)
+        data = to_bytes(_SortingPacker().pack(value), torch.is_tensor)
     except (ConfigError, RuntimeError):  # It contains itself, or another thread is changing it.
         return None
-    layouts = [(str(tensor.dtype).removeprefix("torch."), tensor.shape) for _, tensor in tensors]
-    header = json.dumps([coded, layouts])
-    if _OBJECT_TAGS.search(header):
-        return None
-    contents = [array_bytes(tensor) for _, tensor in tensors]
-    return b"".join([header.encode(), b"\n", *contents])
+    return None if _OBJECT_TAGS.search(data, endpos=data.index(b"\n")) else data
 
 
 def keeps_class(value: object, before: object) -> bool:
@@ -168,24 +135,16 @@ def value_of(state: bytes) -> Any:
 
 def decode(data: bytes, there: object, *, in_place: bool) -> object:
     """Return the encoded value. With `in_place` it is `there` if possible, because other objects may refer to that."""
-    header, _, contents = data.partition(b"\n")
     if is_generator_state(data):
+        header, _, contents = data.partition(b"\n")
         generator = there
-        if not is_of(there, KINDS[int(header)]):
+        if not is_of(there, GENERATORS[int(header)]):
             generator = _NEW_GENERATORS[int(header)]()
         elif not in_place:
             generator = copy.deepcopy(there)
         Generators({"": generator}).put({"": contents})
         return generator
-    coded, layouts = json.loads(header)
-    tensors = []
-    start = 0
-    for dtype, shape in layouts:
-        tensor = torch.empty(shape, dtype=getattr(torch, dtype), device="cpu")
-        host_bytes(tensor).numpy()[:] = np.frombuffer(contents, np.uint8, tensor.nbytes, start)
-        start += tensor.nbytes
-        tensors.append(tensor)
-    packed = metadata.decode(coded, tensors)
+    packed = from_bytes(data)
     if isinstance(there, dict):  # It is filled in any case, which keeps its class.
         return _updated(there if in_place else copy.copy(there), Unpacker().unpack(packed))
     value = Unpacker().unpack(packed, there)
@@ -203,13 +162,9 @@ def _updated(there: object, value: object) -> object:
     return there
 
 
-def _filled(there: object, value: object) -> object:
-    if isinstance(there, (list, deque)) and isinstance(value, (list, deque)):
-        there.clear()
-        there.extend(value)
-    elif isinstance(there, set) and isinstance(value, set):
-        there.clear()
-        there.update(value)
+def _filled(there: object, value: Any) -> object:
+    if any(isinstance(there, kinds) and isinstance(value, kinds) for kinds in ((list, deque), set)):
+        refill(there, value)
     elif isinstance(there, np.ndarray) and isinstance(value, np.ndarray) and there.flags.writeable:
         if there.shape != value.shape:
             return value

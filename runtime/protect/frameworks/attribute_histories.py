@@ -1,7 +1,7 @@
 """Tells the logs among a program's attributes from its data, by what their histories cost in each step.
 
 Nobody has asked to protect these values, so a dataset, a cache or a sliding window must not slow training. Such an
-attribute gets no history from then on, and is subject to the limits of plain_values.py.
+attribute gets no history from then on, and is subject to inventory/limits.py.
 """
 
 from __future__ import annotations
@@ -11,7 +11,9 @@ from typing import Any, Final
 
 from holdfast.ckpt.memory.history import Histories, Work
 
-from .plain_values import FLOATS_MAX, SCALARS, PlainValue
+from ...base.inventory.limits import FLOATS_MAX
+from ...base.state.plain_data import SCALARS
+from .plain_values import PlainValue
 
 WIDTH_MAX: Final = 128
 """The entries of a log have at most this many values."""

@@ -14,30 +14,25 @@ from __future__ import annotations
 
 import json
 import weakref
-from collections import deque
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, Final
+from typing import Any
 
 import numpy as np
 import torch
 
 from ...base.inventory.coverage import Protection
+from ...base.inventory.limits import GROWTH_BYTES, GROWTH_TENSORS, SMALL_BYTES
 from ...base.inventory.ownership import assign, of_framework, owner_mark
 from ...base.repeat import launch
 from ...base.state.inspection import is_of, slots_of
+from ...base.state.plain_data import MUTABLE_CONTAINERS, are_like_arrays, refill
 from ..state.adapters import Implicit, trained_bytes
 from .flags import ProgramFlags, Training
 from .plain_values import CannotRebuild, PlainValue, rebuilt
 from .program_objects import Holder, ProgramObjects, mark_of
 from .save_hooks import HookVariables
-
-GROWTH_BYTES: Final = 512 << 10
-"""The attributes of all objects may together grow by this much. Larger values are mostly outputs or data."""
-GROWTH_TENSORS: Final = 256
-_SMALL_BYTES: Final = 256
-"""A value up to this size is always stored."""
 
 
 class _Initial:
@@ -49,7 +44,7 @@ class _Initial:
         self.identity = id(value.value)
         self.arrays = [weakref.ref(array) for array in value.arrays]
         self.copies = [tensor.clone() for tensor in value.tensors()] if value.nbytes <= GROWTH_BYTES else None
-        self.versions = _versions(value)
+        self.write_counts = value.write_counts()
         self._sampled = value.sampled()
         self._written = False
 
@@ -64,16 +59,12 @@ class _Initial:
         if not self.has_arrays_of(value):
             return True
         if value.arrays and not self._written:
-            is_counted = _versions(value) != self.versions
+            is_counted = value.write_counts() != self.write_counts
             if is_counted and not is_buffer:
                 self._written = True
             elif is_counted or not in_model:
                 self._written = value.sampled() != self._sampled
         return self._written
-
-
-def _versions(value: PlainValue) -> list[int]:
-    return [array._version for array in value.arrays if type(array) is torch.Tensor and not array.is_inference()]
 
 
 class ProgramAttributes(Implicit):
@@ -183,7 +174,9 @@ class ProgramAttributes(Implicit):
             self._objects.set_aside(holders, names)
 
     def _is_written(self, name: str, holder: Holder) -> bool:
-        return any(_versions(value) != self._initial[name][key].versions for key, value in holder.values.items())
+        return any(
+            value.write_counts() != self._initial[name][key].write_counts for key, value in holder.values.items()
+        )
 
     def _stored(self, name: str, holder: Holder, changed: Mapping[str, PlainValue]) -> dict[str, Any]:
         stored: dict[str, Any] = {}
@@ -200,7 +193,7 @@ class ProgramAttributes(Implicit):
                     stored[key]["setup"] = True
             elif not value.is_output:
                 large[key] = value
-        compared = [key for key, value in large.items() if stored or is_of(value.value, (list, dict, set, deque))]
+        compared = [key for key, value in large.items() if stored or is_of(value.value, MUTABLE_CONTAINERS)]
         return stored | {key: {"outline": large[key].outline()} for key in compared}
 
     def _reserve(self, value: PlainValue, initial: _Initial | None, holder: Holder) -> bool:
@@ -212,7 +205,7 @@ class ProgramAttributes(Implicit):
         growth = value.nbytes - (initial.nbytes if initial else 0)
         if len(value.arrays) > GROWTH_TENSORS + (len(initial.arrays) if initial else 0):
             return False
-        if growth > max(self._room, _SMALL_BYTES):
+        if growth > max(self._room, SMALL_BYTES):
             return False
         self._room -= max(growth, 0)
         return True
@@ -290,11 +283,11 @@ class ProgramAttributes(Implicit):
                 mark = owner_mark(holders[name].thing, *records)
                 self.missing = [*self.missing, f"{', '.join(records)} of {name}{mark}"]
             else:
-                self.lost = [*self.lost, *_named(name, holders[name], lost)]
+                self.lost = [*self.lost, *_lost_names(name, holders[name], lost)]
         withheld = connected(broken, {name: holder.parts for name, holder in holders.items()})
         for name, holder in holders.items():
             if name in withheld:
-                self.lost = [*self.lost, *_named(name, holder, () if name in broken else values[name])]
+                self.lost = [*self.lost, *_lost_names(name, holder, () if name in broken else values[name])]
                 continue
             left = [key for key in holder.values if f"{name} {key}" in untouched]
             self._undo(name, holder, [*stored.get(name, {}), *left])
@@ -325,7 +318,9 @@ class ProgramAttributes(Implicit):
         if initial is not None and there is not None:
             if same_arrays and there.arrays and initial.has_arrays_of(there) and _copied(PlainValue(value), there):
                 return
-            if same_container and initial.identity == id(there.value) and _refilled(there.value, value):
+            fits = type(there.value) is type(value) and is_of(value, MUTABLE_CONTAINERS)
+            if same_container and initial.identity == id(there.value) and fits:
+                refill(there.value, value)
                 return
         if type(holder.thing) is HookVariables:
             holder.thing.assign(key, value)
@@ -342,7 +337,7 @@ def connected(names: Collection[str], parts: Mapping[str, Collection[str]]) -> s
     return found
 
 
-def _named(name: str, holder: Holder, keys: Collection[str]) -> list[str]:
+def _lost_names(name: str, holder: Holder, keys: Collection[str]) -> list[str]:
     return [f"{name}.{key}{owner_mark(holder.thing, key)}" for key in keys]
 
 
@@ -370,23 +365,12 @@ def _rebuilt_values(records: Mapping[str, Any], holder: Holder) -> dict[str, Any
 
 
 def _copied(source: PlainValue, target: PlainValue) -> bool:
-    if [(array.shape, array.dtype) for array in source.arrays] != [
-        (array.shape, array.dtype) for array in target.arrays
-    ]:
+    if len(source.arrays) != len(target.arrays) or not all(map(are_like_arrays, source.arrays, target.arrays)):
         return False
     for kept, there in zip(source.tensors(), target.tensors(), strict=True):
         with torch.inference_mode(there.is_inference()):
             if not torch.equal(there, kept.to(there.device)):  # An expanded constant cannot be written.
                 there.copy_(kept)
-    return True
-
-
-def _refilled(container: Any, source: Any) -> bool:
-    if type(container) is not type(source) or not is_of(container, (dict, set, list, deque)):
-        return False
-    container.clear()
-    fill = container.update if is_of(container, (dict, set)) else container.extend
-    fill(source)
     return True
 
 

@@ -24,10 +24,11 @@ from ...base.inventory.ownership import Program, of_framework, settings_of
 from ...base.state.digest import sample
 from ...base.state.dtensor import local_of
 from ...base.state.inspection import all_items, attributes_of, is_of, slots_of
+from ...base.state.plain_data import CONTAINERS, SCALARS
 from ..state.deepspeed_layout import stored
 from ..state.module_flags import is_restored
 from ..state.values import is_storable
-from .plain_values import CONTAINERS, SCALARS, kind_of
+from .plain_values import kind_of
 from .program_objects import ProgramObjects, attributes_to_store, hooks_of
 
 _SAMPLES: Final = 64

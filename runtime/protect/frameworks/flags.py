@@ -15,10 +15,10 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Any, Final
 
+from ...base.state.plain_data import SCALARS
 from .flag_blocks import Block
 from .flag_effects import Place, Surroundings, Survey, compare
 from .flag_watch import FlagWatch, WatchedFlag, flags_of
-from .plain_values import SCALARS
 from .program_objects import Holder, ProgramObjects, mark_of
 
 _NEEDS_MAX: Final = 256

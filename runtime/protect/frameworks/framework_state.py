@@ -26,13 +26,13 @@ from ...base.inventory.coverage import Protection
 from ...base.state.digest import MIN_SAMPLES, sample
 from ...base.state.dtensor import local_of
 from ...base.state.inspection import CONTAINERS, attributes_of, few_items
+from ...base.state.plain_data import SCALARS
 from ..state.adapters import Implicit, bare, parameters_of, trained_bytes
 from ..state.deepspeed_layout import stored
 from ..state.objects import labelled
 from ..state.values import Packer, Unpacker, is_empty, is_storable
 from .attributes import ProgramAttributes
 from .flags import Training
-from .plain_values import SCALARS
 from .program_objects import Owners, ProgramObjects, is_stateful, is_stateful_type
 
 log = logging.getLogger(__name__)
@@ -98,11 +98,11 @@ def held_by(
 ) -> dict[str, Implicit]:
     """The state of the owners beyond the `protected` objects, and the attributes of the modules among `models`."""
     objects = ProgramObjects(owners, protected, [model for model in models if isinstance(model, nn.Module)])
-    # The attributes come first, because they repeat the search whose result the held objects use.
-    return {ATTRIBUTES: ProgramAttributes(objects, training), "held": HeldObjects(owners, protected, objects)}
+    # The attributes come first, because they repeat the search whose result AuxiliaryState uses.
+    return {ATTRIBUTES: ProgramAttributes(objects, training), "held": AuxiliaryState(owners, protected, objects)}
 
 
-class HeldObjects(Implicit):
+class AuxiliaryState(Implicit):
     """The combined state of the stateful attributes of the owners that are not protected otherwise."""
 
     def __init__(self, owners: Owners, protected: Collection[Any], objects: ProgramObjects) -> None:
@@ -112,7 +112,7 @@ class HeldObjects(Implicit):
         self._known = {id(one) for one in (*protected, *(part for module in modules for part in module.modules()))}
         self._known |= {id(one) for module in modules for one in module.parameters()}
         self._known |= {id(bare(one)) for one in protected if isinstance(one, Optimizer)}
-        self._modules: dict[str, _HeldModule] = {}
+        self._modules: dict[str, _AuxiliaryModule] = {}
         self._histories = Histories()
 
     def _found(self, *, aliases: bool = False) -> dict[str, Any]:
@@ -129,14 +129,14 @@ class HeldObjects(Implicit):
                 found[name] = self._module(name, thing) if isinstance(thing, nn.Module) else thing
         return found
 
-    def _module(self, name: str, module: nn.Module) -> _HeldModule:
+    def _module(self, name: str, module: nn.Module) -> _AuxiliaryModule:
         if name not in self._modules or self._modules[name].module is not module:
-            self._modules[name] = _HeldModule(module, self._known, replaces=name in self._modules)
+            self._modules[name] = _AuxiliaryModule(module, self._known, replaces=name in self._modules)
         return self._modules[name]
 
     def extend(self, protection: Protection) -> Protection:
         """See Implicit."""
-        held = [thing.module if isinstance(thing, _HeldModule) else thing for thing in self._found().values()]
+        held = [thing.module if isinstance(thing, _AuxiliaryModule) else thing for thing in self._found().values()]
         return replace(protection, objects=[*protection.objects, *held])
 
     def growth_bytes(self) -> int:
@@ -188,7 +188,7 @@ def _attributes(label: str, owner: Any) -> Iterator[tuple[str, Any]]:
             yield f"{label} {name}", value
 
 
-class _HeldModule:
+class _AuxiliaryModule:
     """The parameters and persistent buffers of a module that do not belong to any protected module."""
 
     def __init__(self, module: nn.Module, known: Collection[int], *, replaces: bool) -> None:

@@ -11,7 +11,7 @@ from array import array
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Sequence
 from enum import Enum
-from types import BuiltinFunctionType, FunctionType, MethodType, NoneType
+from types import BuiltinFunctionType, FunctionType, MethodType
 from typing import Any, Final
 
 import numpy as np
@@ -20,17 +20,14 @@ import torch
 from holdfast.ckpt.memory.history import LONG_ITEMS, expanded
 from holdfast.ckpt.memory.metadata import is_numpy_scalar
 
+from ...base.inventory.limits import ATTRIBUTE_ITEMS_MAX, FLOATS_MAX
 from ...base.inventory.mapped import Backing, MappedFiles
 from ...base.state.digest import digest, sample_by_index
 from ...base.state.inspection import all_items, is_of
+from ...base.state.plain_data import CONTAINERS, SCALARS, write_count
 from ...base.state.tensor_views import flat_bytes
 from ..state.values import is_storable
 
-SCALARS: Final = frozenset({NoneType, bool, int, float, str, bytes})
-CONTAINERS: Final = (dict, list, tuple, set, frozenset, deque)
-ITEMS_MAX: Final = 4096
-FLOATS_MAX: Final = 32768
-"""A list of floats may be longer, because it is encoded at once."""
 _DEPTH_MAX: Final = 8
 _CORPUS_BYTES: Final = 1 << 20
 _SAMPLES: Final = 256
@@ -38,7 +35,7 @@ _TYPES: Final[dict[str, Any]] = {kind.__name__: kind for kind in (*CONTAINERS, O
 
 
 class _TooLarge(Exception):
-    """The value has more than ITEMS_MAX items, or contains itself."""
+    """The value has more than ATTRIBUTE_ITEMS_MAX items, or contains itself."""
 
 
 class CannotRebuild(Exception):
@@ -99,7 +96,7 @@ class PlainValue:
 
     def _container(self, value: Any, place: str, depth: int) -> Any:
         self._items += len(value)
-        if self._items > ITEMS_MAX or depth == _DEPTH_MAX:
+        if self._items > ATTRIBUTE_ITEMS_MAX or depth == _DEPTH_MAX:
             raise _TooLarge
         pairs = list(value.items() if type(value) is OrderedDict else all_items(value, kinds=CONTAINERS))
         keys = [self._describe(key, place, depth + 1) for key, _ in pairs]
@@ -117,6 +114,10 @@ class PlainValue:
     def is_output(self) -> bool:
         """Whether it is still attached to a forward pass, and not a collection of those that grows."""
         return not is_of(self.value, (list, deque)) and any(getattr(item, "grad_fn", None) for item in self.arrays)
+
+    def write_counts(self) -> list[int | None]:
+        """See write_count()."""
+        return list(map(write_count, self.arrays))
 
     def sampled(self) -> int:
         """A digest of samples of the arrays. It waits for their device."""

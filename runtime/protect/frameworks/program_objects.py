@@ -18,7 +18,8 @@ from torch.utils.data import Dataset
 from ...base.inventory.ownership import Program, of_framework, own_attributes, owner_mark, packages_of, settings_of
 from ...base.inventory.walk import Place, Walk
 from ...base.state.inspection import WIDE, is_of, slots_of
-from ..state.values import GENERATORS, defines_state
+from ...base.state.plain_data import GENERATORS
+from ..state.values import defines_state
 from .attribute_histories import AttributeHistories
 from .plain_values import PlainValue, kind_of
 from .quiet_objects import QuietObjects, can_watch

@@ -10,12 +10,11 @@ from collections.abc import Mapping
 from operator import attrgetter
 from typing import Any
 
-import torch
-
 from holdfast.proto.cpython import ContainerWatch
 
 from ...base.state.inspection import is_of
-from .plain_values import CONTAINERS, SCALARS, PlainValue
+from ...base.state.plain_data import CONTAINERS, SCALARS, write_count
+from .plain_values import PlainValue
 
 
 def can_watch(value: PlainValue) -> bool:
@@ -37,9 +36,7 @@ class QuietObjects:
         lists = [value.value for value in values if type(value.value) is list]
         self._watch = ContainerWatch(dicts, lists, of_instances=True)
         arrays = [array for value in values for array in value.arrays]
-        self._tensors = [
-            weakref.proxy(array) for array in arrays if type(array) is torch.Tensor and not array.is_inference()
-        ]
+        self._tensors = [weakref.proxy(array) for array in arrays if write_count(array) is not None]
         self._versions = self._read_versions()
 
     def _read_versions(self) -> list[int]:

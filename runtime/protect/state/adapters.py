@@ -23,9 +23,10 @@ from ...base.inventory.coverage import Protection
 from ...base.state.dtensor import local_of
 from ...base.state.optimizer import local_optimizer
 from ...base.state.optimizer_wrappers import layers_of
+from ...base.state.plain_data import GENERATORS
 from .megatron import SchedulerState, parts_of_optimizer
 from .param_names import is_a
-from .values import GENERATORS, Packer, Unpacker
+from .values import Packer, Unpacker
 
 
 class Implicit:

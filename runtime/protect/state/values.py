@@ -7,7 +7,6 @@ restarted script has created in its place.
 from __future__ import annotations
 
 import logging
-import random
 from collections import deque
 from collections.abc import Callable, Mapping
 from enum import Enum
@@ -22,11 +21,12 @@ from torch.nn.parameter import is_lazy
 from holdfast.ckpt.memory.history import LONG_ITEMS, Histories, expanded
 from holdfast.ckpt.memory.metadata import is_numpy_scalar
 
+from ...base.inventory.parts import is_plain
 from ...base.state.dtensor import is_sharded
 from ...base.state.inspection import attributes_of
+from ...base.state.plain_data import GENERATORS, generator_state, is_generator, refill, set_generator_state
 from ...base.state.tensor_views import DTYPES
 
-GENERATORS: Final = (random.Random, np.random.Generator, np.random.RandomState, torch.Generator)
 OBJECT_DEPTH: Final = 3
 OBJECT_VALUES: Final = 10_000
 """An object with more values than this is assumed to be a vocabulary or a dataset, and is not stored."""
@@ -56,26 +56,6 @@ def is_storable(tensor: torch.Tensor) -> bool:
     return tensor.dtype in DTYPES and tensor.layout is torch.strided and not tensor.is_meta
 
 
-def generator_state(generator: Any) -> Any:
-    """The state of one of GENERATORS, as arrays and numbers."""
-    if isinstance(generator, torch.Generator):
-        return generator.get_state()
-    if isinstance(generator, random.Random):
-        version, internal, gauss = generator.getstate()
-        return version, np.array(internal, dtype=np.int64), gauss
-    return generator.get_state(legacy=False) if hasattr(generator, "get_state") else generator.bit_generator.state
-
-
-def set_generator_state(generator: Any, state: Any) -> None:
-    """Restore the result of generator_state()."""
-    if isinstance(generator, random.Random):
-        generator.setstate((state[0], tuple(state[1].tolist()), state[2]))
-    elif isinstance(generator, np.random.Generator):
-        generator.bit_generator.state = state
-    else:
-        generator.set_state(state)
-
-
 class Packer:
     """Converts one value. Every tuple in the result is a tag followed by its data."""
 
@@ -91,7 +71,7 @@ class Packer:
             self._left -= 1
             if self._left < 0:
                 raise _TooLarge
-        if value is None or type(value) in (bool, int, float, str, bytes) or is_numpy_scalar(value):
+        if is_plain(value) or is_numpy_scalar(value):
             return value
         if id(value) in self._references:
             return "reference", self._references[id(value)]
@@ -111,7 +91,7 @@ class Packer:
         return self._object(value, depth)
 
     def _object(self, value: Any, depth: int) -> Any:
-        if isinstance(value, GENERATORS) and not isinstance(value, random.SystemRandom):
+        if is_generator(value):
             return "generator", self.pack(generator_state(value), depth)
         if has_state(value):
             return "state_dict", self.pack(value.state_dict(), depth)
@@ -138,8 +118,7 @@ def _refilled(there: Any, plain: Any) -> Any:
     """Put a plain value into the dictionaries of `there`, as unpacking it item by item would."""
     if isinstance(there, dict) and type(plain) is dict:
         items = {key: _refilled(there.get(key), item) for key, item in plain.items()}
-        there.clear()
-        there.update(items)
+        refill(there, items)
         return there
     if isinstance(there, (list, tuple)) and type(plain) in (list, tuple):
         return type(plain)([*map(_refilled, there, plain), *plain[len(there) :]])
@@ -192,8 +171,7 @@ class Unpacker:
         items = [
             self.unpack(item, filled.get(key), f"{path}[{key!r}]") for key, (_, item) in zip(keys, pairs, strict=True)
         ]
-        filled.clear()
-        filled.update(zip(keys, items, strict=True))
+        refill(filled, dict(zip(keys, items, strict=True)))
         return filled
 
     def _sequence(self, tag: str, items: list[Any], limit: int | None, there: Any, path: str) -> Any:

@@ -9,7 +9,6 @@ Invariant: the two passes leave no trace in the data position, the generators, t
 from __future__ import annotations
 
 import logging
-import random
 from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -17,7 +16,6 @@ from functools import partial
 from itertools import accumulate
 from typing import Any, Final
 
-import numpy as np
 import torch
 from torch import nn
 
@@ -25,6 +23,7 @@ from holdfast.proto.lease import Phase
 
 from ...base.rank.fault_injection import Injector
 from ...base.rank.session import Session
+from ...base.state.plain_data import generator_state, is_generator, refill, set_generator_state
 from ...base.state.tensor_views import flat_bytes
 from ..comm.group import allgather_json
 from ..engine import Engine
@@ -137,21 +136,15 @@ def _restorers_of(value: Any, seen: set[int], depth: int) -> Iterator[Callable[[
             yield from _restorers_of(item, seen, depth - 1)
     elif type(value) is torch.Tensor and value.layout == torch.strided and not (value.is_meta or value.is_quantized):
         yield partial(_put_back, value.detach(), value.detach().to("cpu", copy=True))
-    elif isinstance(value, (torch.Generator, np.random.RandomState)):
-        state: Any = value.get_state()
-        yield partial(value.set_state, state)
-    elif isinstance(value, np.random.Generator):
-        yield partial(setattr, value.bit_generator, "state", value.bit_generator.state)
-    elif type(value) is random.Random:
-        yield partial(value.setstate, value.getstate())
+    elif is_generator(value):
+        yield partial(set_generator_state, value, generator_state(value, of_base=True), of_base=True)
 
 
 def _refill(container: Any, before: Any) -> None:
     """Undo changes to a container. An unchanged one is not written to, because it may be immutable."""
     now, then = ([*one, *(one.values() if isinstance(one, dict) else ())] for one in (container, before))
     if [*map(id, now)] != [*map(id, then)]:
-        container.clear()
-        (container.extend if isinstance(container, (list, deque)) else container.update)(before)
+        refill(container, before)
 
 
 def _put_back(tensor: torch.Tensor, before: torch.Tensor) -> None:

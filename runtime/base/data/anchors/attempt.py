@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import random
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -15,7 +14,8 @@ import torch
 
 from ...inventory.walk import SCALARS, reachable
 from ...state.digest import digest
-from ..generators import KINDS, Generators
+from ...state.plain_data import is_generator
+from ..generators import Generators
 from ..loaders import ITEMS_MAX
 from .functions import OBJECTS_MAX, is_opaque
 
@@ -73,7 +73,7 @@ class Attributes:
         self._copies: list[tuple[Any, Any]] = []
         generators = {}
         for value in _reachable(dataset):
-            if isinstance(value, KINDS) and not isinstance(value, random.SystemRandom):
+            if is_generator(value):
                 generators[str(id(value))] = value
             elif _is_copied(value):
                 self._copies.append((value, value.copy()))

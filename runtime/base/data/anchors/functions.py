@@ -20,7 +20,8 @@ import torch
 from ...inventory.parts import parts_of
 from ...inventory.walk import reachable
 from ...state.digest import digest
-from ..generators import KINDS, Generators, of_process
+from ...state.plain_data import GENERATORS
+from ..generators import Generators, of_process
 
 OBJECTS_MAX: Final = 1000
 _LIBRARIES: Final = ("datasets", "holdfast", "logging", "numpy", "pathlib", "torch", "tqdm", "transformers", "trl")
@@ -61,7 +62,7 @@ def state_of(functions: Iterable[Any], without: Any) -> list[Any]:
 def _contents(value: Any) -> Iterator[Any]:
     if isinstance(value, random.SystemRandom):
         return
-    if isinstance(value, KINDS):
+    if isinstance(value, GENERATORS):
         yield from Generators({"": value}).get().values()
     elif isinstance(value, (np.ndarray, torch.Tensor)):
         if (isinstance(value, np.ndarray) or value.device.type == "cpu") and value.nbytes <= 1 << 16:

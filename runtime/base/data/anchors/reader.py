@@ -16,16 +16,18 @@ from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+import numpy as np
 import torch
 from torch.utils.data import IterableDataset, get_worker_info
 
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.log import terminal
 
+from ...inventory.limits import MARK_ARRAY_BYTES
+from ...state.value_bytes import from_bytes, to_bytes
 from ..generators import Generators, States, changed, of_process
 from ..hugging_face import forget_loaded_state
 from ..loaders import END, has_state
-from . import encoding
 from .attempt import Attributes, batch_digest
 from .cursor import Cursor, why_no_cursor
 
@@ -179,7 +181,7 @@ class _Epoch:
             self._reason = f"its batches cannot be compared ({type(error).__name__})"
             return None
         try:
-            return encoding.encode((self._count, position, states, expected))
+            return to_bytes((self._count, position, states, expected), _is_small_array)
         except ConfigError:
             self._reason = "its state has values other than numbers, strings, lists, dictionaries and small arrays"
             return None
@@ -191,7 +193,7 @@ class _Epoch:
             return None
         found = self._generators.get()
         attributes = Attributes(self._dataset if cursor.is_users else None)
-        self._count, position, states, expected = encoding.decode(mark)
+        self._count, position, states, expected = from_bytes(mark)
         try:
             with cursor.following():
                 self._samples = cursor.samples(position, is_start=not self._count)
@@ -230,7 +232,7 @@ class _Epoch:
 
     def check(self, mark: bytes) -> tuple[Any, Note] | None:
         """Read up to the batch of a mark and return it. Warn if it differs."""
-        count, _, _, expected = encoding.decode(mark)
+        count, _, _, expected = from_bytes(mark)
         marked = self.read_to(count + 1, None)
         if marked is None or batch_digest(marked[0]) != expected:
             self.differs = True
@@ -320,3 +322,12 @@ class MarkingReader(IterableDataset[Any]):
     def load_state_dict(self, state: Any) -> None:
         """See state_dict()."""
         self.dataset.load_state_dict(state)
+
+
+def _is_small_array(value: object) -> bool:
+    if type(value) is torch.Tensor:
+        try:
+            value = value.numpy()
+        except (TypeError, RuntimeError):  # numpy has no such dtype, layout or device.
+            return False
+    return type(value) is np.ndarray and value.dtype.kind in "biufc" and value.nbytes <= MARK_ARRAY_BYTES

@@ -1,7 +1,7 @@
 """Digests of the unprotected state that the search has found, which show whether a script has restored it itself.
 
 They are taken in every step, so only small state in host memory has one. Invariant: a digest covers all of an object's
-state, except the protected objects that it refers to. State that cannot be read completely stays in doubt.
+state, except the protected objects that it refers to. State that cannot be read completely stays unverified.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _COUNTERS: Final = (itertools.count, type(iter(range(0))))
 
 
 @dataclass(slots=True)
-class DoubtedState:
+class UnverifiedState:
     """What a comparison can see of the unprotected state."""
 
     data_sources: tuple[str, ...] = ()
