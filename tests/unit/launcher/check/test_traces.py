@@ -211,7 +211,7 @@ def test_drawing_from_an_unseeded_generator_is_not_noise():
 def test_in_a_noisy_script_a_lost_average_fails_a_lost_sum_is_noted_and_a_time_or_scratch_copy_is_no_cause():
     def variables(run, step, restarted):
         def weights(updates):
-            return Variable(f"#{run * updates}", "weights", tensors=2, magnitude=updates * (1 + 1e-4 * run))
+            return Variable(f"#{updates and run} {updates}", "weights", tensors=2, magnitude=updates * (1 + 1e-4 * run))
 
         since_start = step - RESUME * restarted
         return {
