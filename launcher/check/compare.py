@@ -29,6 +29,7 @@ from holdfast.proto.trace import (
 Trace = Sequence[TraceRecord]
 Digests = Callable[[TraceRecord], Mapping[str, object]]
 Pairs = Sequence[tuple[TraceRecord, TraceRecord]]
+_GLOBAL: Final = f"{GENERATORS_NAME}."
 RESULTS: Final = ("weights", "optimizer")
 """Kinds of variables that are a result of training, even if no later step reads them."""
 
@@ -122,8 +123,8 @@ def compare_unbroken(first: Trace, second: Trace) -> Determinism:
     pairs = _pairs(first, second)
     volatile = _all_differing(pairs, lambda record: record.state | record.logged)
     generators = _sources(_all_differing(pairs, _generators))
-    private = sorted(name.partition(":")[2] for name in generators if ":" in name)
-    shared = sorted(name for name in generators if ":" not in name)
+    shared = sorted(name for name in generators if name.startswith(_GLOBAL))
+    private = sorted(name.partition(":")[2] for name in generators.difference(shared))
     tensors = _first_divergence(pairs, lambda record: record.tensors)
     return Determinism(
         tensors=tensors,
@@ -138,7 +139,7 @@ def compare_unbroken(first: Trace, second: Trace) -> Determinism:
 def _generators(record: TraceRecord) -> dict[str, str]:
     """The digests of the global generators, and of those in the script's variables."""
     digests = record.state | record.logged
-    generators = {name: digest for name, digest in digests.items() if name.startswith(f"{GENERATORS_NAME}.")}
+    generators = {name: digest for name, digest in digests.items() if name.startswith(_GLOBAL)}
     for key, variable in record.variables.items():
         if variable.own and variable.kind == "generator":
             generators[key] = variable.digest
@@ -161,7 +162,7 @@ def _is_seeded(first: Trace, second: Trace) -> bool:
 
 def _sources(names: Iterable[str]) -> set[str]:
     """The generators to which names from _generators() belong. The state of a global one has several parts."""
-    return {name if ":" in name else ".".join(name.split(".")[:2]) for name in names}
+    return {".".join(name.split(".")[:2]) if name.startswith(_GLOBAL) else name for name in names}
 
 
 def _start(trace: Trace, rank: int, trainer: int = 1) -> TraceRecord | None:

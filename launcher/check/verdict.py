@@ -37,6 +37,7 @@ class DrillResult:
     outcome: str
     reason: str = ""
     equal: Sequence[str] = ()
+    unrepeatable: Sequence[str] = ()
     lost: Sequence[str] = ()
 
 
@@ -97,6 +98,8 @@ class CheckVerdict:
             notes.append("not deterministic, so not compared: the weights and optimizer state after a repeated step")
         if self.drill is not None and self.drill.reason:
             notes.append(f"drill {self.drill.outcome}: {self.drill.reason}")
+        if self.drill is not None and self.drill.unrepeatable:
+            notes.append(f"not repeatable in the drill: {listed(self.drill.unrepeatable)}")
         volatile = sorted(name for name in self.determinism.volatile if not name.startswith(f"{GENERATORS_NAME}."))
         if volatile:
             notes.append(

@@ -23,7 +23,7 @@ from typing import Any, Final
 
 from ..patches import replace_everywhere
 
-AnyPath = str | bytes | os.PathLike[str] | os.PathLike[bytes]
+AnyPath = str | bytes | os.PathLike[str]
 Handler = Callable[..., object]
 """Receives a function that carries the call out, and then the call's arguments."""
 OPERATIONS: Final = {
