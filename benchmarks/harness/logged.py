@@ -83,7 +83,7 @@ class LoggedJob(contextlib.ExitStack):
 
 
 def _kill_tree(launcher: psutil.Popen) -> None:
-    if launcher.poll() is None:
+    with contextlib.suppress(psutil.NoSuchProcess):
         for process in (launcher, *launcher.children(recursive=True)):
             with contextlib.suppress(psutil.NoSuchProcess):
                 process.kill()
