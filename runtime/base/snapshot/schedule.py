@@ -55,6 +55,8 @@ class _Window:
     """The steps that one snapshot slows down: from its start until it is protected on all ranks."""
 
     first: int
+    every: int
+    """The interval at its start, or 0. Another rank may measure the same snapshot first, and double that."""
     steps: int = 0
     seconds: float = 0.0
     search_s: float = 0.0
@@ -231,7 +233,7 @@ class Schedule:
                 self._parity.snapshot(reached, now_s)
             self._window = None
         if snapshot:
-            self._window = _Window(step)
+            self._window = _Window(step, max(self.every, self._proposal))
             self._charged_s = 0.0
         self.passed(step, now_s)
         trials = (step - self._resumed) // TRIAL_STEPS
@@ -250,7 +252,8 @@ class Schedule:
         step_s = median(self._quiet) if self._quiet else window.seconds / window.steps
         self._costs.append(max(self._charged_s, window.seconds - window.search_s - window.steps * step_s))
         self.typical_step_s = step_s
-        self._proposal = min(self._choose(exposure), 2 * max(1, self.every))
+        every = min(self.every, window.every or self.every)
+        self._proposal = min(self._choose(exposure), 2 * max(1, every))
 
     def _choose(self, exposure: Exposure) -> int:
         """Decide whether deferring gains time, and return the best interval."""

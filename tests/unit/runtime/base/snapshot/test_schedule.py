@@ -98,3 +98,14 @@ def test_nothing_is_said_about_parity_that_keeps_up_or_takes_little_time(every, 
 
 def test_one_pause_of_parity_is_not_a_lag():
     assert advice_with_parity(1, 3.0, lambda step: 48 if 50 <= step < 150 else step - 2) == ""
+
+
+def test_one_snapshot_doubles_the_interval_once_although_another_rank_has_measured_it_first():
+    schedule = Schedule("auto")
+    exposure = Exposure(mtbf_s=1e9, failures=0, age_s=0, replicated=False, several_hosts=False)
+    schedule.agree(128)
+    schedule.committed(128, 12.8, 64, lambda: exposure, snapshot=True)
+    schedule.charge(1.0)
+    schedule.agree(256)
+    schedule.committed(129, 12.9, 128, lambda: exposure, snapshot=False)
+    assert schedule.proposal == 256
