@@ -42,7 +42,7 @@ class TrainerSession(Session):
         self._communicators: Communicators | None = None
         self._group: Group | None = None
         self._links: tuple[int, ...] = ()  # of the last group
-        imported = list(sys.modules.copy())[identity.preloaded :]
+        imported = list(sys.modules)[identity.preloaded :]
         if own := [name for name in imported if name.startswith(f"{__package__}.")]:
             self.notify_agent(imports=own)  # Standbys then have them in advance.
 

@@ -89,6 +89,9 @@ def _found(device: Devices) -> tuple[Any, Any, dict[str, torch.Tensor]]:
 def _put(found: tuple[Any, Any, Mapping[str, Any]], device: Devices) -> None:
     python, numpy_state, torchs = found
     random.setstate(python)
+    if isinstance(numpy_state, tuple):  # numpy reads the 624 words one by one, which is much faster from a list.
+        name, keys, *rest = numpy_state
+        numpy_state = (name, keys.tolist(), *rest)
     np.random.set_state(numpy_state)
     set_states(torchs, device)
 

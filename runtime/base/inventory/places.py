@@ -339,7 +339,9 @@ def _scopes(*, libraries: bool, all_modules: bool) -> tuple[Scopes, Scopes]:
         if flags & inspect.CO_OPTIMIZED and not wraps_loop:
             near.append((f"{frame.f_code.co_name}()", locals_of(frame)))
     spaces = {str(frame.f_globals.get("__name__")): frame.f_globals for frame in frames}
-    for name, module in sys.modules.copy().items() if all_modules else ():
+    # Only the program's modules are read, because a fork copies the page of every object that it touches.
+    for name in filter(is_own, list(sys.modules)) if all_modules else ():
+        module = sys.modules.get(name)
         if type(module) is types.ModuleType:
             spaces[name] = vars(module)
     names = sorted(filter(is_own, spaces.keys() - {"__main__", "__mp_main__"}))

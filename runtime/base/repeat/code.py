@@ -149,9 +149,10 @@ def is_outdated(loaded: Mapping[str, str]) -> bool:
 def libraries() -> dict[str, str]:
     """The version of Python and of each imported library that has one."""
     found = {"Python": sys.version.split()[0]}
-    for name, module in sys.modules.copy().items():
+    for name in list(sys.modules):
         if "." in name or name in sys.stdlib_module_names or is_own(name):
             continue
+        module = sys.modules.get(name)
         is_module = issubclass(type(module), ModuleType)
         version = (
             object.__getattribute__(module, "__dict__").get("__version__") if is_module else None
