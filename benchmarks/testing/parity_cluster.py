@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import random
 import secrets
 import subprocess
 import sys
@@ -19,6 +18,8 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar
+
+import numpy as np
 
 from holdfast.ckpt.ipc.sockets import readable
 from holdfast.ckpt.memory.arena import ArenaEntry, arena_bytes
@@ -62,8 +63,8 @@ def image_bytes(slot: int, nbytes: int) -> int:
 
 def content(seed: int, slot: int, step: int, nbytes: int) -> list[bytes]:
     """Return the bytes of each entry of a slot after a step."""
-    rng = random.Random(f"{seed} {slot} {step}")
-    return [rng.randbytes(entry.nbytes) for entry in entries_of(slot, nbytes)]
+    generator = np.random.default_rng([seed, slot, step])
+    return [generator.bytes(entry.nbytes) for entry in entries_of(slot, nbytes)]
 
 
 def metadata(slot: int, step: int, *, replicated: bool = False) -> dict[str, Any]:
@@ -77,7 +78,7 @@ class ParityHost:
     """The two service processes of one host, and their addresses."""
 
     popen: ClassVar[Callable[..., subprocess.Popen[bytes]]] = subprocess.Popen
-    """Starts the parity service."""
+    """Starts the services."""
 
     number: int
     manager_socket: str = ""
@@ -94,7 +95,7 @@ class ParityHost:
         self.manager_socket, self.control = f"{name}-smp", f"{name}-protect"
         command = [sys.executable, "-m", "holdfast.ckpt.memory.manager", "--socket", self.manager_socket, "--job", JOB]
         command += ["--ttl", "60", "--token-env", "TEST_TOKEN"]
-        self.manager = subprocess.Popen(
+        self.manager = type(self).popen(
             command, env={**os.environ, **ENVIRONMENT}, stdin=subprocess.DEVNULL, stderr=subprocess.DEVNULL
         )
         clients: list[ManagerClient] = []

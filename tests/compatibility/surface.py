@@ -35,6 +35,8 @@ PIN = HERE / "surface.json"
 STORED = HERE / "stored" / "39506fa"
 SCRIPT = tomllib.loads((HERE.parents[1] / "pyproject.toml").read_text())["project"]["scripts"]["holdfast"]
 COMMAND = [sys.executable, "-c", "import sys, {0}; sys.exit({0}.{1}())".format(*SCRIPT.split(":"))]
+popen = subprocess.Popen
+"""Starts the jobs. The test forks them instead."""
 REQUIRES = " requires"
 """Suffix of the facts that list required arguments. Such a list may shrink, and must not grow."""
 
@@ -48,6 +50,8 @@ DOCUMENTED = {
 }
 """Public names that the manual introduces and no `__all__` lists."""
 ERROR_MODULES = ("holdfast.proto.errors", "holdfast.ckpt.universal.errors")
+FROZEN = ("holdfast.ckpt.memory.", "holdfast.ckpt.parity.")
+"""Internal packages. What earlier releases have pinned of them stays, and nothing is added."""
 
 
 def violations(pinned, current):
@@ -322,9 +326,10 @@ def run_job(folder, ending, *options):
     """The exit code of a job that ends in this way, and what its script printed after "seen"."""
     (folder / "job.py").write_text(JOB)
     names = ["--job-id", f"surface-{uuid.uuid4().hex}", "--log-dir", ending, "--checkpoint-dir", f"{ending}-saved"]
-    argv = [*COMMAND, "run", "--standbys", "0", *names, *options, "job.py", ending, json.dumps(COMMAND)]
+    launcher = [sys.executable, "-m", SCRIPT.partition(":")[0], "run"]
+    argv = [*launcher, "--standbys", "1", *names, *options, "job.py", ending, json.dumps(COMMAND)]
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.DEVNULL, "text": True}
-    with subprocess.Popen(argv, cwd=folder, env=clean_environment(), **pipes) as job:
+    with popen(argv, cwd=folder, env=clean_environment(), **pipes) as job:
         seen = next((json.loads(line[5:]) for line in job.stdout if line.startswith("seen ")), {})
         if ending == "stopped":
             job.send_signal(signal.SIGTERM)
@@ -350,9 +355,13 @@ def jobs():
 SECTIONS = {f.__name__: f for f in (python_names, flags, json_fields, exit_codes, environment_variables, jobs)}
 
 
+def facts_to_pin(pinned, current):
+    return {key: value for key, value in current.items() if key in pinned or not key.startswith(FROZEN)}
+
+
 def record():
     pinned = json.loads(PIN.read_text())
-    current = {name: collect() for name, collect in SECTIONS.items()}
+    current = {name: facts_to_pin(pinned.get(name, {}), collect()) for name, collect in SECTIONS.items()}
     broken = [line for name in SECTIONS for line in violations(pinned.get(name, {}), current[name])]
     if broken:
         sys.exit("\n".join([*broken, "nothing was recorded: restore these first (docs/reference/compatibility.md)"]))

@@ -106,8 +106,7 @@ def test_a_protected_loop_resumes_from_a_stored_checkpoint_at_the_same_sample(ra
 def test_a_framework_resumes_with_the_attributes_and_flags_that_the_old_release_stored(
     release, framework, tmp_path, monkeypatch
 ):
-    if framework == "transformers":
-        monkeypatch.setenv(warm.MODULES, warm.TRANSFORMERS)
+    monkeypatch.setenv(warm.MODULES, warm.TRANSFORMERS if framework == "transformers" else warm.LIGHTNING)
     job = STORED / f"{release}-protect" / framework
     assert_continues(job, tmp_path, "--protect", STORED / "frameworks.py", framework)
 

@@ -6,15 +6,24 @@ import json
 import pytest
 
 from compatibility import surface
+from support import warm
 
 
 @pytest.mark.slow("imports transformers and Lightning, and runs three jobs")
 @pytest.mark.parametrize("section", surface.SECTIONS)
-def test_everything_that_was_released_is_still_there(section):
+def test_everything_that_was_released_is_still_there(section, monkeypatch):
+    monkeypatch.setattr(surface, "popen", warm.Popen)
     pinned = json.loads(surface.PIN.read_text())[section]
     assert pinned
     if found := surface.violations(pinned, surface.SECTIONS[section]()):
         pytest.fail("\n".join(found), pytrace=False)
+
+
+def test_no_further_internals_of_snapshots_and_parity_are_pinned():
+    pinned = {"holdfast.ckpt.memory.arena.old": True}
+    public = {"holdfast.ckpt.tensors.new": True}
+    internal = {"holdfast.ckpt.memory.arena.new": True, "holdfast.ckpt.parity.client.new": True}
+    assert surface.facts_to_pin(pinned, pinned | public | internal) == pinned | public
 
 
 def released(a, b=1, *, c=2): ...

@@ -60,7 +60,7 @@ class Lab:
         command = [sys.executable, "-m", "deepspeed.checkpoint.ds_to_universal", "--input_folder", str(folder / tag)]
         command += ["--output_folder", str(to / tag), "--num_extract_workers", "1", "--num_merge_workers", "1"]
         command += ["--no_strict"]
-        subprocess.run(command, env=stacks.environment(()), check=True, stdin=subprocess.DEVNULL, timeout=RUN_S)
+        warm.run(command, env=stacks.environment(stacks.DEEPSPEED), stdin=subprocess.DEVNULL, deadline_s=RUN_S)
         (to / "latest_universal").write_text(tag)
 
     def fsdp(self, world: int, **options: Any) -> dict[str, Any]:

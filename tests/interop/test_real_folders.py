@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shutil
-import subprocess
 import sys
 from pathlib import Path
 
@@ -16,13 +15,16 @@ from safetensors.torch import load_file, save_file
 
 from holdfast.ckpt.cli import main
 
+from support import stacks, warm
+
 pytestmark = pytest.mark.slow("imports the frameworks")
 
 
 @pytest.fixture(scope="module")
 def real(tmp_path_factory):
     root = tmp_path_factory.mktemp("real")
-    subprocess.run([sys.executable, Path(__file__).parent / "fixtures/real_folders.py", root], check=True, cwd=root)
+    script = Path(__file__).parent / "fixtures/real_folders.py"
+    warm.run([sys.executable, script, root], cwd=root, env=stacks.environment(stacks.DEEPSPEED))
     return root
 
 

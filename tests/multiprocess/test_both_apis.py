@@ -19,7 +19,7 @@ from support.hosts import Hosts, start_job
 from support.jobs import DEADLINE_S
 from support.loopback import LoopbackJob
 from support.scenarios import Record, Scenarios, inject_in_turn
-from support.steered import SCRIPT, digests, unbroken
+from support.steered import SCRIPT, digests, end_soon, reached, unbroken
 from support.variants import LONG, long_except
 from support.waiting import wait_for
 
@@ -47,7 +47,7 @@ class Steered(LoopbackJob):
         wait_for(ready, DEADLINE_S, self.output, process=self.agents[0])
 
     def step(self) -> int:
-        return max((int(path.name.rpartition("-")[2]) for path in self.folder.glob("reached-0-*")), default=0)
+        return reached(self.folder)
 
     def train(self) -> None:
         goal = self.step() + 5
@@ -81,9 +81,9 @@ class Steered(LoopbackJob):
         self.until(lambda: any(one["step"] > step for one in self.events("checkpoint_written")))
 
     def finish(self, tracebacks: int = 0) -> None:
-        (self.folder / "hurry").touch()
+        end_soon(self.folder)
         assert self.wait([0], DEADLINE_S) == [0], self.output()
-        assert digests(self.folder, 2) == self.expected(), self.output()
+        assert digests(self.folder, 2) == self.expected(last=self.step()), self.output()
         assert len(TRACEBACK.findall(self.output())) == tracebacks, self.output()
 
 

@@ -14,7 +14,7 @@ from long.host_losses import count, is_protected, options_of
 from support.hosts import HostJob, Hosts, start_job
 from support.jobs import DEADLINE_S
 from support.site_certificates import Authority
-from support.steered import SCRIPT, digests, unbroken
+from support.steered import SCRIPT, digests, end_soon, reached, unbroken
 from support.variants import long_except
 from support.waiting import wait_for
 
@@ -115,7 +115,7 @@ def test_a_host_may_die_after_a_handover_and_before_the_new_parity(tmp_path: Pat
         hosts[1].kill()
         resumed = wait_for(lambda: formed(1), DEADLINE_S, job.tails, process=job.processes[0])[0]
         assert job.wait(DEADLINE_S, only={2}).code == 75, job.tails()
-        (tmp_path / "hurry").touch()
+        end_soon(tmp_path)
         ended = job.wait(DEADLINE_S, only={0})
     assert (ended.code, resumed > 0) == (0, True), ended.err
-    assert api == "fsdp" or digests(tmp_path, 1) == unbroken(api, 1)
+    assert api == "fsdp" or digests(tmp_path, 1) == unbroken(api, 1, last=reached(tmp_path))

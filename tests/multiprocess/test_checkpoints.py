@@ -18,6 +18,8 @@ import psutil
 import pytest
 import torch
 
+from holdfast.ckpt.cli import main as ckpt
+
 from support import warm
 from support.jobs import DEADLINE_S, Ended, job, reference
 from support.waiting import wait_for
@@ -75,10 +77,8 @@ def assert_same(run: Ended, unbroken: Ended, *, since: int) -> None:
 
 
 def verified(path: Path) -> bool:
-    """Whether the standalone verifier accepts every byte."""
-    command = [sys.executable, "-m", "holdfast.launcher.cli", "ckpt", "verify", "--full", str(path)]
-    environment = {**os.environ, "PYTHONSAFEPATH": "1"}
-    return subprocess.run(command, capture_output=True, env=environment, cwd=path.parent, check=False).returncode == 0
+    """Whether the verifier accepts every byte."""
+    return ckpt(["verify", "--full", str(path)]) == 0
 
 
 def committed(folder: Path) -> list[str]:
@@ -370,9 +370,9 @@ def test_sigterm_writes_a_final_checkpoint_from_which_the_run_resumes(
     assert committed(run.folder)[-1] == "step-00000030"
 
 
-def test_state_that_is_lost_from_memory_is_restored_from_disk(live: Callable[..., Live], wide: Ended) -> None:
+def test_state_that_is_lost_from_memory_is_restored_from_disk(live: Callable[..., Live], saved: Saved) -> None:
     """A rank and the snapshot manager die together, so only the checkpoint holds the rank's state."""
-    run = live(*WIDE, "--step-seconds", "0.05", "--gates", "10", "19")
+    run = live("--step-seconds", "0.05", "--gates", "10", "19")
     run.await_(lambda: run.events("checkpoint_written"), "checkpoint")
     manager = manager_of(run.process.pid)
     run.release(10)
@@ -382,7 +382,7 @@ def test_state_that_is_lost_from_memory_is_restored_from_disk(live: Callable[...
     os.kill(manager, signal.SIGKILL)
     run.release(19)
     ended = run.end()
-    assert_same(ended, wide, since=0)
+    assert_same(ended, saved.unbroken, since=0)
     (recovery,) = run.events("recovery")
     assert recovery["sources"]["disk"]["ranks"] == 2
     assert recovery["resume_step"] == 10

@@ -237,12 +237,11 @@ def restart_coordinator(job: HostJob) -> None:
     "by_file", [pytest.param(False, marks=pytest.mark.long), True], ids=["c10d", "file, coordinators killed"]
 )
 def test_a_trainer_grows_from_one_host_to_three_loses_the_first_and_matches_one_rank(
-    hosts: Hosts, tmp_path: Path, by_file: bool
+    hosts: Hosts, alone: jobs.Ended, by_file: bool
 ) -> None:
-    steps = ("--steps", "300")
-    slow = [*steps, "--step-seconds", "0.4", "--hurry", str(hosts.folder / "hurry")]
+    slow = ["--steps", str(STEPS), "--step-seconds", "1", "--hurry", str(hosts.folder / "hurry")]
     options = ["--rdzv-file", str(hosts.folder / "rendezvous")] if by_file else []
-    job = on_one(hosts, SCRIPT, slow, *saving(hosts), "--checkpoint-every", "10", *options)
+    job = on_one(hosts, SCRIPTS / "heldjob.py", slow, *saving(hosts), "--checkpoint-every", "5", *options)
     saved_after(job, 0)
     for index in (1, 2):
         if by_file:
@@ -256,7 +255,7 @@ def test_a_trainer_grows_from_one_host_to_three_loses_the_first_and_matches_one_
     ended = job.wait(DEADLINE_S, only={1, 2})
     assert ended.code == 0, ended.err
     assert [(one["exact"], "disk" in one["sources"]) for one in events(job, "recovery")] == [(True, False)]
-    assert compare(ended, jobs.reference(tmp_path, SCRIPT, *steps)) == []
+    assert compare(ended, alone) == []
 
 
 @pytest.mark.long

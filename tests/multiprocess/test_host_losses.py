@@ -5,15 +5,18 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
 import signal
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from long.host_losses import SCRIPT, compare, count, is_protected, options_of, steps_of
 from support.hosts import HostJob, Hosts, HostsEnded, start_job, wait_for
-from support.jobs import reference
+from support.jobs import Ended, reference
+from support.loopback import LoopbackJob
 
 START_S, END_S = 240.0, 240.0
 STEPS = 40
@@ -28,8 +31,6 @@ name, job = re.search(r"@((\S+)-smp-\S+)", open("/proc/net/unix").read()).groups
 print(json.dumps(ManagerClient(name, job=job, token=sys.argv[1], role="admin").stats()))
 """
 
-pytestmark = pytest.mark.skipif(Hosts.available() is not None, reason=f"no namespaces: {Hosts.available()}")
-
 
 @pytest.fixture(scope="module")
 def unbroken(tmp_path_factory: pytest.TempPathFactory) -> Any:
@@ -40,6 +41,8 @@ def unbroken(tmp_path_factory: pytest.TempPathFactory) -> Any:
 @pytest.fixture
 def run() -> Iterator[Any]:
     """Start a job with one rank per host and wait for complete parity. Kill its remaining processes afterwards."""
+    if reason := Hosts.available():
+        pytest.skip(f"no namespaces: {reason}")
     opened: list[tuple[Hosts, HostJob]] = []
 
     def begin(
@@ -88,17 +91,29 @@ def finish(job: HostJob, only: set[int] | None = None) -> HostsEnded:
 
 
 @pytest.mark.smoke
-def test_a_lost_host_is_rebuilt_from_parity_and_its_rank_resumes_elsewhere(run: Any, unbroken: Any) -> None:
-    job = run("2+1", 3)
-    lose(job, 1)
-    wait_for(lambda: count(job, "recovery") and is_protected(job), END_S, "parity on the hosts that are left")
-    ended = finish(job, only={0, 2})
-    assert ended.code == 0, ended.err
-    assert compare(ended, unbroken) == []
-    recovery = next(event for event in ended.events if event["event"] == "recovery")
+def test_a_lost_host_is_rebuilt_from_parity_and_its_rank_resumes_elsewhere(unbroken: Any, tmp_path: Path) -> None:
+    """Its hosts are on the loopback interface, so that it needs no root."""
+    hurry = tmp_path / "hurry"
+    arguments = ["--steps", str(STEPS), "--step-seconds", "0.2", "--hurry", str(hurry), "--out", str(tmp_path / "out")]
+
+    def has_parity() -> bool:
+        planned = [event["placement"] for event in job.events("placement")]
+        return max(planned, default=None) in [event["placement"] for event in job.events("protected")]
+
+    with LoopbackJob(tmp_path, 3) as job:
+        for host in range(3):
+            options = options_of("2+1", "spread", lease_s=30.0)
+            job.start(host, *options, str(HELD), *arguments, variables={"HOLDFAST_TOKEN": TOKEN})
+        wait_for(lambda: has_parity() and re.search(r"hostjob: rank.* 5\b", job.output()), START_S, job.output)
+        job.send(job.processes(1, "host"), signal.SIGKILL)
+        wait_for(lambda: job.events("recovery") and has_parity(), END_S, job.output)
+        hurry.touch()
+        assert job.wait([0, 2], END_S) == [0, 0], job.output()
+    assert compare(Ended(0, "", job.output(), job.log(), tmp_path), unbroken) == []
+    recovery = job.events("recovery")[0]
     assert recovery["exact"]
     assert "parity" in recovery["sources"]
-    assert is_protected(job), "redundancy must be complete again on the hosts that are left"
+    assert has_parity(), "redundancy must be complete again on the hosts that are left"
 
 
 def test_the_host_of_the_coordinator_may_be_lost_too(run: Any, unbroken: Any) -> None:

@@ -83,7 +83,7 @@ def test_a_page_prints_what_it_shows(page: str, folder: Path) -> None:
     for (command, shown), (following, answer) in pairwise([*manual.session(page), ("", "")]):
         if command == SHOW_EXIT_CODE:
             continue
-        if command.endswith(" sft.py") and not importlib.util.find_spec("trl"):
+        if command.endswith(" sft.py") and not ("HOLDFAST_LONG" in os.environ and importlib.util.find_spec("trl")):
             continue  # TRL is not among the development dependencies
         if command == "holdfast demo" and "HOLDFAST_LONG" not in os.environ:
             continue  # it takes longer than all other commands together

@@ -28,8 +28,9 @@ IN_CI = (*zoo.NAMES[:3], "qwen3_vl")
 @pytest.fixture(scope="module", autouse=True)
 def shared_imports():
     """Importing transformers would take longer than most of these jobs."""
+    models = [f"transformers.models.{name}.modeling_{name}" for name in IN_CI]
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv(warm.MODULES, warm.TRANSFORMERS)
+        patch.setenv(warm.MODULES, ",".join([warm.TRANSFORMERS, *models]))
         yield
 
 

@@ -16,12 +16,13 @@ from support.protect_jobs import (
     different,
     run,
     seeded,
+    unbroken_run,
 )
 
 
 @pytest.fixture(scope="module")
 def unbroken(tmp_path_factory: pytest.TempPathFactory) -> Ended:
-    return run(tmp_path_factory.mktemp("unbroken"))
+    return unbroken_run(tmp_path_factory)
 
 
 def leaves_no_trace(unbroken: Ended, broken: Ended, faults: list[str]) -> None:

@@ -15,7 +15,16 @@ from holdfast.launcher.records.files import open_run
 from long.host_losses import count, is_protected, options_of
 from support.hosts import HostJob, Hosts, start_job, wait_for
 from support.jobs import DEADLINE_S
-from support.protect_jobs import SCRIPTS, STEPS, Ended, assert_only_lost_ranks_were_replaced, different, left_in, run
+from support.protect_jobs import (
+    SCRIPTS,
+    STEPS,
+    Ended,
+    assert_only_lost_ranks_were_replaced,
+    different,
+    left_in,
+    run,
+    unbroken_run,
+)
 
 RANKS = 3
 
@@ -53,7 +62,9 @@ def same(one: Ended, other: Ended) -> bool:
 
 @pytest.mark.slow("three hosts start, then all ranks do three times, and an unbroken run")
 @pytest.mark.parametrize("moment", ["repeating", pytest.param("started over", marks=pytest.mark.long)])
-def test_a_drill_leaves_no_trace_although_the_leaders_host_is_lost(hosts: Hosts, tmp_path: Path, moment: str) -> None:
+def test_a_drill_leaves_no_trace_although_the_leaders_host_is_lost(
+    hosts: Hosts, tmp_path_factory: pytest.TempPathFactory, moment: str
+) -> None:
     job = begin(hosts, options=("--drill", "--snapshot-every", "auto"))
     kind, number = ("formed", 2) if moment == "repeating" else ("protected", 2)
     wait_for(lambda: count(job, kind) >= number, DEADLINE_S, moment)
@@ -61,18 +72,20 @@ def test_a_drill_leaves_no_trace_although_the_leaders_host_is_lost(hosts: Hosts,
     ended = end(job, lost=0)
     assert [(drill["outcome"], drill["unrepeatable"]) for drill in ended.of("drill")] == [("passed", [])], ended.output
     assert len(ended.of("coordinator_took_over")) == 1, ended.output
-    assert same(ended, run(tmp_path)), ended.output
+    assert same(ended, unbroken_run(tmp_path_factory)), ended.output
 
 
 @pytest.mark.long
 @pytest.mark.slow("three hosts start, then all ranks do twice, and an unbroken run")
-def test_a_rank_and_then_a_host_lost_leave_no_trace_in_replicated_state(hosts: Hosts, tmp_path: Path) -> None:
+def test_a_rank_and_then_a_host_lost_leave_no_trace_in_replicated_state(
+    hosts: Hosts, tmp_path_factory: pytest.TempPathFactory
+) -> None:
     job = begin(hosts, options=("--faults", "rank=0,step=4,at=backward,kind=kill"))
     wait_for(lambda: count(job, "recovery") == 1, DEADLINE_S, "the recovery of rank 0")
     hosts[1].kill()
     wait_for(lambda: count(job, "recovery") == 2, DEADLINE_S, "the recovery of rank 1")
     ended = end(job, 1)
-    assert same(ended, run(tmp_path)), ended.output
+    assert same(ended, unbroken_run(tmp_path_factory)), ended.output
     assert all(event["exact"] for event in ended.of("recovery"))
     assert ended.places == [[0, 2, 0, 2], [1, 2, 0, 2], [0, 1, 1, 2]]
 

@@ -98,6 +98,7 @@ def test_a_host_may_be_lost_after_managers_and_parity_services_were(kind: str, t
     unbroken.mkdir()
     (unbroken / "hurry").touch()
     run = [sys.executable, "-m", "holdfast.launcher.cli", "run", "--standalone", "--nproc-per-node", "2"]
+    run += ["--snapshot-every", "1000"]
     assert jobs.execute(unbroken, [*run, str(tmp_path / "train.py"), kind, str(unbroken)]).code == 0
     for name in ("digest0", "digest1"):
         assert (tmp_path / name).read_text() == (unbroken / name).read_text()

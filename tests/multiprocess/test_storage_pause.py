@@ -19,11 +19,11 @@ from holdfast.launcher.records.files import RunRecords
 
 from support import jobs, warm
 from support.loopback import LoopbackJob
-from support.protect_jobs import SCRIPTS
+from support.steered import SCRIPT, digests, reached, unbroken
+from support.variants import LONG
 from support.waiting import wait_for
 
-SCRIPT = SCRIPTS / "steered.py"
-STEPS = 200
+STEPS = 200 if LONG else 110
 RECIPE = "--lost-host wait --require-auth --snapshot-every auto --checkpoint-every 30m --resume latest"
 SAVING = "--checkpoint-every 100"
 
@@ -41,6 +41,7 @@ def storage(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, Fa
     with pytest.MonkeyPatch.context() as patch:
         for name, value in {**page.environment(), f"{warm.MODULES}_STORAGE": str(root)}.items():
             patch.setenv(name, value)
+        patch.setenv("STEERED_STEPS", str(STEPS))
         yield root, page
 
 
@@ -54,7 +55,7 @@ class SharedJob(LoopbackJob):
         command += ["--checkpoint-dir", f"{shared}/checkpoints", "--preemption-file", f"{shared}/stop"]
         if self.hosts > 1:
             command += ["--nnodes", str(self.hosts), "--rdzv-file", f"{shared}/rendezvous", "--local-addr", "127.0.0.1"]
-        command += [str(SCRIPT), api, str(self.folder), "short", "slow"]
+        command += [str(SCRIPT), api, str(self.folder), "slow"]
         for host in range(self.hosts):
             own = self.folder / f"host{host}"
             own.mkdir(exist_ok=True)
@@ -77,15 +78,11 @@ class SharedJob(LoopbackJob):
         wait_for(ready, jobs.DEADLINE_S, self.output, process=self.agents[0])
 
     def step(self) -> int:
-        return max((int(path.name.rpartition("-")[2]) for path in self.folder.glob("reached-0-*")), default=0)
+        return reached(self.folder)
 
     def train(self, steps: int) -> None:
         goal = self.step() + steps
         self.until(lambda: self.step() >= goal)
-
-
-def digests(folder: Path, ranks: int) -> list[str]:
-    return [(folder / f"digest-{rank}").read_text() for rank in range(ranks)]
 
 
 @pytest.mark.parametrize(
@@ -136,9 +133,4 @@ def test_a_job_trains_and_recovers_while_its_storage_pauses(
     assert (job.shared / "checkpoints" / f"step-{STEPS:08}" / "COMMIT").exists()
     assert RunRecords([job.shared / "events.jsonl"]).refresh().steps.count >= STEPS
 
-    unbroken = tmp_path / "unbroken"
-    unbroken.mkdir()
-    (unbroken / "hurry").touch()
-    ended = jobs.job(unbroken, hosts, SCRIPT, api, str(unbroken), "short")
-    assert ended.code == 0, ended.err
-    assert digests(tmp_path, hosts) == digests(unbroken, hosts)
+    assert digests(tmp_path, hosts) == unbroken(api, hosts)

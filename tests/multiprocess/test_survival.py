@@ -99,7 +99,7 @@ class Live:
             sys.executable, "-m", "holdfast.launcher.cli", "run", "--nproc-per-node", "4", "--standbys", "1",
             "--job-id", self.name, "--events", str(self.events_path), *options,
             str(SCRIPT), "--preset", "nano", "--steps", "1000000",
-            "--microbatches", "8", "--microbatch-size", "2", "--context", "32", "--stages", "4",
+            "--microbatches", "4", "--microbatch-size", "2", "--context", "32", "--stages", "4",
             "--step-log", str(folder / "steps.jsonl"), "--out", str(folder / "state"),
         ]  # fmt: skip
         self.output = (folder / "output.txt").open("wb")
@@ -254,18 +254,18 @@ def test_a_lost_snapshot_manager_is_replaced_and_protects_again(scenario: Scenar
 
 
 def test_a_bit_that_flipped_in_the_newest_snapshot_of_a_lost_rank_costs_one_step_more(tmp_path: Path) -> None:
-    live = Live(tmp_path, "--stop-grace", "600", "--faults", "rank=1,step=30,at=commit,kind=stop")
+    live = Live(tmp_path, "--stop-grace", "600", "--faults", "rank=1,step=12,at=commit,kind=stop")
     try:
-        live.await_step(29)
+        live.await_step(11)
         live.await_(lambda: psutil.Process(live.pid_of(1)).status() == psutil.STATUS_STOPPED, "fault")
         with live.connect(live.manager()[1]) as client:
-            half = next(half.half for half in client.list() if (half.slot, half.step) == (1, 29))
+            half = next(half.half for half in client.list() if (half.slot, half.step) == (1, 11))
             client.open(1, half).close()  # the snapshot is sealed after this, whichever process was late
             with client.arena(1, half, 1) as mapped:
-                mapped.half.view(mapped.half.read(29).entries[0])[0] ^= 1
+                mapped.half.view(mapped.half.read(11).entries[0])[0] ^= 1
         os.kill(live.pid_of(1), signal.SIGKILL)
         live.await_(lambda: live.events("recovery"), "recovery")
-        assert live.events("recovery")[-1]["resume_step"] == 28
+        assert live.events("recovery")[-1]["resume_step"] == 10
     finally:
         live.end()
 

@@ -12,7 +12,7 @@ import pytest
 
 from holdfast.launcher.cli import main
 
-from support import warm
+from support import tested_versions, warm
 
 COMMAND = ("doctor", "--json", "--min-copy-rate=1e-9", "--min-network-rate=1e-9")
 TOKEN = "5ec2e7" * 8
@@ -56,7 +56,11 @@ def on_hosts(folder, *options_by_host):
         for home, options in zip(homes, options_by_host, strict=True):
             home.mkdir()
             command = [sys.executable, "-m", "holdfast.launcher.cli", *COMMAND, "--local-addr=127.0.0.1", *options]
-            variables = os.environ | {"HOLDFAST_TOKEN": TOKEN, "TMPDIR": str(home)}
+            variables = os.environ | {
+                "HOLDFAST_TOKEN": TOKEN,
+                "TMPDIR": str(home),
+                warm.MODULES: tested_versions.__name__,
+            }
             processes.append(stack.enter_context(warm.Popen(command, cwd=home, env=variables, stdout=subprocess.PIPE)))
             stack.callback(processes[-1].terminate)
         first, *others = [checks_in(one.communicate(timeout=900)[0].decode(), one.returncode) for one in processes]

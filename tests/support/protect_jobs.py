@@ -11,10 +11,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import pytest
 import torch
 
 from support import warm
 from support.jobs import DEADLINE_S
+from support.scenarios import once_in_a_run
 
 SCRIPTS = Path(__file__).resolve().parent / "scripts"
 STEPS, RANKS = 60, 3
@@ -56,6 +58,11 @@ def run(
         process.terminate()
     assert process.returncode == 0, output
     return left_in(folder / "out", ranks, output, [json.loads(line) for line in events.read_text().splitlines()])
+
+
+def unbroken_run(folders: pytest.TempPathFactory) -> Ended:
+    """The default job without faults, which all files share."""
+    return once_in_a_run(folders, "ddpjob.py", run)
 
 
 def left_in(out: Path, ranks: int, output: str, events: list[dict[str, Any]]) -> Ended:

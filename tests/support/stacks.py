@@ -26,7 +26,8 @@ TABLE = re.compile(r"(?<=<!-- stacks -->\n).*?(?=<!-- /stacks -->)", re.S)
 CHANGED = "# changed"
 """Ends each line of a script that a user would add or change for Holdfast."""
 
-TRANSFORMERS = ("transformers.trainer", "transformers.models.gpt2.modeling_gpt2", "peft")
+MODELS = ("gpt2", "llama", "opt")
+TRANSFORMERS = ("transformers.trainer", *(f"transformers.models.{name}.modeling_{name}" for name in MODELS), "peft")
 LIGHTNING = ("lightning",)
 DEEPSPEED = (*TRANSFORMERS, "deepspeed")
 SHARDED = ("torch.distributed.fsdp", "torch.distributed.tensor.parallel", "torch.distributed.optim")

@@ -10,15 +10,19 @@ often, unless there is a manager).
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import functools
 import mmap
+import os
 import threading
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
+from unittest import mock
 
+import psutil
 import torch
 
 from holdfast.launcher.coordinator.state.exactness import Exactness
@@ -38,6 +42,8 @@ from holdfast.runtime.trainer.comm.data_plane import SocketPlane
 from holdfast.runtime.trainer.comm.mailbox import complete
 from holdfast.runtime.trainer.config import TrainerConfig
 from holdfast.runtime.trainer.engine import Engine
+from holdfast.runtime.trainer.parallel import coupling, zero1_check
+from holdfast.runtime.trainer.parallel.optimizer_trial import Sample
 from holdfast.runtime.trainer.worker import Worker
 
 from support.protected import JOB, TOKEN
@@ -55,21 +61,25 @@ class FakeNetwork:
     def __init__(self, ranks: int | Sequence[int]) -> None:
         """`ranks`: which, or how many."""
         self.ranks = tuple(range(ranks)) if isinstance(ranks, int) else tuple(ranks)
-        self.changed = threading.Condition()
+        lock = threading.RLock()
+        self.changed = threading.Condition(lock)
+        self.arrived: dict[tuple[int, int, int], threading.Condition] = defaultdict(lambda: threading.Condition(lock))
+        """By box, so that a message wakes only its receiver."""
         self.boxes: dict[tuple[int, int, int], deque[torch.Tensor]] = defaultdict(deque)
         self.gathers: dict[int, dict[int, torch.Tensor]] = defaultdict(dict)
         self.broken = False
 
-    def wait_for(self, ready: Callable[[], bool]) -> None:
+    def wait_for(self, condition: threading.Condition, ready: Callable[[], bool]) -> None:
         """With the lock held."""
-        if not self.changed.wait_for(lambda: self.broken or ready(), WAIT_S) or not ready():
+        if not condition.wait_for(lambda: self.broken or ready(), WAIT_S) or not ready():
             raise PeerLost("the post broke")
 
     def shut(self) -> None:
         """Wake every waiting rank, because one has died."""
         with self.changed:
             self.broken = True
-            self.changed.notify_all()
+            for condition in (self.changed, *self.arrived.values()):
+                condition.notify_all()
 
 
 class FakeGroup:
@@ -89,7 +99,7 @@ class FakeGroup:
         self.sent_to[dst, tag] += tensor.nbytes
         with self._post.changed:
             self._post.boxes[self.rank, dst, tag].append(tensor.detach().clone())
-            self._post.changed.notify_all()
+            self._post.arrived[self.rank, dst, tag].notify_all()
         return lambda: None
 
     def irecv(self, tensor: torch.Tensor, src: int, tag: int) -> Callable[[], None]:
@@ -102,7 +112,7 @@ class FakeGroup:
             with self._post.changed:  # a box that is made by two at once would lose what is in the first
                 box = self._post.boxes[src, self.rank, tag]
                 while not slot:
-                    self._post.wait_for(lambda: bool(box))
+                    self._post.wait_for(self._post.arrived[src, self.rank, tag], lambda: bool(box))
                     posted.popleft().append(box.popleft())
             sent = slot.pop()
             assert (sent.shape, sent.dtype) == (tensor.shape, tensor.dtype)
@@ -120,8 +130,9 @@ class FakeGroup:
         with self._post.changed:
             rows = self._post.gathers[self._gathered]
             rows[self.rank] = vector.detach().clone()
-            self._post.changed.notify_all()
-            self._post.wait_for(lambda: len(rows) == len(self.ranks))
+            if len(rows) == len(self.ranks):
+                self._post.changed.notify_all()
+            self._post.wait_for(self._post.changed, lambda: len(rows) == len(self.ranks))
         return [rows[rank] for rank in self.ranks]
 
     def reduce(self, vector: torch.Tensor, add: Callable[[torch.Tensor, torch.Tensor], torch.Tensor]) -> torch.Tensor:
@@ -198,6 +209,21 @@ class FakeSession:
     def committed(self, *news: object, **more: object) -> None: ...
 
 
+def once_for_each_kind(trial: Callable[..., Any]) -> Callable[..., Any]:
+    """Cache an optimizer's trial for the ranks of one job, which all build their optimizers alike."""
+    results: dict[str, Any] = {}
+
+    def cached(sample: Sample, **options: bool) -> Any:
+        group = {name: value for name, value in sample.group.items() if name not in ("params", "param_names")}
+        kind = (sample.traits, sample.dtype, sample.parameter.dim())
+        key = repr((type(sample.optimizer), sample.settings(), group, kind, options))
+        if key not in results:
+            results[key] = trial(sample, **options)
+        return results[key]
+
+    return cached
+
+
 class ThreadedJob:
     """See the module's docstring."""
 
@@ -225,6 +251,8 @@ class ThreadedJob:
             0, 0, ranks, 0, JOB, TOKEN, "", manager_socket, "", "", snapshots=bool(manager_socket), recovery=mode
         )
         self.identity = replace(self.identity, resume=f"{resume}:{checkpoint}" if checkpoint else "", elastic=elastic)
+        self._judge = once_for_each_kind(zero1_check._judge)
+        self._dependence = once_for_each_kind(coupling._dependence)
         self.workers = [self._worker(rank, 0) for rank in range(ranks)]
         self.dead: set[int] = set()
         self.present = tuple(range(ranks))
@@ -249,7 +277,11 @@ class ThreadedJob:
             for name in ("layers", "model", "data", "validation", "state", "loss")
             if name in self.arguments
         }
-        worker = Worker(TrainerConfig(**{**self.arguments, **own}), FakeSession(identity))  # type: ignore[arg-type]
+        with (
+            mock.patch.object(zero1_check, "_judge", self._judge),
+            mock.patch.object(coupling, "_dependence", self._dependence),
+        ):
+            worker = Worker(TrainerConfig(**{**self.arguments, **own}), FakeSession(identity))  # type: ignore[arg-type]
         engine, gather, restore = worker.engine, worker.runner._gather, worker.memory.restore
 
         def heard(*told: Any) -> Any:
@@ -297,8 +329,13 @@ class ThreadedJob:
     def _together(self, work: Callable[[int], None]) -> None:
         """Run `work` for every live rank, each in a thread. The death of one ends all."""
         failed: list[BaseException] = []
+        core = psutil.Process().cpu_num()
 
         def run(rank: int) -> None:
+            # On several cores, or if a woken thread may preempt, the GIL changes hands at every tensor operation.
+            os.sched_setaffinity(0, {core})
+            with contextlib.suppress(OSError):
+                os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
             try:
                 work(rank)
             except Killed:

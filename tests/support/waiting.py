@@ -8,6 +8,9 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 Found = TypeVar("Found")
+BUSY_SHARE = 0.02
+"""A predicate that reads logs or lists processes is polled less often, to use about this share of a core."""
+STRETCH_MAX = 6
 
 
 def wait_for(
@@ -26,9 +29,11 @@ def wait_for(
     while True:
         # Read first: a process may make the predicate true and exit at once.
         ended, late = process is not None and process.poll() is not None, time.monotonic() >= end
+        before_s = time.thread_time()
         if found := predicate():
             return found
         if ended or late:
             why = "the process ended" if ended else f"not within {deadline_s:.1f} s"
             raise AssertionError(f"{why}: {what() if callable(what) else what or predicate}")
-        time.sleep(pause_s)
+        affordable_s = (time.thread_time() - before_s) / BUSY_SHARE
+        time.sleep(min(max(pause_s, affordable_s), STRETCH_MAX * pause_s))

@@ -11,7 +11,8 @@ standby becomes a rank. Other programs, and `python -c`, are started as by subpr
 itself use subprocess.Popen. /proc/PID/environ of a fork shows the environment of its image.
 
 Its agents assume that the script sets no variable for torch, so they also fork the first ranks.
-The workers of a test run share their images, which exit with that run.
+The workers of a test run share their images, which exit with that run. An image with further modules is a fork of
+the one that lacks the last of them, so lists that begin alike share their imports.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ import ctypes
 import fcntl
 import gc
 import hashlib
+import importlib
 import inspect
 import json
 import os
@@ -36,6 +38,7 @@ import sys
 import traceback
 from collections.abc import Sequence
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, Final, NoReturn
 
 from holdfast.proto.linux import ProcessHandle
@@ -52,6 +55,14 @@ AGENT: Final = (
     "torch.distributed.pipelining",
     "torch.distributed.run",
 )
+IMPORTED_AT_USE: Final = (
+    "cryptography.hazmat.backends.openssl",
+    "torch.distributed.checkpoint",
+    "torch.distributed.fsdp",
+    "torch.profiler._cupti_monitor",
+)
+"""Many ranks would import these after the fork. A release of the library may lack one."""
+LIBRARIES: Final = ("torch.", "sympy.", "numpy.", "scipy.", "pandas.", "transformers.", "peft.", "holdfast.")
 SERVICES: Final = (
     "holdfast.launcher.coordinator",
     "holdfast.ckpt.parity",
@@ -61,12 +72,18 @@ SERVICES: Final = (
 """These take up to a third of a second to import, and every host runs them."""
 # Read when Python, torch or gRPC start, so a program with different values gets its own image.
 READ_AT_IMPORT: Final = ("OMP_", "PYTHON", "TORCH_", "GRPC_", "MKL_", "DS_", "WARM_MODULES")
+READ_AT_USE: Final = ("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC")
 MODULES: Final = "WARM_MODULES"
 """Environment variable: the image also imports these modules, which are separated by commas."""
-TRANSFORMERS: Final = "peft,transformers.trainer,transformers.models.llama.modeling_llama"
+MODELS: Final = [
+    f"transformers.models.{name}.modeling_{name}" for name in ("llama", "gpt2", "deepseek_v3", "qwen3_moe")
+]
+TRANSFORMERS: Final = ",".join(["peft", "transformers.trainer", *MODELS])
 """The value of MODULES for jobs with transformers, so that they share one image. It starts no GPU driver."""
+LIGHTNING: Final = f"{TRANSFORMERS},lightning"
 RANKS: Final = "WARM_RANKS"
 """Environment variable: this many of the ranks that plain torchrun starts are forked too; by default, the first."""
+PROGRAMS: Final = ("holdfast.", "torch.distributed.run", "deepspeed.checkpoint.")
 PIPES: Final = ("p2cread", "p2cwrite", "c2pread", "c2pwrite", "errread", "errwrite")
 EXECUTE: Final = subprocess.Popen._execute_child
 REQUEST_BYTES_MOST: Final = 1 << 20
@@ -80,12 +97,14 @@ USED_S: Final[list[float]] = []
 class Popen(subprocess.Popen):
     """A subprocess.Popen that forks from the image where it can, also under `nsenter` (see `_enter`)."""
 
-    def __init__(self, command: Sequence[str], **options: Any) -> None:
+    def __init__(self, command: Sequence[str], *, image: str = "", **options: Any) -> None:
+        """Only a job's own processes name the `image`, which then adds the fork's processor time to its next report."""
+        self._image = image
         self._status: socket.socket | None = None
         super().__init__(list(command), **options)
 
     def _execute_child(self, *given: Any) -> None:
-        call = inspect.signature(subprocess.Popen._execute_child).bind(self, *given).arguments
+        call = inspect.signature(EXECUTE).bind(self, *given).arguments
         environment = dict(os.environ if call["env"] is None else call["env"])
         program = _python_program(call["args"])
         if program is None or call["preexec_fn"] or call["pass_fds"] or call["shell"]:
@@ -96,9 +115,9 @@ class Popen(subprocess.Popen):
         argv, is_module, enter = program
         request = [environment, argv, is_module, str(call["cwd"] or os.getcwd()), call["start_new_session"], enter]
         ours, theirs = socket.socketpair()
-        with theirs, _image(environment) as image:
-            body = json.dumps(request).encode()
-            socket.send_fds(image, [body], [*streams, theirs.fileno()])
+        with theirs:
+            message = {"program": request, "is_in_job": bool(self._image)}
+            _send(self._image or _image(environment), message, [*streams, theirs.fileno()])
         self._status = ours
         self.pid = int(ours.recv(64))
         self._child_created = True
@@ -131,6 +150,16 @@ class Popen(subprocess.Popen):
         return self.pid, int(status)
 
 
+def run(command: Sequence[Any], *, deadline_s: float = 600.0, **options: Any) -> None:
+    """Like subprocess.run() with check=True."""
+    with Popen(command, **options) as process:
+        try:
+            if code := process.wait(deadline_s):
+                raise subprocess.CalledProcessError(code, command)
+        finally:
+            process.kill()
+
+
 def _python_program(command: Sequence[str]) -> tuple[list[str], bool, list[str]] | None:
     """For a Python program: its arguments, whether the first is a module, and its `nsenter` prefix. Otherwise None."""
     words = [str(word) for word in command]
@@ -140,70 +169,122 @@ def _python_program(command: Sequence[str]) -> tuple[list[str], bool, list[str]]
         return None
     is_module = words[0] == "-m"
     words = words[is_module:]
-    if words[0].startswith("-") or (is_module and not words[0].startswith(("holdfast.", "torch.distributed.run"))):
+    if words[0].startswith("-") or (is_module and not words[0].startswith(PROGRAMS)):
         return None
     return words, is_module, enter
 
 
-def _image(environment: dict[str, str]) -> socket.socket:
-    """The socket to an image that has imported everything with this environment. Starts one if necessary."""
-    read = sorted((name, value) for name, value in environment.items() if value and name.startswith(READ_AT_IMPORT))
+def _send(image: str, message: dict[str, Any], descriptors: list[int]) -> None:
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as connection:
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, REQUEST_BYTES_MOST)
+        connection.connect(image)
+        socket.send_fds(connection, [json.dumps(message).encode()], descriptors)
+
+
+def _image(environment: dict[str, str]) -> str:
+    """The address of an image that has imported everything with this environment. Starts one if necessary."""
+    names = sorted(name for name in environment if name.startswith(READ_AT_IMPORT) and name not in READ_AT_USE)
+    read = {name: environment[name] for name in names if environment[name]}
     SOCKETS.mkdir(0o700, exist_ok=True)
     path = str(SOCKETS / hashlib.sha256(repr(read).encode()).hexdigest()[:12])
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as theirs, (SOCKETS / "lock").open("w") as lock:
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as theirs, open(f"{path}.lock", "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        if not os.path.exists(path):
-            theirs.bind(path)
-            others = {name: value for name, value in os.environ.items() if not name.startswith(READ_AT_IMPORT)}
-            room = "." * 1000  # a fork's title in `ps` cannot be longer than these arguments
-            subprocess.Popen(
-                [sys.executable, "-u", str(Path(__file__).resolve()), str(theirs.fileno()), str(OWNER), room],
-                pass_fds=[theirs.fileno()],
-                env={**others, **dict(read), "SPT_NOENV": "1", "GRPC_ENABLE_FORK_SUPPORT": "0"},
-                start_new_session=True,
-            )
-    ours = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
-    ours.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, REQUEST_BYTES_MOST)
-    ours.connect(path)
-    return ours
+        if os.path.exists(path):
+            return path
+        theirs.bind(path)
+        others = {name: value for name, value in os.environ.items() if not name.startswith(READ_AT_IMPORT)}
+        earlier, _, last = read.get(MODULES, "").rpartition(",")
+        if last:
+            _send(_image(read | {MODULES: earlier}), {"module": last, "environment": others}, [theirs.fileno()])
+            return path
+        room = "." * 1000  # a fork's title in `ps` cannot be longer than these arguments
+        subprocess.Popen(
+            [sys.executable, "-u", str(Path(__file__).resolve()), str(theirs.fileno()), str(OWNER), room],
+            pass_fds=[theirs.fileno()],
+            env={**others, **read, "SPT_NOENV": "1", "GRPC_ENABLE_FORK_SUPPORT": "0"},
+            cwd=Path(__file__).parents[2],  # The test's folder may be gone when a fork of this image imports more.
+            start_new_session=True,
+        )
+    return path
 
 
 # ---- the image -----------------------------------------------------------------------------------------------
 
 
-def serve(control: socket.socket, owner: ProcessHandle) -> None:
+def serve(control: socket.socket, owner: ProcessHandle, reported_s: float = 0.0) -> NoReturn:
     """Fork on request and report exit statuses, until the test run has ended."""
-    forks: dict[int, tuple[ProcessHandle, socket.socket]] = {}  # by descriptor; the socket waits for the exit status
-    reported_s = 0.0
+    forks: dict[int, tuple[ProcessHandle, socket.socket, bool]] = {}  # by descriptor; the socket awaits the status
     watched = select.poll()
     watched.register(control, select.POLLIN)
     watched.register(owner, select.POLLIN)
     while True:
         ready = {descriptor for descriptor, _ in watched.poll()}
         for ended in ready & forks.keys():
-            fork, waits = forks.pop(ended)
+            fork, waits, is_in_job = forks.pop(ended)
             watched.unregister(ended)
             with fork, waits, contextlib.suppress(OSError):  # the client may be gone
                 status = os.waitpid(fork.pid, 0)[1]
-                used_s = sum(os.times()[:4]) - reported_s
+                used_s = 0.0 if is_in_job else sum(os.times()[:4]) - reported_s
                 reported_s += used_s
                 waits.send(f"{status} {used_s:.3f}".encode())
         if owner.fileno() in ready:
             shutil.rmtree(Path(control.getsockname()).parent, ignore_errors=True)
-            return
+            os._exit(0)
         if control.fileno() in ready:
             request, descriptors, _, _ = socket.recv_fds(control, REQUEST_BYTES_MOST, 4)
+            message = json.loads(request)
+            if "module" in message:
+                unreported_s = sum(os.times()[:4]) - reported_s
+                reported_s += unreported_s
+                _fork_image(message, descriptors[0], owner.pid, unreported_s)
+                continue
             pid = os.fork()
             if not pid:
-                _be(json.loads(request), descriptors)
+                _fork_probes(control.getsockname())
+                _be(message["program"], descriptors)
             waits = socket.socket(fileno=descriptors.pop())
             fork = ProcessHandle(pid)
-            forks[fork.fileno()] = fork, waits
+            forks[fork.fileno()] = fork, waits, message["is_in_job"]
             watched.register(fork, select.POLLIN)
             with contextlib.suppress(OSError):
                 waits.send(str(pid).encode())
             for descriptor in descriptors:
                 os.close(descriptor)
+
+
+def _fork_image(message: dict[str, Any], control: int, owner: int, unreported_s: float) -> None:
+    """Start an image with one more module. It takes over the time that its parent has not reported yet."""
+    if os.fork():
+        os.close(control)
+        return
+    os.setsid()
+    _close_all_but(control)
+    os.environ.update(message["environment"])
+    gc.disable()
+    fork_server.preload([message["module"]])
+    _settle()
+    serve(socket.socket(fileno=control), ProcessHandle(owner), -unreported_s)
+
+
+def _settle() -> None:
+    """Fill the caches that each fork would fill. A fork pays for every page whose objects it merely reads."""
+    for name in [name for name in sys.modules if name.startswith(LIBRARIES)]:
+        is_own(name)
+    fork_server.settle()
+    gc.enable()
+
+
+def _fork_probes(image: str) -> None:
+    """Have an agent get its GPU probes, which need torch, from the image. By then it has threads and cannot fork."""
+
+    def start(command: Sequence[str], *, env: dict[str, str], **options: Any) -> subprocess.Popen:
+        if "--gpu" not in command:
+            return subprocess.Popen(command, env=env, **options)
+        no_rank = {name: value for name, value in env.items() if not name.startswith("HOLDFAST_")}
+        program = [word for word in command if word != "-P"]
+        return Popen(program, image=image, env=no_rank, start_new_session=True, **options)
+
+    device_check.subprocess = SimpleNamespace(**vars(subprocess) | {"Popen": start})
 
 
 def _be(request: list[Any], descriptors: list[int]) -> NoReturn:
@@ -351,18 +432,26 @@ def _start_fork_server(command: list[str], descriptors: list[int], environment: 
 
 
 if __name__ == "__main__":
+    gc.disable()
+    from holdfast.ckpt.parity import erasure
     from holdfast.launcher.agent.forkserver import server as fork_server
     from holdfast.launcher.agent.forkserver import standby_pool as standby
+    from holdfast.launcher.agent.ranks import device_check
+    from holdfast.runtime.base.compat.own_code import is_own
 
     if not sys.flags.safe_path:
         sys.path.pop(0)  # this file's folder; a program gets its own
     fork_server.show("image for tests")  # before any fork changes its environment, which ends the room for titles
     START: Final = standby.ForkServer.start
-    fork_server.preload([*AGENT, *SERVICES, "holdfast.ckpt.parity.erasure.codec"])
-    fork_server.preload([*map(_main_of, SERVICES), *filter(None, os.environ.get(MODULES, "").split(","))])
+    fork_server.preload([*AGENT, *SERVICES])
+    fork_server.preload([*map(_main_of, SERVICES)])
+    for name in IMPORTED_AT_USE:
+        with contextlib.suppress(ImportError):
+            importlib.import_module(name)
+    erasure.engine()  # Its self-test is half of a parity service's start.
     # torch finds this name for its log with inspect.stack(), which takes half of an agent's CPU time.
     rendezvous: Any = sys.modules["torch.distributed.elastic.rendezvous.dynamic_rendezvous"]
     rendezvous.get_method_name = lambda depth=2: sys._getframe(depth).f_code.co_name
     fork_server.warm_up = lambda: None  # Most standbys are never used.
-    fork_server.settle()
+    _settle()
     serve(socket.socket(fileno=int(sys.argv[1])), ProcessHandle(int(sys.argv[2])))

@@ -12,7 +12,7 @@ from .table import HALFWAY, STEPS, layout_of, ranks_of, resumed
 from support import jobs, warm
 
 SCRIPTS = {api: Path(__file__).with_name(f"{api}_job.py") for api in ("trainer", "protect")}
-PRELOADED = "support.combinations.program,torch.distributed.optim,torch._dynamo.backends.debugging"
+PRELOADED = "peft,support.combinations.program,torch.distributed.optim,torch._dynamo.backends.debugging"
 IMAGE = {warm.MODULES: PRELOADED, "HOLDFAST_REPORT": "0"}
 """All jobs are forks of one process."""
 DEADLINE_S = 180

@@ -1,11 +1,11 @@
 """A job with a Trainer, DDP or FSDP2 whose ranks fail when a test asks them to: steered.py API FOLDER [FLAG ...].
 
 The flag "workers" adds a loader worker. With "second-loop", a protected script first trains in another loop.
-"short" halves the number of steps, and "slow" makes each take 2 s longer after the first 50.
+"slow" makes each step take 2 s longer after the first 50.
 
 A rank carries out the fault named in FOLDER/POINT-RANK when it next passes that point: "start", "setup" or "step". A
 file named "broken" in its working directory holds an error of its device. Steps get ever slower until FOLDER/hurry
-exists. At the end, each rank writes a digest of its state.
+exists, which may name an earlier last step. At the end, each rank writes a digest of its state.
 
 The files "threads", "library" and "unmounted" in the working directory make a host unfit for the job.
 """
@@ -31,7 +31,7 @@ import holdfast
 from holdfast.proto.faults import FaultKind
 from holdfast.runtime.base.rank.fault_injection import fire
 
-STEPS = 200 if "short" in sys.argv else 400
+STEPS = int(os.environ.get("STEERED_STEPS", "400"))
 api = sys.argv[1]
 folder = Path(sys.argv[2])
 rank = int(os.environ["RANK"])
@@ -96,6 +96,11 @@ def before_step(step):
     time.sleep(0.0 if (folder / "hurry").exists() else 0.1 if step < 150 else 0.4 if step < 250 else 1.5)
 
 
+def is_last(step):
+    last = (folder / "hurry").read_text() if (folder / "hurry").exists() else ""
+    return bool(last) and step == int(last)
+
+
 if Path("threads").exists():
     torch.set_num_threads(2)
 if Path("library").exists():
@@ -117,6 +122,8 @@ if api == "trainer":
     for step in trainer.steps(until=STEPS):
         before_step(step.number)
         step.run()
+        if is_last(step.number):
+            break
     state = trainer.final_state()
 else:
     obey("start")
@@ -138,6 +145,8 @@ else:
             nn.functional.mse_loss(model(x + rank), y).backward()
             optimizer.step()
             optimizer.zero_grad()
+        if is_last(step):
+            break
     state = {name: one.to_local() if api == "fsdp" else one for name, one in model.state_dict().items()}
 digest = hashlib.sha256(b"".join(state[name].numpy().tobytes() for name in sorted(state)))
 (folder / f"digest-{rank}").write_text(digest.hexdigest())
