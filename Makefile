@@ -1,5 +1,5 @@
 # `make help` lists the targets. Everything is installed into $(VENV), never into the system.
-# noxfile.py builds the further test environments, and defines the long campaigns.
+# A target that is not defined here is a session of noxfile.py.
 #
 #   make demo                      install Holdfast and run a job that survives failures
 #   make test ARGS='-k planner'    ARGS is passed to the target's command
@@ -16,16 +16,10 @@ TORCH ?= torch==2.13.0
 ARGS ?=
 
 BIN := $(VENV)/bin
-SOURCE := proto ckpt runtime launcher examples
-PACKAGES := $(SOURCE) benchmarks
+PACKAGES := proto ckpt runtime launcher examples benchmarks
 METADATA := setup.py pyproject.toml README.md LICENSE
 # Folders are prerequisites too, so that deleting a module rebuilds the wheel. `proto/.` avoids the target `proto`.
 SOURCES = $(shell find $(addsuffix /.,$(PACKAGES)) -name __pycache__ -prune -o -print) $(METADATA)
-# -I maps proto/ to the import path that the generated code must use.
-PROTOC = PYTHONPATH=$(VENV)/protoc $(BIN)/python -m grpc_tools.protoc -Iholdfast/proto/gen=proto \
-	--python_out=$(1) --pyi_out=$(1) --grpc_python_out=$(1) \
-	$(patsubst proto/%,holdfast/proto/gen/%,$(wildcard proto/*.proto))
-NOX = $(BIN)/nox
 
 # With the checkout on sys.path, ./proto would shadow the package of that name in every `python -m`.
 export PYTHONSAFEPATH := 1
@@ -34,11 +28,15 @@ export PIP_USE_PEP517 := 1
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
 unexport PYTHONPATH PYTHONHOME
 
-.PHONY: $(shell sed -nE 's/^([a-z-]+):.*/\1/p' $(firstword $(MAKEFILE_LIST)))
+OWN := help venv package demo demo-neighbours test links clean
+FORWARDED := $(filter-out $(OWN) $(VENV)/%,$(MAKECMDGOALS))
+.PHONY: $(OWN) $(FORWARDED)
 .DEFAULT_GOAL := help
 
 help:  ## list the targets
 	@grep -E '^[a-z-]+:.*##' $(firstword $(MAKEFILE_LIST)) | sed -E 's/:.*## /\t/' | expand -t 19
+	@if test -x $(BIN)/nox; then $(BIN)/nox --list | sed -nE 's/^[-*] (\S+) ?(-> )?/\1\t/p' | expand -t 19; \
+		else echo "CONTRIBUTING.md lists the other targets, and so does this command after make venv"; fi
 
 venv: $(VENV)/.installed  ## create the virtual environment with torch, Holdfast and the development tools
 
@@ -52,8 +50,7 @@ demo-neighbours: package  ## rebuild killed stages from their neighbours, and pl
 
 # Each file runs in one worker, so that its tests can share their uninterrupted reference runs. Jobs get more
 # workers than cores because they spend much of their time waiting. The longest files start first (support/costs.py).
-PYTEST_OPTIONS := -q --dist loadfile --no-loadscope-reorder --durations 10
-PYTEST = $(BIN)/pytest $(PYTEST_OPTIONS)
+PYTEST = $(BIN)/pytest -q --dist loadfile --no-loadscope-reorder --durations 10
 TESTS := tests/compatibility tests/multiprocess tests/sim tests/unit tests/property benchmarks/tests
 
 # Every worker imports every test file, so `make test` leaves out those that have nothing for it.
@@ -66,101 +63,9 @@ MAIN_TESTS = -n 2 -m 'smoke or not job' $(addprefix --ignore=,tests/unit/project
 test: venv  ## run the unit, property and simulator tests, and one real job for each main guarantee
 	@$(PYTEST) $(if $(ALL),-n 4,$(MAIN_TESTS)) $(TESTS) $(ARGS)
 
-test-project: venv  ## check the repository's own rules: conventions, dependencies, documentation and CI
-	$(BIN)/pytest -q tests/unit/project $(ARGS)
-
-test-jobs: venv  ## run the remaining tests that start processes or train several ranks, except the long ones
-	$(PYTEST) -n 4 -m 'job and not smoke' $(TESTS) $(ARGS)
-
-ON_MOCK_GPUS = env PYTHONPATH=$(CURDIR)/tests $(VENV)/cuda/bin/python -m support.cuda_mock $(VENV)/cuda/bin/python
-
-test-cuda: mock-gpus  ## run the device code on torch's CUDA build, over mocks of CUDA and NCCL; needs g++ and 6 GB
-	$(ON_MOCK_GPUS) -m pytest $(PYTEST_OPTIONS) -n 4 tests/gpu $(ARGS)
-
-mock-gpus: venv $(VENV)/cuda/.ready
-	$(ON_MOCK_GPUS) -c 'import torch'
-
-$(VENV)/cuda/.ready: noxfile.py | $(VENV)/.installed
-	$(NOX) -s cuda && touch $@
-
-docs: venv links  ## build the manual into build/site; a broken link is an error
-	PYTHONPATH=$(CURDIR)/build/links $(BIN)/mkdocs build --strict --quiet
-
-# Imports the working tree instead of the installed wheel, so nothing is rebuilt after an edit.
-try: links  ## run selected tests without reinstalling: make try ARGS=tests/unit/proto
-	@test -e $(VENV)/.installed || $(MAKE) venv
-	PYTHONPATH=$(CURDIR)/build/links $(BIN)/pytest -q $(ARGS)
-
-# `make test-long` runs a sample of every part, and `make long-PART` one part at full size. SIZE overrides either.
-test-long: venv  ## run a sample of every long campaign; SIZE=full takes hours; LONG='seeds soak' selects parts
-	SIZE=$(or $(SIZE),sample) $(NOX) $(if $(LONG),-s $(addprefix long-,$(LONG)),-t long)
-
-long-% versions-% program-%: venv
-	$(NOX) -s $@ -- $(ARGS)
-
-interop cluster: venv
-	$(NOX) -s $@
-
-stacks: interop  ## run each training stack with a kill, and write the table in docs/guides/frameworks.md (ARGS: -k NAME)
-	HOLDFAST_LONG=1 HOLDFAST_UPDATE_TABLE=1 $(VENV)/interop/bin/pytest -q tests/interop/test_stacks.py $(ARGS)
-
-test-interop: venv  ## test against real DeepSpeed, FSDP2, transformers, Accelerate and Lightning
-	$(NOX) -s $@ -- $(ARGS)
-
-interop-smoke: venv  ## train with each framework through a kill, and convert checkpoints to the universal format and back
-	$(NOX) -s smoke -- $(ARGS)
-
-smoke-environment: venv
-	$(NOX) -s smoke --install-only
-
-programs: venv  ## fine-tune SmolLM2 with the commands of TRL, LLaMA-Factory and ms-swift, with and without a kill
-	$(NOX) -s $(addprefix program-,$(or $(PROGRAMS),trl llama swift)) -- $(ARGS)
-
-test-llama-factory: venv  ## the same with LLaMA-Factory only
-	$(NOX) -s program-llama -- $(ARGS)
-
-test-versions: venv  ## run the smoke jobs on the oldest and newest versions; needs micromamba
-	$(NOX) -s $(addprefix versions-,$(or $(ENDS),oldest newest)) -- $(ARGS)
-
-test-latest: venv  ## test checkpoints against the newest DeepSpeed, torchtitan, transformers and PEFT, without pins
-	$(NOX) -s latest -- $(ARGS)
-
-test-torchtitan: venv  ## run unmodified torchtitan on the mock GPUs, through a drill, a kill and a lost host
-	$(NOX) -s titan -- $(ARGS)
-
-titan-smoke: venv  ## stop and continue one torchtitan job on the mock GPUs
-	$(NOX) -s titan -- -k test_titan_resume $(ARGS)
-
-titan-environment: venv
-	$(NOX) -s titan --install-only
-
-test-cluster: cluster  ## test the Slurm, Ray and Kubernetes recipes; needs micromamba, and root on Debian
-	HOLDFAST_CLUSTER=1 unshare --net --uts sh -ec 'ip link set lo up; hostname localhost; exec "$$@"' sh \
-		$(VENV)/cluster/bin/python -m pytest -q -rfEsP $(or $(ARGS),tests/cluster)
-
-check: venv $(VENV)/protoc  ## check lint, formatting and generated code
-	$(BIN)/ruff check .
-	$(BIN)/ruff format --check .
-	rm -rf build/generated && mkdir -p build/generated
-	$(call PROTOC,build/generated)
-	@diff -r -x __init__.py -x __pycache__ build/generated/holdfast/proto/gen proto/gen \
-		|| { echo "proto/gen is out of date: run make proto" >&2; exit 1; }
-
-format: venv  ## apply lint fixes and formatting
-	$(BIN)/ruff check --fix-only .
-	$(BIN)/ruff format .
-
-# Packages are given by path. Given by name, mypy would check the installed wheel instead.
-types: venv links  ## type-check the packages and examples with mypy, and check the import rules
-	PYTHONPATH=$(CURDIR)/build/links $(BIN)/lint-imports --no-cache
-	$(BIN)/mypy $(addprefix build/links/holdfast/,$(SOURCE))
-
-proto: venv links $(VENV)/protoc  ## generate proto/gen from proto/*.proto
-	$(call PROTOC,build/links)
-
-# Generated code needs a protobuf at least as new as its compiler, so that is the oldest supported one.
-$(VENV)/protoc: | $(VENV)/.torch
-	$(BIN)/pip install -q --no-deps --target $@ 'grpcio-tools==1.62.3'
+# `make try` imports the working tree, so an outdated wheel does not matter to it.
+$(FORWARDED): links $(if $(filter-out try,$(FORWARDED)),venv,$(if $(wildcard $(VENV)/.installed),,venv))
+	@$(BIN)/nox -s $@ -- $(ARGS)
 
 # build/links/holdfast/runtime -> ../../../runtime: the working tree under its import name, for mypy and protoc.
 links:  ## link the source folders into build/links under their import names
@@ -168,19 +73,6 @@ links:  ## link the source folders into build/links under their import names
 	@for package in $(PACKAGES); do \
 		test -L build/links/holdfast/$$package || ln -s ../../../$$package build/links/holdfast/$$package; done
 	@ln -sf $(addprefix ../../../,$(wildcard runtime/public/*.py)) build/links/holdfast/
-
-chaos: venv  ## train while processes are killed, stopped and hung at random (ARGS: options of holdfast chaos)
-	$(BIN)/holdfast chaos $(ARGS) -- $(BIN)/holdfast run --nproc-per-node 4 examples/pretrain.py --steps 300
-
-bench: venv  ## run a benchmark (ARGS: options of holdfast bench)
-	$(BIN)/holdfast bench $(ARGS)
-
-bench-checkpoints: interop  ## benchmark checkpoint operations against DeepSpeed's tools and others
-	$(VENV)/interop/bin/pip install -q huggingface_hub
-	$(VENV)/interop/bin/holdfast bench checkpoints $(ARGS)
-
-gpu: venv  ## run the tests and measurements that need a GPU
-	$(BIN)/holdfast bench gpu
 
 clean:  ## remove build outputs; keeps the virtual environment and run folders
 	rm -rf build dist demo-out loss.svg .pytest_cache .mypy_cache .ruff_cache .hypothesis
@@ -199,8 +91,7 @@ $(VENV)/.torch:
 # $(call INSTALL,extras). The stamp carries the time of the copy, so a file edited while pip runs is installed next time.
 INSTALL = touch $@.begun && copy=$$(mktemp -d) && trap 'rm -rf "$$copy"' EXIT \
 	&& cp -R $(PACKAGES) $(METADATA) "$$copy" && find "$$copy" -name __pycache__ -prune -exec rm -rf {} + \
-	&& echo "$(BIN)/pip install holdfast$(1)" \
-	&& $(BIN)/pip install -q --no-build-isolation "holdfast$(1) @ file://$$copy" && mv $@.begun $@
+	&& (set -x; $(BIN)/pip install -q --no-build-isolation "holdfast$(1) @ file://$$copy") && mv $@.begun $@
 
 # The demos need only Holdfast and its dependencies.
 $(VENV)/.package: $(VENV)/.torch $(SOURCES)

@@ -1,6 +1,6 @@
-"""The further test environments and the long campaigns. The Makefile creates the main environment, and calls these.
+"""The targets that the Makefile forwards: checks, further tests with their environments, and the long campaigns.
 
-Each environment is a folder in the main one, and is reused. A session's arguments go to pytest.
+Each environment is a folder in the main one, and is reused. A session's arguments go to its command.
 """
 
 from __future__ import annotations
@@ -9,12 +9,14 @@ import os
 import re
 import sys
 import sysconfig
-from collections.abc import Callable
+import tempfile
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 import nox
 
 VENV = Path(sys.prefix)
+HOLDFAST = str(VENV / "bin" / "holdfast")
 nox.options.envdir = str(VENV)
 nox.options.default_venv_backend = "venv"
 nox.options.reuse_venv = "yes"
@@ -55,6 +57,16 @@ SMOKE_TESTS = (
     "test_launch_commands.py::test_accelerates_default_configuration_gives_the_options_and_the_environment[fsdp]",
 )
 """The part of tests/interop that CI runs."""
+INTEROP_SMOKE = tuple(f"tests/interop/{test}" for test in SMOKE_TESTS)
+TITAN_SMOKE = "tests/titan/test_titan_resume.py"
+CI_TESTS = (*TESTS, "tests/gpu", *INTEROP_SMOKE, TITAN_SMOKE)
+"""Each of their files needs an entry in tests/costs.txt."""
+PYTEST = ("-m", "pytest", "-q", "--durations", "10", "-o", "faulthandler_timeout=3600")
+QUEUE = ("-n", "4", *BY_FILE, "--durations", "10")
+CUDA_TORCH = "torch==2.15.0"
+"""torchtitan needs at least this release."""
+WORKING_TREE = {"PYTHONPATH": str(Path("build/links").absolute())}
+WITH_SUPPORT = f"PYTHONPATH={Path('tests').absolute()}"
 
 # ---- environments ---------------------------------------------------------------------------------------
 
@@ -68,11 +80,18 @@ def pip(session: nox.Session, environment: str, *requirements: str) -> None:
     session.run_install(*command, env=WITHOUT_EXTENSIONS, external=True)
 
 
-def upon_main(session: nox.Session, *requirements: str) -> None:
-    """Let the session's environment see the packages of the main one, and install more."""
-    (packages,) = (VENV / session.name).glob("lib/python3*/site-packages")
-    (packages / "base.pth").write_text(sysconfig.get_path("purelib") + "\n")
+def upon_main(session: nox.Session, *requirements: str, between: str = "", deepspeed: bool = False) -> None:
+    """Let the session's environment see the packages of `between` and of the main one, and install more, once."""
+    stamp = VENV / session.name / ".ready"
+    wanted = " ".join([*requirements, *([DEEPSPEED] if deepspeed else [])])
+    if stamp.exists() and stamp.read_text() == wanted:
+        return
+    packages = Path(sysconfig.get_path("purelib")).relative_to(VENV)
+    (VENV / session.name / packages / "base.pth").write_text(f"{VENV / between / packages}\n{VENV / packages}\n")
     pip(session, session.name, "setuptools>=77", *requirements)
+    if deepspeed:
+        pip(session, session.name, "--no-build-isolation", DEEPSPEED)
+    stamp.write_text(wanted)
 
 
 def with_holdfast(session: nox.Session, environment: str, *, extras: bool = False, torch: str = "") -> None:
@@ -90,30 +109,27 @@ def files_with(pattern: str, *folders: str) -> list[str]:
     return [str(path) for path in paths if re.search(pattern, path.read_text())]
 
 
-@nox.session
+def on_mock_gpus(environment: str) -> list[str]:
+    """The arguments of `env` that start this environment's Python. The mocks are compiled at their first use."""
+    return [WITH_SUPPORT, python(environment), "-m", "support.cuda_mock", python(environment)]
+
+
+@nox.session(venv_params=["--without-pip"])
 def cuda(session: nox.Session) -> None:
     """Install torch's CUDA build, for the mock GPUs."""
-    upon_main(session, "torch==2.14.1", "nvidia-ml-py")
-    pip(session, "cuda", "--no-build-isolation", DEEPSPEED)
+    upon_main(session, CUDA_TORCH, "nvidia-ml-py", deepspeed=True)
 
 
-@nox.session
+@nox.session(venv_params=["--without-pip"], requires=["cuda"])
 def titan(session: nox.Session) -> None:
-    """Run torchtitan on the mock GPUs. It needs a newer torch than the other tests: 2.14's FSDP2 lacks an argument."""
-    upon_main(session, "torch==2.15.0", "torchtitan==0.4.0", "tokenizers==0.22.2", "nvidia-ml-py")
-    tests = ("-m", "support.cuda_mock", python("titan"), *PYTEST, *NO_HUB_PLUGIN, "tests/titan", *session.posargs)
-    session.run("env", WITH_SUPPORT, python("titan"), *tests, **PATIENT)
+    """Install torchtitan over the CUDA build. Its dependencies conflict with those of transformers."""
+    upon_main(session, CUDA_TORCH, "torchtitan==0.4.0", "tokenizers==0.22.2", between="cuda")
 
 
-@nox.session
+@nox.session(venv_params=["--without-pip"])
 def smoke(session: nox.Session) -> None:
-    """Run the quick subset of the tests against other frameworks."""
-    upon_main(session, "diffusers==0.43.0", "datasets==5.2.0", *TRACKERS)
-    pip(session, "smoke", "--no-build-isolation", DEEPSPEED)
-    tests = [f"tests/interop/{test}" for test in SMOKE_TESTS]
-    path = os.pathsep.join([str(VENV / "bin"), os.environ["PATH"]])  # for the command `accelerate`
-    variables = {**INTEROP, "HOLDFAST_INTEROP_QUICK": "1", "PATH": path}
-    pytest(session, "smoke", "-n", "3", *BY_FILE, "--durations", "10", *tests, **variables)
+    """Install the frameworks that CI tests."""
+    upon_main(session, "diffusers==0.43.0", "datasets==5.2.0", *TRACKERS, deepspeed=True)
 
 
 @nox.session
@@ -208,14 +224,170 @@ for _name in ("oldest", "newest"):
     nox.session(end_environment, name=f"environment-{_name}", python=False)
     nox.session(versions, name=f"versions-{_name}", python=False, requires=[f"environment-{_name}"])
 
+# ---- checks and tests -----------------------------------------------------------------------------------
+
+
+def tool(name: str, environment: str = "") -> str:
+    return str(VENV / environment / "bin" / name)
+
+
+def command(name: str, description: str, *words: str, requires: str = "", **variables: str) -> None:
+    """Define a session that runs one command."""
+
+    def run(session: nox.Session) -> None:
+        session.run(*words, *session.posargs, env=variables, **PATIENT)
+
+    run.__doc__ = description
+    nox.session(run, name=name, python=False, requires=requires.split())
+
+
+def group(name: str, description: str, *members: str, **variables: str) -> None:
+    """Define a session that runs others. One that fails does not stop the rest."""
+
+    def run(session: nox.Session) -> None:
+        # session.notify() would not run the sessions that they require.
+        session.run(tool("nox"), "-s", *members, "--", *session.posargs, env=variables, **PATIENT)
+
+    run.__doc__ = description
+    nox.session(run, name=name, python=False)
+
+
+def selected(prefix: str, variable: str, default: Iterable[str]) -> list[str]:
+    return [f"{prefix}-{name}" for name in os.environ.get(variable, "").split() or default]
+
+
+def protoc(session: nox.Session, folder: str) -> None:
+    """Generated code needs a protobuf at least as new as its compiler, so that is the oldest supported one."""
+    compiler = VENV / "protoc"
+    if not compiler.exists():
+        pip(session, "", "--no-deps", "--target", str(compiler), "grpcio-tools==1.62.3")
+    # -I maps proto/ to the import path that the generated code must use.
+    options = ["-Iholdfast/proto/gen=proto", *(f"--{kind}_out={folder}" for kind in ("python", "pyi", "grpc_python"))]
+    sources = [f"holdfast/proto/gen/{path.name}" for path in sorted(Path("proto").glob("*.proto"))]
+    session.run(python(), "-m", "grpc_tools.protoc", *options, *sources, env={"PYTHONPATH": str(compiler)})
+
+
+@nox.session(python=False)
+def proto(session: nox.Session) -> None:
+    """Generate proto/gen from proto/*.proto."""
+    protoc(session, "build/links")
+
+
+@nox.session(python=False)
+def check(session: nox.Session) -> None:
+    """Check lint, formatting and generated code."""
+    session.run(tool("ruff"), "check", ".")
+    session.run(tool("ruff"), "format", "--check", ".")
+    with tempfile.TemporaryDirectory() as folder:
+        protoc(session, folder)
+        compare = ("diff", "-r", "-x", "__init__.py", "-x", "__pycache__", f"{folder}/holdfast/proto/gen", "proto/gen")
+        if session.run(*compare, silent=True, success_codes=(0, 1)):
+            session.error("proto/gen is out of date: run make proto")
+
+
+@nox.session(name="format", python=False)
+def reformat(session: nox.Session) -> None:
+    """Apply lint fixes and formatting."""
+    session.run(tool("ruff"), "check", "--fix-only", ".")
+    session.run(tool("ruff"), "format", ".")
+
+
+@nox.session(python=False)
+def types(session: nox.Session) -> None:
+    """Type-check the packages and examples with mypy, and check the import rules."""
+    session.run(tool("lint-imports"), "--no-cache", env=WORKING_TREE)
+    # Given the packages by name, mypy would check the installed wheel instead.
+    packages = ("proto", "ckpt", "runtime", "launcher", "examples")
+    session.run(tool("mypy"), *(f"build/links/holdfast/{package}" for package in packages))
+
+
+def changed_tests(session: nox.Session) -> list[str]:
+    """The test files that are new or have changed since this branch left BASE, whether committed or not."""
+    base = os.environ.get("BASE", "main")
+    changed = session.run("git", "diff", "--name-only", "--diff-filter=d", "--merge-base", base, "--", silent=True)
+    untracked = session.run("git", "ls-files", "--others", "--exclude-standard", silent=True)
+    return [path for path in f"{changed}{untracked}".splitlines() if Path(path).match("test_*.py")]
+
+
+@nox.session(python=False)
+def quick(session: nox.Session) -> None:
+    """Run `make test`, the fault table's tests, compatibility and the changed test files in one queue."""
+    changed = changed_tests(session)
+    pytest(session, "", *QUEUE, *TESTS, f"--quick={','.join(changed)}")
+    parts = {"test-cuda": ["tests/gpu/"], "interop-smoke": INTEROP_SMOKE, "titan-smoke": [TITAN_SMOKE]}
+    for name, arguments in parts.items():
+        prefixes = tuple(argument.partition("::")[0] for argument in arguments)
+        if files := [Path(path).name for path in changed if path.startswith(prefixes)]:
+            session.run(tool("nox"), "-s", name, "--", "-k", " or ".join(files), *session.posargs, **PATIENT)
+
+
+@nox.session(name="interop-smoke", python=False, requires=["smoke"])
+def interop_smoke(session: nox.Session) -> None:
+    """Train with each framework through a kill, and convert checkpoints to the universal format and back."""
+    path = os.pathsep.join([str(VENV / "smoke/bin"), str(VENV / "bin"), os.environ["PATH"]])  # for their launchers
+    variables = {**INTEROP, "HOLDFAST_INTEROP_QUICK": "1", "PATH": path}
+    pytest(session, "smoke", "-n", "3", *BY_FILE, "--durations", "10", *INTEROP_SMOKE, **variables)
+
+
+@nox.session(python=False, requires=["interop"])
+def stacks(session: nox.Session) -> None:
+    """Run each training stack with a kill, and write the table in docs/guides/frameworks.md."""
+    pytest(session, "interop", "tests/interop/test_stacks.py", HOLDFAST_LONG="1", HOLDFAST_UPDATE_TABLE="1")
+
+
+@nox.session(name="test-cluster", python=False, requires=["cluster"])
+def recipes(session: nox.Session) -> None:
+    """Test the Slurm, Ray and Kubernetes recipes. Needs micromamba, and root on Debian."""
+    tests = ("-m", "pytest", "-q", "-rfEsP", *(session.posargs or ["tests/cluster"]))
+    session.run(*OFFLINE, python("cluster"), *tests, env={"HOLDFAST_CLUSTER": "1"}, **PATIENT)
+
+
+@nox.session(python=False)
+def chaos(session: nox.Session) -> None:
+    """Train while processes are killed, stopped and hung at random."""
+    job = (HOLDFAST, "run", "--nproc-per-node", "4", "examples/pretrain.py", "--steps", "300")
+    session.run(HOLDFAST, "chaos", *session.posargs, "--", *job, **PATIENT)
+
+
+@nox.session(name="bench-checkpoints", python=False, requires=["interop"])
+def bench_checkpoints(session: nox.Session) -> None:
+    """Benchmark checkpoint operations against DeepSpeed's tools and others."""
+    pip(session, "interop", "huggingface_hub")
+    session.run(tool("holdfast", "interop"), "bench", "checkpoints", *session.posargs, **PATIENT)
+
+
+MAIN_PYTEST = (tool("pytest"), "-q")
+CUDA_PYTEST = ("env", *on_mock_gpus("cuda"), "-m", "pytest", "-q")
+TITAN_PYTEST = (
+    "env",
+    f"PATH={VENV}/titan/bin:{VENV}/cuda/bin:{os.environ['PATH']}",
+    *on_mock_gpus("titan"),
+    *PYTEST,
+    *NO_HUB_PLUGIN,
+)
+
+command("docs", "Build the manual into build/site.", tool("mkdocs"), "build", "--strict", "--quiet", **WORKING_TREE)
+command("try", "Run the given tests on the working tree, without reinstalling.", *MAIN_PYTEST, **WORKING_TREE)
+command("test-project", "Check the repository's own rules and CI's budget.", *MAIN_PYTEST, "tests/unit/project")
+command("test-jobs", "Run the jobs that `make test` omits.", *MAIN_PYTEST, *QUEUE, "-m", "job and not smoke", *TESTS)
+command("mock-gpus", "Compile the mock GPUs.", "env", *on_mock_gpus("cuda"), "-c", "import torch", requires="cuda")
+command("test-cuda", "Run the device code on the mock GPUs.", *CUDA_PYTEST, *QUEUE, "tests/gpu", requires="cuda")
+command("test-torchtitan", "Run torchtitan on the mock GPUs.", *TITAN_PYTEST, "tests/titan", requires="titan")
+command("titan-smoke", "Stop and continue one torchtitan job.", *TITAN_PYTEST, TITAN_SMOKE, requires="titan")
+command("bench", "Run a benchmark.", HOLDFAST, "bench")
+command("gpu", "Run the tests and measurements that need a GPU.", HOLDFAST, "bench", "gpu")
+group("programs", "Test the commands of TRL, LLaMA-Factory and ms-swift.", *selected("program", "PROGRAMS", PROGRAMS))
+group("test-versions", "Test the oldest and newest versions.", *selected("versions", "ENDS", ("oldest", "newest")))
+group("test-llama-factory", "The same as program-llama.", "program-llama")
+group("test-latest", "The same as latest.", "latest")
+group("smoke-environment", "The same as smoke.", "smoke")
+group("titan-environment", "The same as titan.", "titan")
+
 # ---- long campaigns -------------------------------------------------------------------------------------
 
 IS_SAMPLE = {"sample": True, "full": False}[os.environ.get("SIZE", "full")]
 CHAOS_TESTS = sorted(map(str, Path("tests/multiprocess").glob("test_*chaos.py")))
-HOLDFAST = str(VENV / "bin" / "holdfast")
-PYTEST = ("-m", "pytest", "-q", "--durations", "10", "-o", "faulthandler_timeout=3600")
-WITH_SUPPORT = f"PYTHONPATH={Path('tests').absolute()}"
-ON_MOCK_GPUS = (WITH_SUPPORT, python("cuda"), "-m", "support.cuda_mock", python("cuda"))
+CAMPAIGNS: list[str] = []
 
 
 def sized(sample: str, full: str = "") -> list[str]:
@@ -245,6 +417,7 @@ def part(name: str, minutes: tuple[int, int], *commands: Callable[[], list[str]]
         for command in commands:
             session.run("timeout", *limit, "env", *command(), **PATIENT)
 
+    CAMPAIGNS.append(name)
     nox.session(run, name=f"long-{name}", python=False, tags=["long"], requires=requires.split())
 
 
@@ -285,8 +458,8 @@ part("variants", (90, 240), variants)
 part(
     "devices",
     (90, 90),
-    lambda: ["HOLDFAST_LONG=1", *ON_MOCK_GPUS, *PYTEST, "-n", "2", "-m", "long", "tests/gpu"],
-    lambda: [*ON_MOCK_GPUS, "tests/planted.py"],
+    lambda: ["HOLDFAST_LONG=1", *on_mock_gpus("cuda"), *PYTEST, "-n", "2", "-m", "long", "tests/gpu"],
+    lambda: [*on_mock_gpus("cuda"), "tests/planted.py"],
     requires="cuda",
 )
 part("models", (10, 60), lambda: long_tests("-n", "2", *sized("--sample 4"), "tests/models", scale=(1, 1)))
@@ -318,3 +491,9 @@ part("interop", (20, 120), frameworks, requires="interop")
 part("cluster", (15, 60), schedulers, requires="cluster")
 part("install", (15, 15), lambda: long_tests("tests/install", scale=(1, 1)))
 part("cuda", (15, 15), newest_cuda, requires="environment-newest")
+group(
+    "test-long",
+    "Run a sample of every long campaign.",
+    *selected("long", "LONG", CAMPAIGNS),
+    SIZE=os.environ.get("SIZE", "sample"),
+)

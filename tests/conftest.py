@@ -32,7 +32,10 @@ os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONP
 import pytest
 from hypothesis import settings
 
-from support.costs import Costs
+from holdfast.runtime.base.repeat.patches import search_in_advance
+
+from support import fault_table
+from support.costs import Costs, file_of
 from support.variants import LONG, scaled
 
 # A run in the background or under nohup ignores these signals, and every process that the tests start would inherit
@@ -69,7 +72,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     text = "run every Nth parameter set of each test, counted from the last, where the costly variants usually are"
     parser.addoption("--sample", type=int, default=1, metavar="N", help=text)
     parser.addoption("--costs", action="store_true", help="print the processor time of each file, with its children")
-    parser.addoption("--record-durations", action="store_true", help="update tests/durations.txt")
+    parser.addoption(
+        "--record-costs", action="store_true", help="update tests/costs.txt for the files that run in full"
+    )
+    text = "run only `make test`, the fault table, compatibility, and these files, which are separated by commas"
+    parser.addoption("--quick", metavar="FILES", help=text)
     parser.addoption("--fault", metavar="NAME", help="inject only this fault of each scenario (support/scenarios.py)")
     parser.addoption("--shuffle", metavar="SEED", help="run the files in a random order, instead of longest first")
 
@@ -80,7 +87,7 @@ def pytest_configure(config: pytest.Config) -> None:
     Linux may share the CPU equally between sessions (`sched_autogroup_enabled`), and nearly every process of a job has
     one. Workers in a common session would run several times slower than the jobs that they have to keep up with.
     """
-    config.pluginmanager.register(Costs())
+    config.pluginmanager.register(Costs(config, _is_expected_skip))
     if hasattr(config, "workerinput"):
         os.setsid()
 
@@ -92,6 +99,8 @@ def pytest_collection() -> Iterator[None]:
     try:
         return (yield)
     finally:
+        search_in_advance()  # as in the fork server, for the tests that fork and then patch
+        gc.freeze()
         gc.enable()
 
 
@@ -103,6 +112,15 @@ def _sample(config: pytest.Config, items: list[pytest.Item]) -> None:
     _keep(config, items, chosen)
 
 
+def _quick_tests(items: list[pytest.Item], changed_files: list[str]) -> Iterator[pytest.Item]:
+    faults = fault_table.named_tests()
+    for item in items:
+        is_main = not item.get_closest_marker("job") and item.path.parent.name != "project"
+        is_named = item.get_closest_marker("smoke") or item.nodeid.partition("[")[0] in faults
+        if is_main or is_named or item.path.parent.name == "compatibility" or file_of(item) in changed_files:
+            yield item
+
+
 def _keep(config: pytest.Config, items: list[pytest.Item], chosen: set[pytest.Item]) -> None:
     config.hook.pytest_deselected(items=[item for item in items if item not in chosen])
     items[:] = [item for item in items if item in chosen]
@@ -110,13 +128,15 @@ def _keep(config: pytest.Config, items: list[pytest.Item], chosen: set[pytest.It
 
 @pytest.hookimpl(tryfirst=True)  # before -m selects by marker
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Mark the job tests, drop the long ones, apply --sample, and scale the examples of property tests."""
+    """Mark the job tests, drop the long ones, apply --quick and --sample, and scale the examples of property tests."""
     for item in items:
         starts_a_server = "s3" in getattr(item, "fixturenames", ())
         if starts_a_server or item.path.parent.name == "multiprocess" or item.nodeid.endswith("_is_still_there[jobs]"):
             item.add_marker("job")
     if not LONG:
         _keep(config, items, {item for item in items if not item.get_closest_marker("long")})
+    if (changed := config.getoption("quick")) is not None:
+        _keep(config, items, set(_quick_tests(items, changed.split(","))))
     _sample(config, items)
     # The parameter sets of a test share one function, which must be scaled only once.
     for test in {getattr(item, "obj", None) for item in items}:
@@ -131,6 +151,16 @@ def small_heap() -> None:
     """
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture(autouse=True, scope="module")
+def rare_collections(request: pytest.FixtureRequest) -> Iterator[None]:
+    """The simulator and the parsed source have millions of small objects, and none that owns a resource."""
+    usual = gc.get_threshold()
+    if request.path.parent.name in ("sim", "project"):
+        gc.set_threshold(100_000)
+    yield
+    gc.set_threshold(*usual)
 
 
 def _restored_environment() -> Iterator[None]:
@@ -196,13 +226,17 @@ def pytest_runtest_makereport(item: pytest.Item) -> Iterator[None]:
     return report
 
 
+def _is_expected_skip(reason: str) -> bool:
+    return bool(re.search("|".join(EXPECTED_SKIPS), reason))
+
+
 def _unexpected_skips(config: pytest.Config) -> list[str]:
     """With --strict-skips, a line for each skipped test or file whose reason is not in EXPECTED_SKIPS."""
     if not config.getoption("strict_skips") or hasattr(config, "workerinput"):
         return []
     reporter: Any = config.pluginmanager.get_plugin("terminalreporter")
     reasons = {report.nodeid: report.longrepr[2] for report in reporter.stats.get("skipped", [])}
-    return [f"{name}: {reason}" for name, reason in reasons.items() if not re.search("|".join(EXPECTED_SKIPS), reason)]
+    return [f"{name}: {reason}" for name, reason in reasons.items() if not _is_expected_skip(reason)]
 
 
 def pytest_sessionfinish(session: pytest.Session) -> None:

@@ -8,6 +8,7 @@ import torch
 
 from holdfast.proto.errors import ConfigError, Fenced, PeerLost, ProtocolViolation
 from holdfast.runtime.trainer.comm import communicator
+from holdfast.runtime.base.compat.torch_table import TORCH
 from holdfast.runtime.trainer.comm.backends import backends_of, choose_transport
 from holdfast.runtime.trainer.comm.communicator import Communicators
 
@@ -35,12 +36,13 @@ def network_on(kind, ranks):
 
 
 def select_second_backend(monkeypatch):
-    """From torch 2.16 on, that backend has the name of the first, and takes the device as an argument."""
+    """From torch 2.16 on, that backend has the name of the first. From 2.15 on, it takes the device."""
     second = getattr(torch.distributed, "ProcessGroupNCCL2", None) or pytest.skip("needs torch's second NCCL backend")
 
     def create(store, rank, size, options, device_id):
         assert device_id.index == torch.cuda.current_device()
-        return second(store, rank, size, options)
+        bound = {"device_id": device_id} if TORCH.at_least("2.15") else {}
+        return second(store, rank, size, options, **bound)
 
     create.Options = torch.distributed.ProcessGroupNCCL.Options
     for name in () if second is torch.distributed.ProcessGroupNCCL else ("ProcessGroupNCCL", "ProcessGroupNCCL2"):

@@ -1,6 +1,7 @@
 """Finds the places where the source replaces a part of another package."""
 
 import ast
+from functools import cache
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
@@ -11,15 +12,26 @@ HELPERS = {"replace_until": 2, "_replaced": 1, "call_before": 1, "_observe": 0}
 """Functions that patch a name, and the position of that name among their arguments."""
 
 
+@cache
+def parsed(text):
+    return ast.parse(text)
+
+
+@cache
+def nodes_of(tree):
+    """All nodes but Load and Store, which are a third of them, and which a rule can read from their parent."""
+    return [node for node in ast.walk(tree) if not isinstance(node, ast.expr_context)]
+
+
 def sources():
     paths = [path for top in ("runtime", "launcher", "ckpt", "proto") for path in sorted((ROOT / top).rglob("*.py"))]
-    return {str(path.relative_to(ROOT)): ast.parse(path.read_text()) for path in paths if path.parent.name != "gen"}
+    return {str(path.relative_to(ROOT)): parsed(path.read_text()) for path in paths if path.parent.name != "gen"}
 
 
 def own_attributes(trees):
     """The attributes that Holdfast's classes declare, and that its other objects may therefore set."""
     found = set()
-    for node in (node for tree in trees for node in ast.walk(tree)):
+    for node in (node for tree in trees for node in nodes_of(tree)):
         if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store) and _is_self(node.value):
             found.add(node.attr)
         elif isinstance(node, ast.ClassDef):
@@ -29,7 +41,7 @@ def own_attributes(trees):
 
 def patched_names(tree, own=frozenset()):
     """The names to which a module assigns code, or any value if the owner is a foreign module or class."""
-    nodes = list(ast.walk(tree))
+    nodes = nodes_of(tree)
     code = {node.name for node in nodes if isinstance(node, (ast.FunctionDef, ast.ClassDef))}
     foreign = {
         (alias.asname or alias.name).partition(".")[0] for node in nodes if _is_foreign(node) for alias in node.names
@@ -42,15 +54,15 @@ def patched_names(tree, own=frozenset()):
         if not _is_self(owner) and (_root(owner) in foreign or name == "__class__" or (is_code and not is_ours)):
             found.add(name)
     for node in nodes:
-        if isinstance(node, ast.Call) and len(node.args) > (at := HELPERS.get(_last_name(node.func), 99)):
+        if isinstance(node, ast.Call) and len(node.args) > (at := HELPERS.get(last_name(node.func), 99)):
             found |= {_text(node.args[at])} - {ANY}
-    calls = {_last_name(node.func) for node in nodes if isinstance(node, ast.Call)}
+    calls = {last_name(node.func) for node in nodes if isinstance(node, ast.Call)}
     return found | ({ANY} if "replace_everywhere" in calls else set())
 
 
 def _stores(node):
     """(owner, name, value) for `a.b = c`, `vars(a)["b"] = c` and `setattr(a, "b", c)`."""
-    if isinstance(node, ast.Call) and _last_name(node.func) == "setattr" and len(node.args) == 3:
+    if isinstance(node, ast.Call) and last_name(node.func) == "setattr" and len(node.args) == 3:
         # What a general function is given cannot be seen here, so a computed name always counts.
         name = _text(node.args[1])
         yield node.args[0], name, ast.Lambda() if name == ANY else node.args[2]
@@ -65,7 +77,7 @@ def _stores(node):
 
 def _is_code(value, code):
     if isinstance(value, ast.Call):
-        return _last_name(value.func) in code | MAKERS
+        return last_name(value.func) in code | MAKERS
     if isinstance(value, ast.NamedExpr):
         return _is_code(value.value, code)
     return isinstance(value, ast.Lambda) or (isinstance(value, ast.Name) and value.id in code)
@@ -73,7 +85,7 @@ def _is_code(value, code):
 
 def _untyped_name(node):
     """A variable or parameter that may hold any library's object."""
-    if isinstance(node, (ast.arg, ast.AnnAssign)) and _last_name(node.annotation) in ("Any", "ModuleType"):
+    if isinstance(node, (ast.arg, ast.AnnAssign)) and last_name(node.annotation) in ("Any", "ModuleType"):
         return node.arg if isinstance(node, ast.arg) else _root(node.target)
     return ""
 
@@ -94,7 +106,7 @@ def _root(node):
     return getattr(node, "id", "")
 
 
-def _last_name(node):
+def last_name(node):
     return getattr(node, "attr", None) or getattr(node, "id", "")
 
 

@@ -18,6 +18,8 @@ from typing import Final
 import grimp
 import pytest
 
+from support.patch_sites import last_name, nodes_of, parsed
+
 ROOT: Final = Path(__file__).parents[3]
 PACKAGES: Final = ("launcher", "runtime", "ckpt", "proto")
 PUBLIC: Final = "runtime/public/"
@@ -46,7 +48,7 @@ class Module:
 
     @property
     def tree(self) -> ast.Module:
-        return _parsed(self.text)
+        return parsed(self.text)
 
     @property
     def root(self) -> str:
@@ -59,15 +61,6 @@ class Module:
 
 
 @cache
-def _parsed(text: str) -> ast.Module:
-    return ast.parse(text)
-
-
-@cache
-def nodes_of(tree: ast.AST) -> list[ast.AST]:
-    return list(ast.walk(tree))
-
-
 def packages() -> list[Module]:
     """Every module of the four packages, except generated code."""
     return [
@@ -100,7 +93,7 @@ def imported(module: Module) -> Names:
         elif isinstance(node, ast.ImportFrom):
             base = _resolved(module, node)
             found += [(f"{base}.{alias.name}".strip("."), node) for alias in node.names]
-        elif isinstance(node, ast.Call) and ast.unparse(node.func).endswith(("import_module", "__import__")):
+        elif isinstance(node, ast.Call) and last_name(node.func).endswith(("import_module", "__import__")):
             target = node.args[0] if node.args else None
             if isinstance(target, ast.Constant) and isinstance(target.value, str):
                 found.append((target.value, node))
@@ -169,7 +162,7 @@ def hidden_errors(module: Module) -> list[str]:
                 found.append(module.at(node, "a handler of every error that does nothing"))
         elif (
             isinstance(node, ast.Call)
-            and ast.unparse(node.func).endswith("suppress")
+            and last_name(node.func).endswith("suppress")
             and {ast.unparse(argument) for argument in node.args} & EVERYTHING
         ):
             found.append(module.at(node, "suppresses every error"))
@@ -188,7 +181,7 @@ def optional_calls(module: Module) -> list[str]:
     for node in nodes_of(module.tree):
         word = node.attr if isinstance(node, ast.Attribute) else node.name if isinstance(node, ast.alias) else ""
         script = node.value if isinstance(node, ast.Constant) and isinstance(node.value, str) else ""
-        if re.match(OPTIONAL, word) or re.search(rf"\b(os|signal|fcntl)\.({OPTIONAL})", script):
+        if (word and re.match(OPTIONAL, word)) or (script and re.search(rf"\b(os|signal|fcntl)\.({OPTIONAL})", script)):
             found.append(module.at(node, "not every Python build has this name: use proto/linux.py instead"))
     return found
 

@@ -12,16 +12,11 @@ from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parents[3]
-HEADER = ["fault", "detected by", "within", "response", "`Trainer`", "`protect()`"]
-TEST = r"`((?:[\w/]+/)?test_\w+\.py)::(test_\w+)`"
+from support.fault_table import ROOT, TEST, path_of, rows
+
 CELL = rf"{TEST}(, {TEST})*|Does not apply: \S+( \S+){{2,}}\."
 OTHER_API = {"Trainer": r"\b(ddp|fsdp2?|protect|script)\b", "protect()": r"\btrainer\b"}
 """A test whose parameters match this says nothing about the API."""
-
-
-def path_of(file: str) -> Path:
-    return Path("tests", "" if "/" in file else "multiprocess", file)
 
 
 @cache
@@ -39,15 +34,6 @@ def collected_in_ci(paths: set[Path]) -> list[tuple[str, str, str]]:
     )
     assert listed.returncode == 0, listed.stdout + listed.stderr
     return re.findall(r"^(\S+)::(\w+)(.*)", listed.stdout, re.MULTILINE)
-
-
-def rows() -> list[list[str]]:
-    section = (ROOT / "docs/design/fault-model.md").read_text().split("\n## ")[1]
-    lines = [line[2:-2].split(" | ") for line in section.splitlines() if line.startswith("| ")]
-    assert lines[0] == HEADER
-    found = [cells for cells in lines if cells != HEADER]
-    assert len(found) > 50
-    return found
 
 
 def test_every_fault_names_a_test_for_each_api_or_says_why_it_does_not_apply():

@@ -1,13 +1,13 @@
 """The table of patches lists every place where the source replaces a part of another package."""
 
 import ast
-import runpy
 
 import pytest
 
 from holdfast.runtime.base.compat import patch_table
 from holdfast.runtime.protect.frameworks import tables
 
+from support.budget import ci_files
 from support.patch_sites import ANY, ROOT, own_attributes, patched_names, sources
 
 PATCHES = (*patch_table.PATCHES, *tables.PATCHES)
@@ -64,10 +64,7 @@ def test_a_listed_patch_has_its_source_and_its_test(patch):
 
 
 def test_ci_runs_the_test_of_every_patch_unless_that_needs_its_own_environment():
-    smoke = {f"interop/{test.partition('::')[0]}" for test in runpy.run_path(ROOT / "noxfile.py")["SMOKE_TESTS"]}
-    others = {patch.test for patch in PATCHES if not patch.test.startswith(("unit", "multiprocess", "property", "gpu"))}
-    assert "-k test_titan_resume" in (ROOT / "Makefile").read_text()
-    assert others - smoke - {"titan/test_titan_resume.py"} == {"interop/test_programs.py"}
+    assert {f"tests/{patch.test}" for patch in PATCHES} - ci_files(ROOT) == {"tests/interop/test_programs.py"}
 
 
 @pytest.mark.parametrize(

@@ -11,6 +11,8 @@ from holdfast.runtime.base.compat.library import Library
 from holdfast.runtime.base.compat.other_names import INTERPRETER, OTHER_NAMES
 from holdfast.runtime.protect.frameworks import tables
 
+from support.patch_sites import nodes_of, parsed
+
 ROOT = Path(__file__).parents[3]
 LIBRARIES = [one for one in (torch_table.TORCH, *vars(framework_tables).values()) if isinstance(one, Library)]
 LIBRARIES += tables.LIBRARIES
@@ -20,7 +22,7 @@ OUTSIDE_THE_TABLES = {name for names in OTHER_NAMES.values() for name in names.s
 def private_names(tree):
     """The private names that a module reads from objects other than `self`, and those that it defines."""
     used, defined = set(), set()
-    for node in ast.walk(tree):
+    for node in nodes_of(tree):
         if isinstance(node, ast.Attribute):
             is_own = isinstance(node.value, ast.Name) and node.value.id in ("self", "cls")
             (defined if is_own else used).add(node.attr)
@@ -35,7 +37,7 @@ def private_names(tree):
 
 def test_every_private_name_of_another_library_is_in_its_table():
     paths = [path for top in ("runtime", "launcher", "ckpt") for path in (ROOT / top).rglob("*.py")]
-    found = [private_names(ast.parse(path.read_text(encoding="utf-8"))) for path in paths]
+    found = [private_names(parsed(path.read_text(encoding="utf-8"))) for path in paths]
     used, defined = (set().union(*column) for column in zip(*found, strict=True))
     uses = [use for library in (*LIBRARIES, INTERPRETER) for use in library.uses]
     listed = {word for use in uses for word in re.findall(r"\w+", f"{use.owner} {use.names}")}
