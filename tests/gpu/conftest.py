@@ -10,6 +10,10 @@ import torch
 
 from support.cuda_mock import controls
 
+if controls.IS_MOCKED:
+    # "nccl" then means torch's first backend, as in the releases before 2.15. Tests of the second ask for "nccl2".
+    os.environ.setdefault("TORCH_DIST_USE_NCCL2", "0")
+
 
 def own_machine():
     """Give the processes that start from now on their own mock GPUs."""

@@ -7,8 +7,8 @@ import pytest
 import torch
 
 from holdfast.proto.errors import ConfigError, Fenced, PeerLost, ProtocolViolation
-from holdfast.runtime.trainer.comm import communicator
 from holdfast.runtime.base.compat.torch_table import TORCH
+from holdfast.runtime.trainer.comm import communicator
 from holdfast.runtime.trainer.comm.backends import backends_of, choose_transport
 from holdfast.runtime.trainer.comm.communicator import Communicators
 

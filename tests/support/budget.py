@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from functools import cache
 from pathlib import Path
 
-BUDGET = 20_000
+BUDGET = 10_000
 """0.95 of the cost of release 0.6.0. Do not raise it: a new job must join or displace another."""
 TABLE = "tests/costs.txt"
 
