@@ -98,7 +98,7 @@ def test_a_kept_rank_restores_the_non_persistent_buffers_that_ddp_broadcasts(mon
     wrapper.broadcast_buffers = True
     wrapper.register_buffer("cache", torch.zeros(2, device="cuda"), persistent=False)
     keeper = keeping.RankKeeper(Mock(trainer=1, identity=Mock(world_size=2)))
-    keeper.attach(Mock(param_groups=[], replicated=[wrapper]), Mock(), [], traced=False)
+    keeper.attach(Mock(param_groups=[], replicated=[wrapper]), Mock(), Mock(), Mock(), [], traced=False)
     keeper.loop_begins()
     wrapper.cache.add_(1)
     with pytest.raises(SystemExit):  # In the first step, the script itself may have filled it.

@@ -31,7 +31,7 @@ def keeper(monkeypatch):
     monkeypatch.setattr(keeping.ProcessGroups, "installed", keeping.ProcessGroups(None))
     monkeypatch.setattr(keeping, "TCPStore", lambda *_, **__: torch.distributed.HashStore())
     keeper = keeping.RankKeeper(Mock(trainer=1, identity=Mock(world_size=2)))
-    keeper.attach(Mock(param_groups=[], replicated=[]), Mock(), [], traced=False)
+    keeper.attach(Mock(param_groups=[], replicated=[]), Mock(), Mock(), Mock(), [], traced=False)
     return keeper
 
 
@@ -57,7 +57,7 @@ def test_the_scan_for_infinities_follows_the_update(weight):
 
 def test_a_recorded_step_is_held_until_the_device_has_reached_the_next_update(weight):
     held = JustInTime(Mock(), backend.device_of([weight]), Mock())
-    held._held = held._label = Mock()
+    held._deferred = held._label = Mock()
     held.release()
     assert torch.cuda.current_stream().query()
 

@@ -28,7 +28,6 @@ NOT_PATCHES = {
     "runtime/base/state/subclasses.py": {ANY},
     "runtime/protect/deprecated.py": {ANY},
     "runtime/protect/frameworks/transformers/integration.py": {"should_training_stop"},
-    "runtime/protect/loop.py": {"batches"},
     "runtime/protect/restart/groups/rebuildable.py": {ANY},
     "runtime/protect/state/megatron.py": {ANY},
     "runtime/protect/state/module_flags.py": {ANY},

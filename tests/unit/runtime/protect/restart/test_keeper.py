@@ -19,7 +19,7 @@ def test_a_gpu_is_not_aborted_while_older_snapshots_could_complete_a_corrupted_s
     monkeypatch.setenv(env.KEEP_RANKS, "1")
     monkeypatch.setattr(ProcessGroups, "installed", groups := ProcessGroups(None))
     keeper = RankKeeper(session := Mock(trainer=1, fenced=True))
-    keeper.attach(Mock(param_groups=[]), Mock(snapshots=Mock(durability=Durability(sealed))), [], traced=False)
+    keeper.attach(Mock(param_groups=[]), Mock(durability=Durability(sealed)), Mock(), Mock(), [], traced=False)
     keeper.connect(Form(2, (), 6, superseded_step=7), torch.device(device))
     session.on_fence.call_args.args[0]()
     assert (groups.aborted, keeper.lost) == (aborts, True)
