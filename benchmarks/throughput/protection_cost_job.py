@@ -26,12 +26,15 @@ from holdfast.runtime.base.snapshot.mutation_check import FIRST_STEPS
 
 CASE = json.loads(sys.argv[1])
 RANK = int(os.environ["RANK"])
+RESTORES_S: list[float] = []
+"""Logged after the loop, because Holdfast undoes what a repeated setup writes."""
 
 
 def timed_restore(self: Memory, formed: Any, restore: Any = Memory.restore) -> Any:
     began = time.perf_counter()
     sources = restore(self, formed)
-    log_step(RANK, -1, restore_s=time.perf_counter() - began, nbytes=sum(source.nbytes for source in sources))
+    if any(source.nbytes for source in sources):
+        RESTORES_S.append(time.perf_counter() - began)
     return sources
 
 
@@ -70,6 +73,8 @@ def main() -> None:
         optimizer.step()
         optimizer.zero_grad()
         own_s += time.thread_time() - began
+    if RESTORES_S:
+        log_step(RANK, -1, restore_s=sum(RESTORES_S))
     dist.destroy_process_group()
 
 
