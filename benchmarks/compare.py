@@ -26,7 +26,7 @@ from holdfast.benchmarks.checkpoint import fixtures
 from holdfast.benchmarks.harness.environments import CACHE, INSTALLS, draw, environment, packages_of
 from holdfast.benchmarks.harness.logged import LoggedJob
 from holdfast.benchmarks.harness.publish import newest, reason, seconds, update_page
-from holdfast.benchmarks.harness.rows import PUBLISH, Line, option, row
+from holdfast.benchmarks.harness.rows import PUBLISH, Line, exec_row, option, row
 from holdfast.benchmarks.recovery import faults, lost_rank
 from holdfast.benchmarks.testing.report import markdown
 from holdfast.benchmarks.throughput import real_size
@@ -215,3 +215,7 @@ def main(arguments: argparse.Namespace) -> Iterator[Line]:
         options.publish = arguments.checkout is not None
         if real_size.main.run("real_size", options):
             yield {"failed": "real_size"}
+
+
+if __name__ == "__main__":
+    exec_row("compare")

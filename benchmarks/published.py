@@ -20,6 +20,7 @@ import time
 from pathlib import Path
 
 from holdfast.benchmarks.harness.launch import HOLDFAST
+from holdfast.benchmarks.harness.rows import exec_row
 from holdfast.benchmarks.testing.report import commit_of, find_checkout
 from holdfast.launcher.cli.bench import ROWS, resolved
 
@@ -68,3 +69,7 @@ def main(argv: list[str]) -> int:
             parser.exit(1, f"holdfast: error: the source changed during `{command}`; run the benchmarks again\n")
     print("".join(f"failed: holdfast bench {command}\n" for command in failed), end="", file=sys.stderr)
     return int(bool(failed))
+
+
+if __name__ == "__main__":
+    exec_row("all")

@@ -23,7 +23,7 @@ from typing import Any
 import psutil
 
 from holdfast.benchmarks.harness.logged import LoggedJob
-from holdfast.benchmarks.harness.rows import Line, option, row
+from holdfast.benchmarks.harness.rows import Line, exec_row, option, row
 from holdfast.benchmarks.recovery.lost_rank import pipeline
 from holdfast.benchmarks.testing.report import spread
 
@@ -91,3 +91,7 @@ def main(arguments: argparse.Namespace) -> Iterator[Line]:
     yield {**line, "failed": bool(grown) or not same_pid}
     if arguments.out:
         arguments.out.write_text(json.dumps(line, indent=1) + "\n")
+
+
+if __name__ == "__main__":
+    exec_row("cycles")

@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from holdfast.benchmarks.harness.rows import Line, option, row
+from holdfast.benchmarks.harness.rows import Line, exec_row, option, row
 from holdfast.benchmarks.testing.report import spread
 from holdfast.benchmarks.testing.scripted_faults import LAYOUTS, plan_faults, run_job, verify
 
@@ -57,3 +57,7 @@ def main(arguments: argparse.Namespace) -> Iterator[Line]:
     yield summary
     if arguments.out:
         arguments.out.write_text(json.dumps(summary, indent=1) + "\n")
+
+
+if __name__ == "__main__":
+    exec_row("campaign")

@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from holdfast.benchmarks.harness.launch import chaos
-from holdfast.benchmarks.harness.rows import Line, option, row
+from holdfast.benchmarks.harness.rows import Line, exec_row, option, row
 from holdfast.benchmarks.testing.final_state import differences, read_state
 
 SCRIPT = ("-m", "holdfast.benchmarks.testing.small_job")
@@ -71,3 +71,7 @@ def main(arguments: argparse.Namespace) -> Iterator[Line]:
         for seed, layout in enumerate(arguments.layouts, arguments.seed):
             line = soak(work, layout, seed, arguments)
             yield {**line, "failed": not line["passed"] or bool(line["differs"])}
+
+
+if __name__ == "__main__":
+    exec_row("soak")

@@ -28,7 +28,7 @@ from pathlib import Path
 from holdfast.benchmarks.checkpoint import fixtures, single_process
 from holdfast.benchmarks.checkpoint.measure import Spent, durable, of, run, settle, warm
 from holdfast.benchmarks.harness.launch import HOLDFAST
-from holdfast.benchmarks.harness.rows import Line, option, row
+from holdfast.benchmarks.harness.rows import Line, exec_row, option, row
 from holdfast.benchmarks.harness.timing import ratio
 from holdfast.benchmarks.testing.ranks import run_ranks
 from holdfast.benchmarks.testing.report import find_checkout, spread
@@ -321,3 +321,7 @@ def main(arguments: argparse.Namespace) -> Iterator[Line]:
                 yield lines[-1]
     if arguments.out:
         arguments.out.write_text("".join(json.dumps(line) + "\n" for line in lines))
+
+
+if __name__ == "__main__":
+    exec_row("checkpoints")

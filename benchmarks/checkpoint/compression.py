@@ -18,7 +18,7 @@ from typing import Any
 import torch
 
 from holdfast.benchmarks.harness.environments import require
-from holdfast.benchmarks.harness.rows import Line, option, row
+from holdfast.benchmarks.harness.rows import Line, exec_row, option, row
 from holdfast.benchmarks.harness.timing import alternating_turns
 from holdfast.benchmarks.testing.report import spread
 from holdfast.ckpt.dtypes import FROM_TORCH
@@ -117,3 +117,7 @@ def main(arguments: argparse.Namespace) -> Iterator[Line]:
         for dtype in ("float32", "bfloat16"):
             found = measure(Path(work, "checkpoint"), parts_of(state, dtype), arguments.rounds, arguments.jobs)
             yield {"model": arguments.model, "dtype": dtype, **found}
+
+
+if __name__ == "__main__":
+    exec_row("compression")

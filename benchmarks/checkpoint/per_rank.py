@@ -18,10 +18,9 @@ import torch
 import torch.distributed as dist
 from torch.distributed.tensor import DTensor, Shard
 
-from holdfast.benchmarks.harness.rows import Line, option, row
+from holdfast.benchmarks.checkpoint.measure import Spent, run, settle, warm
+from holdfast.benchmarks.harness.rows import Line, exec_row, option, row
 from holdfast.benchmarks.testing.report import spread
-
-from .measure import Spent, run, settle, warm
 
 RANKS = 8
 SHAPE = (4096, 1024)
@@ -95,3 +94,7 @@ def main(arguments: argparse.Namespace) -> Iterator[Line]:
     with tempfile.TemporaryDirectory(prefix="holdfast-per-rank-", dir=arguments.work) as work:
         for size_gb in arguments.sizes:
             yield {"size_gb": size_gb, "ranks": RANKS, **measure(Path(work), size_gb, arguments.rounds)}
+
+
+if __name__ == "__main__":
+    exec_row("per_rank")

@@ -18,7 +18,7 @@ import psutil
 from holdfast.benchmarks.harness.launch import job_command
 from holdfast.benchmarks.harness.lockstep import proc_bytes
 from holdfast.benchmarks.harness.logged import LoggedJob
-from holdfast.benchmarks.harness.rows import Line, option, row
+from holdfast.benchmarks.harness.rows import Line, exec_row, option, row
 from holdfast.benchmarks.testing.report import spread
 
 BLOCK_BYTES = 16_000_000
@@ -80,3 +80,7 @@ def main(arguments: argparse.Namespace) -> Iterator[Line]:
             "saver_mb": spread((peak / 1e6 for _, peak in stops), 0),
         }
         yield {"gigabytes": gigabytes, "rounds": arguments.rounds, **figures}
+
+
+if __name__ == "__main__":
+    exec_row("stop")

@@ -23,6 +23,7 @@ import torch
 from holdfast.benchmarks.convergence import campaign, costs, real, report
 from holdfast.benchmarks.convergence.settings import FINE_TUNING, TO_TARGET, VALIDATION_BYTES, Settings
 from holdfast.benchmarks.convergence.simulator import VALIDATE_EVERY
+from holdfast.benchmarks.harness.rows import exec_row
 from holdfast.launcher.cli.values import at_least
 from holdfast.proto.errors import ConfigError
 
@@ -96,3 +97,7 @@ def main(argv: list[str] | None = None) -> int:
         costs.main(out / "costs.jsonl", settings)
     print(json.dumps(report.write(out, settings)))
     return 0
+
+
+if __name__ == "__main__":
+    exec_row("convergence")

@@ -5,10 +5,11 @@ from __future__ import annotations
 import argparse
 import inspect
 import itertools
+import os
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NoReturn
 
 from holdfast.benchmarks.harness.publish import destination
 from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options, format_spread, markdown
@@ -67,6 +68,11 @@ def option(*names: str, **settings: Any) -> Option:
 def row(*options: Option, **fields: Any) -> Callable[[Measure], Row]:
     """Turn a function into a Row with these options and further fields."""
     return lambda measure: Row(measure, options, **fields)
+
+
+def exec_row(name: str) -> NoReturn:
+    """Replace this process with one that runs a row, for `python -m` with the row's module."""
+    os.execv(sys.executable, [sys.executable, "-P", "-m", "holdfast.benchmarks", name, *sys.argv[1:]])
 
 
 PUBLISH = option("--publish", action="store_true", help="in a checkout, update the recorded results")

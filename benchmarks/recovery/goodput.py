@@ -25,7 +25,7 @@ from typing import Any
 
 from holdfast.benchmarks.harness.environments import draw
 from holdfast.benchmarks.harness.launch import HOLDFAST, chaos
-from holdfast.benchmarks.harness.rows import Line, option, row
+from holdfast.benchmarks.harness.rows import Line, exec_row, option, row
 from holdfast.benchmarks.testing.report import markdown
 from holdfast.launcher import goodput_model as goodput
 
@@ -109,3 +109,7 @@ def main(arguments: argparse.Namespace) -> Iterator[Line]:
     with tempfile.TemporaryDirectory(prefix="holdfast-goodput-") as work:
         line = check(Path(work), arguments)
     yield {**line, "failed": abs(line["ratio"] - 1) > GOAL}
+
+
+if __name__ == "__main__":
+    exec_row("goodput")

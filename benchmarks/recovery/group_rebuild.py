@@ -20,7 +20,7 @@ from concurrent.futures import ThreadPoolExecutor
 import torch
 import torch.distributed as dist
 
-from holdfast.benchmarks.harness.rows import Line, option, row
+from holdfast.benchmarks.harness.rows import Line, exec_row, option, row
 from holdfast.benchmarks.harness.timing import ratio
 from holdfast.benchmarks.testing.ranks import Rank, run_ranks
 from holdfast.benchmarks.testing.report import spread
@@ -86,3 +86,7 @@ def main(arguments: argparse.Namespace) -> Iterator[Line]:
         theirs = [1e3 * max(rank["theirs"][number] for rank in ranks) for number in rounds]
         times = {"ours_ms": spread(ours, 2), "theirs_ms": spread(theirs, 2), **ratio(ours, theirs)}
         yield {"ranks": size, "rounds": len(rounds), **times, "connects": sum(rank["connects"][-1] for rank in ranks)}
+
+
+if __name__ == "__main__":
+    exec_row("rebuild")

@@ -36,7 +36,7 @@ from holdfast.benchmarks.harness.environments import draw, environment
 from holdfast.benchmarks.harness.launch import ALLOCATORS, HOLDFAST_RUN, TORCHRUN, TORCHRUN_ENVIRONMENT, job_command
 from holdfast.benchmarks.harness.lockstep import Job, Turn
 from holdfast.benchmarks.harness.publish import newest, reason, update_page
-from holdfast.benchmarks.harness.rows import PUBLISH, Line, option, row
+from holdfast.benchmarks.harness.rows import PUBLISH, Line, exec_row, option, row
 from holdfast.benchmarks.recovery.lost_time_model import Costs, compare_losses, cost_of, curves, summary
 from holdfast.benchmarks.testing.report import machine
 from holdfast.benchmarks.throughput.overhead import CALIBRATION_STEPS, MODEL_OPTIONS, SCRIPT, calibrate, model_of
@@ -365,3 +365,7 @@ def main(arguments: argparse.Namespace) -> Iterator[Line]:
         draw("goodput", curves(found), checkout / "docs/images/goodput.png" if checkout else path.with_suffix(".png"))
     if not compare_losses(found)[1]:
         yield {"failed": "the losses differ"}
+
+
+if __name__ == "__main__":
+    exec_row("lost_time")

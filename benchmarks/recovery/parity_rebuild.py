@@ -25,7 +25,7 @@ import timeit
 from collections.abc import Iterator
 from typing import Any
 
-from holdfast.benchmarks.harness.rows import Line, option, row
+from holdfast.benchmarks.harness.rows import Line, exec_row, option, row
 from holdfast.benchmarks.testing.parity_cluster import ParityCluster, ParityHost, image_bytes
 from holdfast.benchmarks.testing.report import spread
 from holdfast.benchmarks.throughput.erasure import make_stripe, ours
@@ -180,3 +180,7 @@ def main(arguments: argparse.Namespace) -> Iterator[Line]:
     for text in arguments.codes.split(","):
         k, m = map(int, text.split("+"))
         yield from run_code(k, m, arguments)
+
+
+if __name__ == "__main__":
+    exec_row("parity_rebuild")

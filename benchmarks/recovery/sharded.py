@@ -27,7 +27,7 @@ from pathlib import Path
 from holdfast.benchmarks.harness.environments import model_folder, require
 from holdfast.benchmarks.harness.lockstep import cpu_s
 from holdfast.benchmarks.harness.logged import LoggedJob
-from holdfast.benchmarks.harness.rows import Line, option, row
+from holdfast.benchmarks.harness.rows import Line, exec_row, option, row
 from holdfast.benchmarks.recovery.faults import Figures, in_turns, median_step_s, until_resumed
 from holdfast.benchmarks.recovery.lost_rank import LAUNCHERS, hf_trainer
 
@@ -116,3 +116,7 @@ def main(arguments: argparse.Namespace) -> Iterator[Line]:
         yield from in_turns(
             {name: partial(trial, name, model, arguments) for name in arguments.sides}, arguments.rounds
         )
+
+
+if __name__ == "__main__":
+    exec_row("sharded")

@@ -31,7 +31,7 @@ import grpc.aio
 import psutil
 
 from holdfast.benchmarks.harness.lockstep import cpu_s
-from holdfast.benchmarks.harness.rows import Line, option, row
+from holdfast.benchmarks.harness.rows import Line, exec_row, option, row
 from holdfast.benchmarks.testing.report import spread
 from holdfast.launcher.coordinator.rpc.relay import TOGETHER_S, Batch
 from holdfast.launcher.messages import AgentHello, Host
@@ -422,3 +422,7 @@ def measure(world_size: int, rounds: int, processes: int, **how: bool) -> dict[s
 def main(arguments: argparse.Namespace) -> Iterator[Line]:
     for ranks in arguments.ranks:
         yield measure(ranks, arguments.rounds, arguments.processes, direct=arguments.direct, parity=arguments.parity)
+
+
+if __name__ == "__main__":
+    exec_row("coordinator")

@@ -28,7 +28,7 @@ from typing import Any
 from holdfast.benchmarks.harness.environments import require
 from holdfast.benchmarks.harness.launch import ALLOCATORS, DEADLINE_S, HOLDFAST_RUN, TORCHRUN, job_command
 from holdfast.benchmarks.harness.lockstep import Job
-from holdfast.benchmarks.harness.rows import Line, option, row
+from holdfast.benchmarks.harness.rows import Line, exec_row, option, row
 from holdfast.benchmarks.testing.report import spread
 from holdfast.launcher.coordinator_client import ControlClient
 
@@ -129,3 +129,7 @@ def main(arguments: argparse.Namespace) -> Iterator[Line]:
         if "resize" in arguments.only:
             pauses = compare_pauses(script, arguments.rounds, env, Path(folder))
             yield {"benchmark": "expert_resize", **sizes, **pauses}
+
+
+if __name__ == "__main__":
+    exec_row("experts")

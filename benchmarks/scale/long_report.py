@@ -15,7 +15,7 @@ from pathlib import Path
 
 import numpy as np
 
-from holdfast.benchmarks.harness.rows import Line, option, row
+from holdfast.benchmarks.harness.rows import Line, exec_row, option, row
 from holdfast.benchmarks.testing.synthetic_records import SyntheticRecords
 from holdfast.launcher.event_log import records_folder
 from holdfast.launcher.observe.report import write_report
@@ -55,3 +55,7 @@ def main(arguments: argparse.Namespace) -> Iterator[Line]:
     with tempfile.TemporaryDirectory() as scratch:
         for steps in arguments.steps:
             yield measure(Path(arguments.keep or scratch) / str(steps), steps, arguments.ranks)
+
+
+if __name__ == "__main__":
+    exec_row("long_report")

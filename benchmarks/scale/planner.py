@@ -13,7 +13,7 @@ import random
 import time
 from collections.abc import Iterator
 
-from holdfast.benchmarks.harness.rows import Line, option, row
+from holdfast.benchmarks.harness.rows import Line, exec_row, option, row
 from holdfast.benchmarks.testing.oracles import every_plan
 from holdfast.benchmarks.testing.report import spread
 from holdfast.proto.planning.elastic_planner import Costs, repartition, step_seconds
@@ -58,3 +58,7 @@ def main(arguments: argparse.Namespace) -> Iterator[Line]:
         yield {"ranks": stages * replicas, "layers": layers, "ms": took}
     worst = max(over_the_best(draw) for _ in range(arguments.cases))
     yield {"cases": arguments.cases, "worst_over_brute_force": round(worst, 4)}
+
+
+if __name__ == "__main__":
+    exec_row("planner")

@@ -37,7 +37,7 @@ from itertools import pairwise
 from holdfast.benchmarks.harness.environments import environment
 from holdfast.benchmarks.harness.launch import job_command, script_path
 from holdfast.benchmarks.harness.logged import Entry, LoggedJob, log_step
-from holdfast.benchmarks.harness.rows import Line, option, row
+from holdfast.benchmarks.harness.rows import Line, exec_row, option, row
 from holdfast.benchmarks.testing.report import lines
 from holdfast.launcher.coordinator_client import ControlClient
 
@@ -230,4 +230,6 @@ def main(arguments: argparse.Namespace) -> Iterator[Line]:
 
 
 if __name__ == "__main__":
+    if "RANK" not in os.environ:
+        exec_row("shrink")
     train(argparse.Namespace(**json.loads(sys.argv[1])))

@@ -17,7 +17,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from holdfast.benchmarks.harness.rows import Line, option, row
+from holdfast.benchmarks.harness.rows import Line, exec_row, option, row
 from holdfast.benchmarks.testing.oracles import lost_slots
 from holdfast.ckpt.parity.placement.place import place
 from holdfast.ckpt.parity.placement.redundancy import HostInfo, Placement, Redundancy, SlotInfo
@@ -180,3 +180,7 @@ def main(arguments: argparse.Namespace) -> Iterator[Line]:
     if arguments.out:
         arguments.out.write_text(json.dumps({"benchmark": "survival", "seed": arguments.seed, **tables}, indent=1))
     yield from itertools.chain(*tables.values())
+
+
+if __name__ == "__main__":
+    exec_row("survival")

@@ -11,7 +11,7 @@ from __future__ import annotations
 import argparse
 from collections.abc import Iterator
 
-from holdfast.benchmarks.harness.rows import Line, option, row
+from holdfast.benchmarks.harness.rows import Line, exec_row, option, row
 from holdfast.benchmarks.scale.shrink import run, step_s, times_of
 
 STAGES, MICROBATCHES, WARM, STEPS = 4, 4, 2, 9
@@ -34,3 +34,7 @@ def main(arguments: argparse.Namespace) -> Iterator[Line]:
             first_s = first_s or wall_s
             found = {"step_s": wall_s, "over_ideal": wall_s / ideal_s, "over_first": wall_s / first_s}
             yield {"ranks": ranks, **{name: round(value, 3) for name, value in found.items()}, "cpu_ms": cpu_ms}
+
+
+if __name__ == "__main__":
+    exec_row("weak_scaling")

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import importlib
+import os
 import pkgutil
+import runpy
 import subprocess
 import sys
 from pathlib import Path
@@ -13,6 +15,7 @@ import torch
 
 from holdfast.benchmarks import gpu, published
 from holdfast.benchmarks.__main__ import main as run_row
+from holdfast.benchmarks.harness.launch import script_path
 from holdfast.launcher.cli import bench
 from holdfast.proto.errors import ConfigError
 
@@ -23,6 +26,18 @@ def test_every_row_imports_and_has_help(name: str, capsys: pytest.CaptureFixture
         run_row(name, "--help")
     module = importlib.import_module(f"holdfast.benchmarks.{bench.ROWS[name].target.partition(':')[0]}")
     assert module.__doc__.splitlines()[0] in capsys.readouterr().out
+
+
+def test_python_runs_a_row_by_its_module(monkeypatch: pytest.MonkeyPatch) -> None:
+    modules = {name: row.target.removesuffix(":main") for name, row in bench.ROWS.items() if ":main" in row.target}
+    modules |= {"recovery": "recovery.rank_failure", "engine": "throughput.engine"}
+    del modules["gpu"]  # It runs in the same process.
+    monkeypatch.delenv("RANK", raising=False)
+    monkeypatch.setattr(sys, "argv", ["module", "--rounds", "5"])
+    monkeypatch.setattr(os, "execv", lambda _, words: sys.exit(" ".join(words)))
+    for name, module in modules.items():
+        with pytest.raises(SystemExit, match=f"-m holdfast.benchmarks {name} --rounds 5$"):
+            runpy.run_path(script_path(f"benchmarks.{module}"), run_name="__main__")
 
 
 def test_the_help_lists_at_most_twelve_benchmarks(capsys: pytest.CaptureFixture[str]) -> None:

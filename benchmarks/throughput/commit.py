@@ -16,7 +16,7 @@ from typing import Any
 
 from holdfast.benchmarks.harness.launch import HOLDFAST_RUN, job_command
 from holdfast.benchmarks.harness.lockstep import Job
-from holdfast.benchmarks.harness.rows import Line, option, row
+from holdfast.benchmarks.harness.rows import Line, exec_row, option, row
 from holdfast.benchmarks.testing.report import spread
 from holdfast.benchmarks.throughput.step_cost import Settings, measure
 
@@ -53,3 +53,7 @@ def main(arguments: argparse.Namespace) -> Iterator[Line]:
         yield {"contest": "commit", **commits()}
     if "step" in arguments.only:
         yield {"contest": "step", **measure(Settings(width=arguments.width, rounds=arguments.rounds))}
+
+
+if __name__ == "__main__":
+    exec_row("commit")

@@ -18,7 +18,7 @@ from torch import nn
 
 from holdfast.benchmarks.baselines.pipelining import torch_1f1b
 from holdfast.benchmarks.harness import emulated
-from holdfast.benchmarks.harness.rows import Line, option, row
+from holdfast.benchmarks.harness.rows import Line, exec_row, option, row
 from holdfast.benchmarks.harness.timing import Times, ratio, shuffled_turns
 from holdfast.benchmarks.testing.ranks import Rank, run_ranks
 from holdfast.benchmarks.testing.report import spread
@@ -167,3 +167,7 @@ def swap(arguments: argparse.Namespace) -> Iterator[Line]:
     makespans = {name: make_schedule(plan, layer_costs=costs).makespan for name, plan in plans.items()}
     for line in compared(run_ranks(f"{__name__}:swap_rank", arguments.stages, sizes), "chain"):
         yield {**line, "foretold": round(makespans[line["ours"]] / makespans["chain"], 4)}
+
+
+if __name__ == "__main__":
+    exec_row("engine")

@@ -25,7 +25,7 @@ from typing import Any
 
 import numpy as np
 
-from holdfast.benchmarks.harness.rows import Line, option, row
+from holdfast.benchmarks.harness.rows import Line, exec_row, option, row
 from holdfast.benchmarks.harness.timing import ratio, shuffled_turns
 from holdfast.ckpt.parity.erasure import BLOCK_BYTES, Code, decode, encode, engine
 from holdfast.proto.errors import HoldfastError
@@ -200,3 +200,7 @@ def main(arguments: argparse.Namespace) -> Iterator[Line]:
     if arguments.out:
         arguments.out.write_text("".join(json.dumps(line) + "\n" for line in lines))
     yield from lines
+
+
+if __name__ == "__main__":
+    exec_row("erasure")

@@ -35,7 +35,7 @@ from holdfast.benchmarks.harness.hosts import LONG_LEASES, on_host, rendezvous
 from holdfast.benchmarks.harness.launch import HOLDFAST_RUN, TORCHRUN, job_command
 from holdfast.benchmarks.harness.lockstep import Job, Turn, outside_share
 from holdfast.benchmarks.harness.publish import newest, reason, update_page
-from holdfast.benchmarks.harness.rows import PUBLISH, Line, option, row
+from holdfast.benchmarks.harness.rows import PUBLISH, Line, exec_row, option, row
 from holdfast.benchmarks.testing.report import machine, markdown
 from holdfast.benchmarks.throughput.real_size import RANKS, Settings
 from holdfast.launcher.chaos.namespaces import EmulatedHosts, HostsError
@@ -196,3 +196,7 @@ def main(arguments: argparse.Namespace) -> Iterator[Line]:
     print(f"\n{table}", file=sys.stderr)
     if arguments.checkout:
         update_page(arguments.checkout, "bench overhead", f"{table} {machine()}; {time.strftime('%Y-%m-%d')}.")
+
+
+if __name__ == "__main__":
+    exec_row("overhead")

@@ -18,7 +18,7 @@ from typing import Any, Final
 import torch
 
 import holdfast
-from holdfast.benchmarks.harness.rows import Line, option, row
+from holdfast.benchmarks.harness.rows import Line, exec_row, option, row
 from holdfast.examples.model import PRESETS, build_layers, loss
 from holdfast.runtime.protect.guard.guard import Guard
 
@@ -70,3 +70,7 @@ def main(arguments: argparse.Namespace) -> Iterator[Line]:
     torch.set_num_threads(1)
     atexit.register(shutil.rmtree, folder := tempfile.mkdtemp())  # Runs after the final checkpoint is written.
     yield measure(arguments.preset, arguments.samples, arguments.steps, folder)
+
+
+if __name__ == "__main__":
+    exec_row("protect_guard")

@@ -32,7 +32,7 @@ import xxhash
 from holdfast.benchmarks.harness.launch import job_command, rendezvous_options
 from holdfast.benchmarks.harness.lockstep import proc_bytes
 from holdfast.benchmarks.harness.logged import LoggedJob
-from holdfast.benchmarks.harness.rows import Line, option, row
+from holdfast.benchmarks.harness.rows import Line, exec_row, option, row
 from holdfast.benchmarks.harness.timing import cpu_time_s
 from holdfast.benchmarks.testing.report import spread
 from holdfast.ckpt.parity import erasure
@@ -174,3 +174,7 @@ def main(arguments: argparse.Namespace) -> Iterator[Line]:
         yield measure(name, arguments.gigabytes, arguments.snapshots)
     for gigabytes in arguments.scale:
         yield measure("one-host", gigabytes, arguments.snapshots)
+
+
+if __name__ == "__main__":
+    exec_row("protection_cost")

@@ -26,7 +26,7 @@ from holdfast.benchmarks.harness.environments import require
 from holdfast.benchmarks.harness.launch import HOLDFAST_RUN, TORCHRUN, job_command
 from holdfast.benchmarks.harness.lockstep import Job
 from holdfast.benchmarks.harness.publish import newest, reason, seconds, update_page
-from holdfast.benchmarks.harness.rows import PUBLISH, Line, option, row
+from holdfast.benchmarks.harness.rows import PUBLISH, Line, exec_row, option, row
 from holdfast.benchmarks.harness.timing import alternating_turns
 from holdfast.benchmarks.testing.report import machine, markdown, spread
 from holdfast.launcher.cli.values import at_least
@@ -333,3 +333,7 @@ def main(arguments: argparse.Namespace) -> Iterator[Line]:
     if arguments.checkout:
         where = f"Median (minimum-maximum); {machine()}; {time.strftime('%Y-%m-%d')}."
         update_page(arguments.checkout, MARKER, f"{tables}\n\n{where}")
+
+
+if __name__ == "__main__":
+    exec_row("real_size")

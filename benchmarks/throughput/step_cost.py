@@ -34,7 +34,7 @@ from typing import Any
 from holdfast.benchmarks.harness.environments import model_folder, require
 from holdfast.benchmarks.harness.launch import ALLOCATORS, HF_TRAINER, HOLDFAST_RUN, TORCHRUN, job_command
 from holdfast.benchmarks.harness.lockstep import Job, cpu_s
-from holdfast.benchmarks.harness.rows import Line, option, row
+from holdfast.benchmarks.harness.rows import Line, exec_row, option, row
 from holdfast.benchmarks.harness.time_slices import run_sliced
 
 RECOMMENDED = ("--protect", "--snapshot-every", "auto", "--checkpoint-dir", "runs/bench", "--resume", "latest")
@@ -189,3 +189,7 @@ def main(arguments: argparse.Namespace) -> Iterator[Line]:
         )
         result = measure_start(settings) if arguments.start else measure(settings)
         yield {**vars(settings), **result}
+
+
+if __name__ == "__main__":
+    exec_row("step_cost")

@@ -13,7 +13,7 @@ from statistics import fmean
 
 from holdfast.benchmarks.harness.launch import DECODER, job_command
 from holdfast.benchmarks.harness.lockstep import Job
-from holdfast.benchmarks.harness.rows import Line, option, row
+from holdfast.benchmarks.harness.rows import Line, exec_row, option, row
 from holdfast.benchmarks.harness.timing import alternating_turns
 from holdfast.benchmarks.testing.report import spread
 
@@ -41,3 +41,7 @@ def main(arguments: argparse.Namespace) -> Iterator[Line]:
     yield {"stages": arguments.stages, **steps, "gloo_over_sockets": spread(ratios), "same_losses": same}
     if not same:
         yield {"failed": "the losses differ"}
+
+
+if __name__ == "__main__":
+    exec_row("transport")
