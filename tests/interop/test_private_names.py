@@ -114,7 +114,7 @@ def start_keeper():
         mock.patch("holdfast.runtime.protect.restart.keeper.ProcessGroups"),
         mock.patch.dict(os.environ, {env.KEEP_RANKS: "1"}),
     ):
-        RankKeeper(SimpleNamespace(managed=True)).attach(None, mock.Mock(), [], traced=False)
+        RankKeeper(SimpleNamespace(managed=True)).attach(None, mock.Mock(), None, None, [], traced=False)
 
 
 def start_transformers():

@@ -29,7 +29,9 @@ KIB = 1024
 class PatientHost(Host):
     @staticmethod
     def popen(command: list[str], **options: Any) -> warm.Popen:
-        python, _, _, *arguments = command  # python -m MODULE
+        python, _, module, *arguments = command  # python -m MODULE
+        if module == "holdfast.ckpt.memory.manager":
+            return warm.Popen(command, **options)
         return warm.Popen([python, str(SCRIPTS / "patient_parity_service.py"), *arguments], **options)
 
 
