@@ -33,6 +33,7 @@ for epoch in run.epochs(3) if run else range(3):
         optimizer.zero_grad()
     if epoch and run and not os.path.exists(f"killed-{epoch}"):
         open(f"killed-{epoch}", "w").close()
+        time.sleep(1)  # The validation. The notice of the epoch's end is sent meanwhile, and has no reply to wait for.
         os.kill(os.getpid(), 9)
     if loss is not None:
         model.weight.data.mul_(1 - loss.item() / 100)
