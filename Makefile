@@ -71,7 +71,7 @@ $(FORWARDED): links $(if $(filter-out try,$(FORWARDED)),venv,$(if $(wildcard $(V
 links:  ## link the source folders into build/links under their import names
 	@mkdir -p build/links/holdfast
 	@for package in $(PACKAGES); do \
-		test -L build/links/holdfast/$$package || ln -s ../../../$$package build/links/holdfast/$$package; done
+		test -L build/links/holdfast/$$package || ln -sfn ../../../$$package build/links/holdfast/$$package; done
 	@ln -sf $(addprefix ../../../,$(wildcard runtime/public/*.py)) build/links/holdfast/
 
 clean:  ## remove build outputs; keeps the virtual environment and run folders
