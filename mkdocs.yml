@@ -35,9 +35,10 @@ nav:
   - Home: index.md
   - Quickstart: quickstart.md
   - Guides:
-      - guides/protect.md
       - guides/frameworks.md
+      - guides/protect.md
       - guides/pipelines.md
+      - guides/healthy-job.md
       - guides/trainer.md
       - guides/large-models.md
       - guides/neighbours.md
@@ -68,6 +69,5 @@ nav:
   - Design:
       - design/architecture.md
       - design/fault-model.md
-      - design/recovery-modes.md
       - adr/README.md
       - design/glossary.md

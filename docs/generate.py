@@ -28,6 +28,9 @@ INTERNAL = {"Effect", "StaleGeneration", "SnapshotLost", "again", "CUT_SHORT"}
 RENAMED = {"holdfast.dcp.Writer": "holdfast.dcp.MemoryWriter", "holdfast.dcp.Reader": "holdfast.dcp.MemoryReader"}
 WITHOUT_MEMBERS = {"holdfast.dcp", *RENAMED}
 WIDTH = 100
+OPTION = re.compile(r"^  -.*\n(?: {3,}.*\n)*", re.MULTILINE)
+"""An option with its help."""
+TORCHRUNS_OPTIONS = re.compile(r"^other torchrun options:\n(?: .*\n)+\n", re.MULTILINE)
 
 
 def help_section(*command: str) -> str:
@@ -45,12 +48,21 @@ def help_section(*command: str) -> str:
 
 
 def command_reference() -> Iterator[str]:
-    """Yield the help of every command and of every `holdfast ckpt` verb."""
+    """Yield the help of every command and `holdfast ckpt` verb, without torchrun's options and repeated ones."""
+    described: set[tuple[str, ...]] = set()
+
+    def unless_described(option: re.Match[str]) -> str:
+        words = tuple(option[0].split())
+        is_repeated = words in described
+        described.add(words)
+        return "" if is_repeated else option[0]
+
     yield help_section()
     for command in cli.COMMANDS:
-        yield help_section(command)
-        if command == "ckpt":
-            yield from (help_section(command, verb) for verb in VERBS)
+        verbs = [(command, verb) for verb in VERBS] if command == "ckpt" else []
+        for words in ((command,), *verbs):
+            text = OPTION.sub(unless_described, TORCHRUNS_OPTIONS.sub("", help_section(*words)))
+            yield re.sub(r"\n.*:\n(?=\n|```)", "", text)  # the title of a group that is now empty
 
 
 def parsed(module: str) -> griffe.Module | None:

@@ -13,6 +13,11 @@ from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_di
 LATEST = Path("latest")
 
 
+def latest_step() -> int:
+    """The step of the newest complete checkpoint, or 0."""
+    return int(LATEST.read_text().split()[0]) if LATEST.exists() else 0
+
+
 class Checkpoints:
     """Loads the newest complete checkpoint, whose step is `step`. Ranks with different modules need different keys."""
 

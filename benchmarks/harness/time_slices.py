@@ -1,7 +1,8 @@
 """Lets jobs with long steps take turns many times within a step, so that the machine's changing speed cancels.
 
-The ranks of all jobs but one are stopped with SIGSTOP. Each job has its own clock, which runs only in its slices.
-Launchers and daemons keep running, or their timers would fire more often for each step.
+All jobs but one are stopped with SIGSTOP. Each job has its own clock, which runs only in its slices. To time steps,
+only the ranks are stopped, or the daemons' timers would fire more often for each step. To time an entire job, all its
+processes are, because the launcher's and the daemons' work belongs to its start and its recoveries.
 """
 
 from __future__ import annotations
@@ -14,10 +15,16 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
+import psutil
+
 from holdfast.benchmarks.harness.lockstep import DEADLINE_S, Job, cpu_s
+from holdfast.benchmarks.harness.logged import LoggedJob
 
 SLICE_S = 0.1
 """Well below the time after which Holdfast replaces a stopped rank."""
+
+JOB_SLICE_S = 0.25
+"""Long enough that listing a job's processes takes a small part of it."""
 
 
 class Slice(NamedTuple):
@@ -73,3 +80,41 @@ def _signal(pids: Sequence[int], number: int) -> None:
             os.kill(pid, number)
         except ProcessLookupError:
             raise RuntimeError(f"rank process {pid} has ended during the measurement") from None
+
+
+class SlicedJob(LoggedJob):
+    """A job that runs only in its slices, from its launch to its exit."""
+
+    def __init__(self, command: Sequence[object], env: Mapping[str, str] | None = None) -> None:
+        super().__init__()
+        self._command = command
+        self._env = env
+        self._stopped: list[psutil.Process] = []
+        self._slices: list[Slice] = []
+
+    def clock_s(self, monotonic_ns: int | None = None) -> float:
+        """The time that the job has had until that moment, or until now."""
+        return own_clock_s(self._slices, time.monotonic() if monotonic_ns is None else monotonic_ns / 1e9)
+
+    def is_running(self) -> bool:
+        """Raises RuntimeError, with the job's output, if it has failed."""
+        code = self.launchers[0].poll() if self.launchers else None
+        if code:
+            raise RuntimeError(f"{self.output()}\nthe job has exited with code {code}")
+        return code is None
+
+    def run_slice(self) -> None:
+        """The launcher stops first and continues last, so that it never finds a stopped rank."""
+        began_s = time.monotonic()
+        launcher = self.launchers[0] if self.launchers else self.start(self._command, self._env)
+        _signal_live(self._stopped[::-1], signal.SIGCONT)
+        time.sleep(JOB_SLICE_S)
+        self._stopped = [launcher, *launcher.children(recursive=True)]
+        _signal_live(self._stopped, signal.SIGSTOP)
+        self._slices.append(Slice(began_s, time.monotonic() - began_s, 0.0))
+
+
+def _signal_live(processes: Sequence[psutil.Process], number: int) -> None:
+    for process in processes:
+        with contextlib.suppress(psutil.NoSuchProcess):
+            process.send_signal(number)

@@ -32,12 +32,11 @@ from dataclasses import dataclass
 from typing import Any
 
 from holdfast.benchmarks.harness.environments import model_folder, require
-from holdfast.benchmarks.harness.launch import ALLOCATORS, HF_TRAINER, HOLDFAST_RUN, TORCHRUN, job_command
+from holdfast.benchmarks.harness.launch import ALLOCATORS, HF_TRAINER, HOLDFAST_RUN, RECOMMENDED, TORCHRUN, job_command
 from holdfast.benchmarks.harness.lockstep import Job, cpu_s
 from holdfast.benchmarks.harness.rows import Line, exec_row, option, row
 from holdfast.benchmarks.harness.time_slices import run_sliced
 
-RECOMMENDED = ("--protect", "--snapshot-every", "auto", "--checkpoint-dir", "runs/bench", "--resume", "latest")
 SIDES = {"holdfast": (*HOLDFAST_RUN, *RECOMMENDED), "torchrun": TORCHRUN, "again": TORCHRUN}
 WORKLOADS = {"short": (136, 5), "emulated": (136, 5), "ddp": (18, 1), "fsdp2": (18, 1)}
 """The steps that Holdfast's start-up checks take, and the steps of a round."""

@@ -30,6 +30,7 @@ class Row(NamedTuple):
 BENCHMARKS: Final = {
     "lost_time": {
         "lost_time": Row("recovery.lost_time:main", "goodput under kills, against torchrun with DCP and torchft"),
+        "job": Row("recovery.job:main", "an entire job under the recommended command, against torchrun"),
         "recovery": Row("recovery.lost_rank:recovery", "a pipeline's recovery from a killed rank, against torchrun"),
         "protect": Row("recovery.lost_rank:protect", "recovery of a DDP loop under protect(), against torchrun"),
         "startup": Row("recovery.lost_rank:startup", "recovery of transformers' Trainer and of a compiled model"),

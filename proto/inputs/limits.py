@@ -1,4 +1,4 @@
-"""The limits on users' input, and the error for input that is refused. docs/reference/inputs.md lists the same numbers.
+"""The limits on users' input, and the error for input that is refused.
 
 Each limit is far above real use. Its purpose is a quick, clear refusal in place of a hang or an exhausted memory.
 """

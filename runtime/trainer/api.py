@@ -238,7 +238,7 @@ class Trainer:
             Modify them only inside layers, the loss or the dataset, not between steps. A DataLoader's workers see only
             copies of them.
         device: "cpu" or "cuda". Defaults to a GPU if the host has one.
-        neighbours: Parameters of `holdfast run --recovery neighbours`. See docs/design/recovery-modes.md.
+        neighbours: Parameters of `holdfast run --recovery neighbours`. See docs/guides/neighbours.md.
         **unknown: Always an error. It is accepted only to report a misspelt argument as a ConfigError.
 
     Raises:

@@ -30,7 +30,7 @@ OURS = {
     "TORCH_NCCL_DUMP_ON_TIMEOUT",
     "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC",
 }
-"""Variables that differ, beside HOLDFAST_*: docs/reference/torchrun-compatibility.md."""
+"""Variables that differ, beside HOLDFAST_*: docs/reference/environment.md."""
 PER_RUN = {"MASTER_PORT", "TORCHELASTIC_ERROR_FILE", "TORCHELASTIC_RUN_ID"}
 
 

@@ -21,6 +21,8 @@ IN_CI = (manual.QUICKSTART, "docs/guides/multi-host.md")
 PAGES = [
     pytest.param(page, marks=() if page in IN_CI else pytest.mark.long) for page in manual.PAGES if manual.session(page)
 ]
+LONG_COMMAND = r"holdfast demo$| runs/"
+"""These take longer than all other commands together. test_recommended_command.py covers the second kind in CI."""
 SHOW_EXIT_CODE = "echo $?"
 """A command must succeed, unless the page shows its exit code with this one."""
 TIMING = re.compile(r"in [\d.]+ m?s|resumed from step \d+, step \d+ committed")
@@ -85,8 +87,8 @@ def test_a_page_prints_what_it_shows(page: str, folder: Path) -> None:
             continue
         if command.endswith(" sft.py") and not ("HOLDFAST_LONG" in os.environ and importlib.util.find_spec("trl")):
             continue  # TRL is not among the development dependencies
-        if command == "holdfast demo" and "HOLDFAST_LONG" not in os.environ:
-            continue  # it takes longer than all other commands together
+        if re.search(LONG_COMMAND, command) and "HOLDFAST_LONG" not in os.environ:
+            continue
         printed = run(command, folder, exit_code=int(answer) if following == SHOW_EXIT_CODE else 0)
         assert matches(shown, printed), f"$ {command}\n{printed}\nbut the page shows:\n{shown}"
 

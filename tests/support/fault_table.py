@@ -1,4 +1,4 @@
-"""Reads the fault tables in docs/design/fault-model.md."""
+"""Reads the fault tables in tests/faults.md."""
 
 import re
 from pathlib import Path
@@ -13,7 +13,7 @@ def path_of(file: str) -> Path:
 
 
 def rows() -> list[list[str]]:
-    section = (ROOT / "docs/design/fault-model.md").read_text().split("\n## ")[1]
+    section = (ROOT / "tests/faults.md").read_text().split("\n## ")[1]
     lines = [line[2:-2].split(" | ") for line in section.splitlines() if line.startswith("| ")]
     assert lines[0] == HEADER
     found = [cells for cells in lines if cells != HEADER]

@@ -29,9 +29,8 @@ def python_blocks(page: str) -> list[tuple[str, str]]:
 
 
 def scripts(page: str) -> dict[str, str]:
-    """The complete scripts and other files of a page, and those of other pages that it may use."""
-    pages = (QUICKSTART, "docs/guides/frameworks.md", page)
-    text = "".join(map(text_of, pages))
+    """The complete scripts and other files of a page, and those of the quickstart."""
+    text = text_of(QUICKSTART) + text_of(page)
     return dict(re.findall(r'^```\w+ title="(.+?)"\n(.*?)^```', text, re.MULTILINE | re.DOTALL))
 
 
@@ -49,5 +48,5 @@ def command_lines(page: str) -> list[list[str]]:
 
 def recommended_command() -> list[str]:
     """The README's command, which ends with `--nproc-per-node 2 finetune.py`."""
-    (command,) = [command for command, _ in session("README.md") if "--protect" in command]
+    (command,) = re.findall(r"^holdfast run --protect .*", text_of("README.md"), re.MULTILINE)
     return shlex.split(command)

@@ -2,7 +2,7 @@
 
 Before the first generation no other coordinator can take over, and the agents may not even know that the script
 protects its state. So each agent decides by itself, from the coordinator's messages, whether the job can still start.
-Nothing has been trained yet, so an agent that gives up exits with 75. docs/design/fault-model.md lists every wait of
+Nothing has been trained yet, so an agent that gives up exits with 75. tests/faults.md lists every wait of
 the start-up with its deadline.
 """
 

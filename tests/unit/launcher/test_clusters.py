@@ -88,7 +88,8 @@ def test_help_and_guide_show_all_exit_codes_and_metrics() -> None:
     assert exits.HELP in usage()
     assert exits.HELP in build_parser().format_help()
     assert all(f"| {code} | {meaning} |" in guide for code, meaning in exits.MEANINGS.items())
-    assert all(f"`holdfast_{name}`" in guide for name in METRICS)
+    monitoring = (Path(__file__).parents[3] / "docs/guides/monitoring.md").read_text()
+    assert all(f"`holdfast_{name}`" in monitoring for name in METRICS)
 
 
 def test_a_round_has_one_successor_and_a_late_write_does_not_hide_it(tmp_path: Path) -> None:

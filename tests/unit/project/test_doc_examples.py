@@ -2,6 +2,7 @@
 
 import argparse
 import ast
+import re
 from unittest import mock
 
 import pytest
@@ -58,7 +59,7 @@ def test_python_blocks_parse_and_each_script_is_run_by_its_page(page):
         assert not name or name in words
 
 
-def test_the_readme_quotes_scripts_that_are_run():
-    scripts = manual.scripts(manual.QUICKSTART).values()
-    for _, excerpt in manual.python_blocks("README.md"):
-        assert any(excerpt in script for script in scripts), excerpt
+def test_the_readme_shows_sessions_of_the_quickstart_and_the_recommended_command():
+    commands = [command for command, _ in manual.session("README.md")]
+    assert set(commands) <= {command for command, _ in manual.session(manual.QUICKSTART)}
+    assert re.sub(r" --faults \S+", "", commands[0]).split() == manual.recommended_command()

@@ -1,6 +1,6 @@
 """The reference pages match the source, and the files that the documentation names exist.
 
-`make docs` also checks anchors and navigation, but only within docs/.
+`make docs` also checks the navigation.
 """
 
 import re
@@ -16,9 +16,10 @@ ROOT = Path(__file__).resolve().parents[3]
 PACKAGES = ("runtime", "launcher", "ckpt", "proto")
 PAGES = [
     *("README.md", "CONTRIBUTING.md", "CHANGELOG.md", "SECURITY.md"),
-    *("benchmarks/README.md", "benchmarks/results/README.md"),
+    *("benchmarks/README.md", "benchmarks/results/README.md", "tests/faults.md"),
     *sorted(str(page.relative_to(ROOT)) for page in ROOT.glob("docs/**/*.md")),
 ]
+MANUAL_WORDS = 50_000
 FOLDERS = "|".join([*PACKAGES, "benchmarks", "docs", "examples", "tests", r"\.ci"])
 CODE_BLOCK = re.compile(r"^ *```.*?^ *```", re.MULTILINE | re.DOTALL)
 EVENT_KIND = re.compile(r'(?:"event": |\(_event\()"(\w+)"|\bevent(?:\["event"\])? = "(\w+)" if .* else "(\w+)"')
@@ -55,11 +56,21 @@ def test_the_documented_event_kinds_are_those_in_the_source():
     assert set(re.findall(r"^\| `(\w+)`", "".join(tables), re.MULTILINE)) == written
 
 
+def resolves(link: str, page: Path) -> bool:
+    """Whether a link from this page leads to a file, and to a heading if it names one."""
+    path, _, anchor = link.partition("#")
+    target = page.parent / path if path else page
+    if not anchor or not target.is_file():
+        return target.exists()
+    headings = re.findall(r"^#+ (.+)", CODE_BLOCK.sub("", target.read_text()), re.MULTILINE)
+    return anchor in {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
 @pytest.mark.parametrize("page", PAGES)
-def test_relative_links_lead_to_existing_files(page):
+def test_relative_links_lead_to_existing_files_and_headings(page):
     text = re.sub(r"`[^`]*`", "", prose(page))
-    targets = re.findall(r"\]\((?!\w+:)([^)#\s]+)", text)
-    assert [target for target in targets if not ((ROOT / page).parent / target).exists()] == []
+    links = re.findall(r"\]\((?!\w+:)([^)\s]+)", text)
+    assert [link for link in links if not resolves(link, ROOT / page)] == []
 
 
 @pytest.mark.parametrize("page", PAGES)
@@ -84,10 +95,15 @@ def test_the_quoted_figures_are_the_recorded_ones():
     assert figures(headline) - figures(performance) == set()
 
 
-def test_the_pages_that_the_source_names_exist():
-    pages = {page for text in sources() for page in re.findall(r"\bdocs/[\w/-]+\.md", text)}
-    assert pages
-    assert [page for page in pages if not (ROOT / page).exists()] == []
+def test_the_pages_and_headings_that_the_source_names_exist():
+    links = {link for text in sources() for link in re.findall(r"\bdocs/[\w/-]+\.md(?:#[\w-]+)?", text)}
+    assert any("#" in link for link in links)
+    assert [link for link in links if not resolves(link, ROOT / "README.md")] == []
+
+
+def test_the_manual_stays_short():
+    pages = [page for page in PAGES if re.match(r"README|docs/(?!adr/)", page)]
+    assert sum(len((ROOT / page).read_text().split()) for page in pages) <= MANUAL_WORDS
 
 
 @pytest.mark.parametrize("page", ["docs/reference/api.md", "docs/reference/cli.md"])

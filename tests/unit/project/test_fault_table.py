@@ -1,4 +1,4 @@
-"""Every row of the fault tables in docs/design/fault-model.md names tests for both APIs, and CI runs one for each."""
+"""Every row of the fault tables in tests/faults.md names tests for both APIs, and CI runs one for each."""
 
 from __future__ import annotations
 
