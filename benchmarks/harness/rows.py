@@ -15,7 +15,7 @@ from holdfast.benchmarks.harness.publish import destination
 from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options, format_spread, markdown
 
 Line = dict[str, Any]
-"""One result, as JSON values. A true value of "failed" makes the exit code 1."""
+"""One result, as JSON values. A true value of "failed" makes the exit code 1. Tables omit "raw"."""
 Option = Callable[[argparse.ArgumentParser], object]
 Measure = Callable[[argparse.Namespace], Iterator[Line]]
 
@@ -47,7 +47,7 @@ class Row:
         report = BenchmarkReport.from_options(arguments, name)
         results = []
         for line in self.measure(arguments):
-            results.append(line)
+            results.append({name: value for name, value in line.items() if name != "raw"})
             report.line({"benchmark": name, **line}, quiet=not self.prints_json(arguments))
             report.save()
         for columns, group in itertools.groupby(results, key=list):

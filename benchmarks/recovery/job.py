@@ -7,10 +7,10 @@ checkpoints or asynchronous ones of DCP, each at its best interval for one failu
 first. Under Holdfast it saves none of its own. Only two jobs fit in memory, so each contest has Holdfast and one
 baseline, which take turns of 0.25 s from their launches to their exits:
 
+    dcp_kills            both jobs lose a rank at the same steps, about once in --mtbf
+    transformers_kills   the same against transformers' checkpoints
+    dcp                  no failure
     folders              no failure; Holdfast writes checkpoints as often as transformers does, and they are exported
-    dcp                  no failure, against DCP
-    transformers_kills   both jobs lose a rank at the same steps, about once in --mtbf
-    dcp_kills            the same against DCP
 
 The kills' places between two checkpoints mirror each other, so that a few of them repeat the mean number of steps.
 Lost time compares with torchrun without any checkpoint or failure. For other failure rates it is computed from these
@@ -60,7 +60,7 @@ from holdfast.proto.inputs.values import parse_duration
 
 SCRIPT = "benchmarks.baselines.finetune"
 BASELINES = ("transformers", "dcp")
-CONTESTS = {"folders": "transformers", "dcp": "dcp", "transformers_kills": "transformers", "dcp_kills": "dcp"}
+CONTESTS = {"dcp_kills": "dcp", "transformers_kills": "transformers", "dcp": "dcp", "folders": "transformers"}
 """The baseline of each contest."""
 TRIAL_EVERY = job_times.SAVE_STEPS + 2
 TRIAL_STEPS = 2 * TRIAL_EVERY + job_times.SAVE_STEPS
@@ -186,14 +186,11 @@ def play(name: str, baseline: Setup) -> Line:
     own = replace(baseline, system="holdfast", every=baseline.every if name == "folders" else 0)
     with finished(own, baseline) as runs:
         line = {"contest": name, "weights": [weights_of(run.folder / "model") for run in runs]}
-        line |= {"snapshot_every": runs[0].snapshot_every(), "kills": baseline.kills}
+        line["snapshot_every"] = runs[0].snapshot_every()
+        line["kills"] = baseline.kills
         if name == "folders":
             line |= export_folders(*runs)
-        return line | {"holdfast": vars(runs[0].timeline()), "baseline": vars(runs[1].timeline())}
-
-
-def _figure(value: float, bounds: Sequence[float]) -> str:
-    return "{:.3f} ({:.3f}-{:.3f})".format(value, *bounds)
+        return line | {"raw": [vars(run.timeline()) for run in runs]}
 
 
 def contest_row(name: str, contest: Contest) -> Line:
@@ -204,8 +201,8 @@ def contest_row(name: str, contest: Contest) -> Line:
         "steps": own.steps[-1].number,
         "every": baseline.every,
         "seconds": [round(side.total_s) for side in contest],
-        "ratio": _figure(ratio, job_times.with_step_noise(ratio, contest.step_ratios())),
-        "lost": [round(contest.lost(side), 3) for side in contest],
+        "ratio": "{:.2f} ({:.2f}-{:.2f})".format(ratio, *job_times.with_step_noise(ratio, contest.step_ratios())),
+        "lost": [f"{contest.lost(side):.1%}" for side in contest],
         "start_cost_s": round(contest.start_cost_s(), 1),
     }
 
@@ -237,15 +234,13 @@ def computed_row(system: str, samples: Samples, step_s: float) -> Line:
     line["downtime_s"] = round(fmean(samples.downtimes) * step_s, 1)
     for name, mtbf_s in job_times.FAILURES.items():
         bounds = job_times.interval(lambda chance, mtbf_s=mtbf_s: samples.resampled(chance).lost(step_s, mtbf_s))
-        line[name] = _figure(samples.lost(step_s, mtbf_s), bounds)
+        line[name] = "{:.1%} ({:.1%}-{:.1%})".format(samples.lost(step_s, mtbf_s), *bounds)
     return line
 
 
 def summary(recorded: Mapping[str, Line]) -> Iterator[Line]:
     """The figures of the recorded contests. Those for other failure rates need all of them."""
-    contests = {
-        name: Contest(Timeline.of(line["holdfast"]), Timeline.of(line["baseline"])) for name, line in recorded.items()
-    }
+    contests = {name: Contest(*map(Timeline.of, line["raw"])) for name, line in recorded.items()}
     for name, contest in contests.items():
         yield contest_row(name, contest)
     if contests.keys() == CONTESTS.keys():
