@@ -3,6 +3,10 @@
     healthy ──▶ fault ──▶ confirmed ──▶ held, reverted ──▶ a step is committed ──▶ all hosts and parity are back
 
 Only the job's own processes and namespaces are affected. A temporary fault is reverted even after an error.
+
+A fault waits until the job has fully recovered, so the step that it hits depends on the machine's speed. Kinds are not
+combined at one moment, and slow or lossy links are not emulated. `device` needs a spare or an elastic job, and a disk
+fault needs a checkpoint that is due within --deadline. A burst can exceed the job's redundancy or break its quorum.
 """
 
 from __future__ import annotations

@@ -4,6 +4,9 @@
 
 Each check returns one line per violation. A record may have gaps, for example after a full disk, so no check requires
 an event to be present. Checks that need processes or files are in job.py.
+
+Under dynamic loss scaling, `nan` and `flip` look like overflows and count as unnoticed. Growing memory use is not
+checked here; `holdfast bench campaign cycles` does that.
 """
 
 from __future__ import annotations

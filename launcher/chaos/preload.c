@@ -1,7 +1,10 @@
 /* Simulates a full disk, a slow disk, paused storage and a wall clock step, in processes that preload this library.
  *
  * HOLDFAST_CHAOS_PAGE names a file of 64-bit words that `holdfast chaos` writes (preload.py). Each call that a fault
- * affects is counted there, which confirms that the fault fired. */
+ * affects is counted there, which confirms that the fault fired.
+ *
+ * It needs glibc. It misses mmap, C's stdio, waits that have already begun, and paths that reach the paused folder
+ * through a symbolic link. The script's own files are affected too. */
 #undef _FORTIFY_SOURCE
 #define _GNU_SOURCE
 #include <dirent.h>

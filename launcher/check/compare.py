@@ -7,6 +7,8 @@ later recovery discards.
 
 In a *noisy* script the weights are volatile too, as with nondeterministic kernels. As in a drill, a new process is then
 compared with the one that it has replaced.
+
+Protected state that depends on the noise, but is equal in both uninterrupted runs by chance, can then fail the check.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@
                    joining threads, exit handlers, flushing streams, destroying objects and thus writing their files
 
 Only the teardown of preloaded modules is skipped. It takes half a second with torch and is not observable.
-docs/reference/torchrun-compatibility.md lists the remaining differences from a fresh process.
+docs/guides/healthy-job.md and docs/reference/torchrun-compatibility.md list the remaining differences.
 """
 
 from __future__ import annotations

@@ -4,6 +4,10 @@
 
 The coordinator learns which ranks have one that is ready, and orders a warm restart only if all ranks do. A standby
 that fails is not replaced until the next recovery. Until it becomes a rank, its output goes to a private file.
+
+A standby runs at a lower priority only with CAP_SYS_NICE or `ulimit -e 20`, and not where Linux schedules by session.
+The memory that is logged for it omits the GPU's: a context, the weights, DDP's buckets, and activations while
+compiling.
 """
 
 from __future__ import annotations

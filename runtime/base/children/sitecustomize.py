@@ -6,6 +6,9 @@
 
 The process may belong to another Python environment, so this file imports only the standard library. Importing it
 under its full name has no effect.
+
+A child that ignores PYTHONPATH does not load this file, so its training is reported only when the job ends. A child
+that is handed over runs its setup twice, so ms-swift leaves an unused output folder.
 """
 
 from __future__ import annotations

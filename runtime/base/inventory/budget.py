@@ -26,6 +26,7 @@ from .mapped import Backing, MappedFiles
 from .walk import Place
 
 SEARCH_BYTES: Final = 8 << 20
+"""A search samples this much of long values, and as much of others. Then it reads only numbers and short strings."""
 VARIABLE_BYTES: Final = 4 << 20
 """The share of one variable with all that it holds, so that a dataset does not hide the state after it."""
 VALUE_BYTES: Final = 512 << 10

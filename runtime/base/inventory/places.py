@@ -54,6 +54,7 @@ log = logging.getLogger(__name__)
 DEPTH: Final = 8
 """An attribute of one of the program's objects counts as one level, and that of a library's object as two."""
 PLACES_MAX: Final = 20_000
+"""The most values that a search lists. PER_ROOT_MAX is the share of one variable."""
 PER_ROOT_MAX: Final = 4000
 EXPANDED_MAX: Final = 16
 """A container up to this length is listed item by item, if it is a dictionary or holds objects."""

@@ -3,6 +3,9 @@
 The setup uses its new folder, which is empty as it expects. When training resumes, the earlier folder takes over its
 files and then its name. Each earlier name becomes a link and stays one, because other ranks, restored state and files
 may hold it. The commit point is the rename; after a kill before it, the next process moves the folder.
+
+The new name becomes the link instead if the folder cannot be renamed, or if rank 0 has another name for it. A warm
+standby that never takes over leaves the folders that its setup has created.
 """
 
 from __future__ import annotations

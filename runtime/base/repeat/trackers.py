@@ -2,6 +2,10 @@
 
 So does a launch that continues an earlier one (launch.py), unless the script names a run.
 A first process calls them as the script does, and only records the result. Frameworks call the same functions.
+
+wandb gets the first id with resume="allow"; offline, each process writes its own folder with that id. In a warm
+standby, the run is disabled until the standby takes over. An MLflow parameter that is logged again keeps its first
+value.
 """
 
 from __future__ import annotations

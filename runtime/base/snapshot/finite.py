@@ -3,6 +3,9 @@
 One reduction per tensor decides the common case. Only a tensor whose norm is not finite is examined by element, because
 the norm of finite values can overflow. Trainable weights, optimizer state and batch norm statistics must be finite. All
 other tensors are examined only for NaNs: masks and the ranges of observers are infinite by design.
+
+A corrupted weight, or one replica's copy of a reduced gradient, is found only if it makes the state or a later step
+non-finite. If a huge but finite update causes NaNs only in a later step, the data of that step is blamed.
 """
 
 from __future__ import annotations

@@ -9,6 +9,8 @@ written, and the job returns to its last periodic snapshot. Invariants:
 
 * No update begins while a save reads the state.
 * Only a buffer that retention has freed is overwritten, and only after the check for NaNs.
+
+A host that saves another host's ranks needs memory for one more snapshot of each, until the next one has parity.
 """
 
 from __future__ import annotations

@@ -51,6 +51,7 @@ from .not_given import NotGiven
 from .unverified import UnverifiedState, may_yield_data
 
 FIRST_UPDATES: Final = 4
+"""A search follows each of these updates. next_search() gives the later ones."""
 CHANGED: Final = "training has changed {}, which a restart loses. If later steps depend on that, {}"
 _HEAP: Final = "heap"
 _ANY_LOADER: Final = "the position of a DataLoader (use run.batches)"

@@ -2,6 +2,8 @@
 
 Tracing only reads: it draws no random numbers and changes no state, so a traced run computes what any other run does.
 Without HOLDFAST_TRACE there is no Tracer.
+
+The first training that reaches that step ends the script, so the code after its loop does not run.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Decides how protect() can resume a user's loader, and whether that is exact. Nothing here reads from it."""
+"""Decides how protect() can resume a user's loader, and whether that is exact. Nothing here reads from it.
+
+A wrapper that carries shuffled data between epochs is not recognized. Only the comparison of the next batch finds it.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,9 @@
 Each `iter()` of a DataLoader draws a base seed, but one with persistent workers draws only the first time. A restarted
 process has to start those workers again, and must not draw where an uninterrupted run does not. A hook in the
 constructor of torch's iterators asks a policy whether to draw or to reuse a seed.
+
+A validation loader is recognized by its dataset's class and length, its sampler's class, its batch size and its number
+of workers. One that is created inside the loop, or is like another, takes its seed without advancing the generator.
 """
 
 from __future__ import annotations

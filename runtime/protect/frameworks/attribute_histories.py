@@ -19,6 +19,7 @@ WIDTH_MAX: Final = 128
 """The entries of a log have at most this many values."""
 COMPARED_MAX: Final = 32768
 BYTES_MAX: Final = 64 << 20
+"""The largest history, after compression."""
 REWRITTEN_ITEMS: Final = 1024
 REWRITES_MAX: Final = 3
 """In so many consecutive searches, that many old items may be encoded again, as after a restore or a trim."""

@@ -5,6 +5,8 @@
 Comparing whole steps would not do, because every step changes the weights, the learning rate and counters. A descriptor
 on the program's class reports the accesses, and a trace function on that one frame finds both ends of the block.
 Invariant: the value stays in the instance's `__dict__`.
+
+Each step that enters the block pays for the surveys, so a block with its entire condition in one `if` costs least.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 Examples are a loss with weights, a moving average in a callback, and the reference model of preference training. They
 are looked up again at each commit, because callbacks create theirs late. A large module is snapshotted only once it has
 changed: until then the restarted script recreates it, and a frozen teacher costs no memory.
+
+Parity reserves its memory at the start, so on several hosts a large module that changes later belongs in `extra=`.
 """
 
 from __future__ import annotations
@@ -38,6 +40,7 @@ from .program_objects import Owners, ProgramObjects, is_stateful, is_stateful_ty
 log = logging.getLogger(__name__)
 
 SMALL_BYTES: Final = 16 << 20
+"""A larger module is snapshotted only once it has changed."""
 ATTRIBUTES: Final = "callback values"
 """The name of the program's attributes in snapshots and checkpoints."""
 Extra = Mapping[str, Any] | Sequence[Any]

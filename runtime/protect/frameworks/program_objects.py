@@ -26,6 +26,7 @@ from .quiet_objects import QuietObjects, can_watch
 from .save_hooks import HookVariables
 
 DEPTH: Final = 3
+"""The levels of the program's own objects below a trainer, module or callback whose attributes are restored."""
 Owners = Callable[[], Mapping[str, Any]]
 
 

@@ -9,6 +9,9 @@ launcher/coordinator/script/redo.py decides whether the step is redone or skippe
 * A step is snapshotted only if the state is finite, so the last sealed step and every checkpoint are finite.
 * A healthy step adds no work for the main thread that grows with the state, and no synchronization of a device.
 * A tensor that is not finite when training starts is so by design.
+
+Without snapshots, NaNs are found only at the end. In that case, and without `holdfast run`, `skip_nonfinite` checks the
+gradients with an extra all-reduce instead, which synchronizes a GPU and also skips transient faults.
 """
 
 from __future__ import annotations

@@ -6,6 +6,9 @@
 
 Invariant: the script sees the same values in every process, whether or not initialization was deferred. The generators
 are therefore reseeded after every build(). Every process has the guard, so that a mistake shows in the first run.
+
+No time is saved with from_pretrained(), or if the script uses the weights first, as fully_shard() does. The guard
+cannot see a use by a C++ extension or through DLPack.
 """
 
 from __future__ import annotations

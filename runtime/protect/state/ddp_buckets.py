@@ -5,6 +5,9 @@ With three or more ranks the order of additions depends on the buckets, so a pro
 that step differently from one that started at step 0. This module triggers the rebuild before the first step, with the
 parameters in reverse order of registration, which approximates the order of the backward pass. The buckets have the
 sizes that the user configured, and torch does not rebuild them again.
+
+The all-reduce therefore overlaps best if layers are registered in forward order. With a stateful communication hook,
+DDP keeps its single bucket, whose all-reduce does not overlap the backward pass.
 """
 
 from __future__ import annotations

@@ -5,6 +5,8 @@ and drops the batches that were already used. If the digest differs, it reads fr
 
 Invariant: a mark is made only while the samples before it cannot affect those after it, except through the position.
 The reader therefore stops marking when a function keeps state, or when work that a resume repeats draws random numbers.
+
+A batch without a digest gets no mark either. That is so for a nested tensor, unless it has `layout=torch.jagged`.
 """
 
 from __future__ import annotations

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Final
 
 LIMIT_BYTES: Final = 1 << 16
+"""A longer file is not taken for the description of a process."""
 _WORD: Final = re.compile(r"([\w.-]+)")
 
 

@@ -3,6 +3,9 @@
 They are recognized by their times, so a healthy job records nothing, and all hosts agree on a shared folder. The answer
 is not cached: a path appears on all ranks as soon as one rank's setup writes it. Call this only while the file
 functions are not intercepted.
+
+A path that another program has created since training began is hidden too. So are changed files on a file system
+without birth times, such as NFS 3.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 Schedulers, early stopping and the choice of the best checkpoint monitor them. That happens only when the epoch ends, so
 recomputing a step does not reveal that one was reset.
+
+A value with a `sync_dist_group`, and metrics beyond the limits, start over. The recovery names them.
 """
 
 from __future__ import annotations

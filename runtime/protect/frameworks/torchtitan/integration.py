@@ -3,6 +3,9 @@
 load_checkpoint()             protects the states that the checkpointer has; a recovery restores them instead of loading
 should_continue_training()    commits the previous step, which has been logged, saved and validated by then
 optim.step()                  waits for the snapshot's copy if the update is a CUDA graph, whose replay calls no hooks
+
+If a failure has interrupted the asynchronous save of the restored step, that step is saved again. An earlier one stays
+incomplete, and the log names it.
 """
 
 from __future__ import annotations

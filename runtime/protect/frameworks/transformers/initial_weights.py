@@ -3,6 +3,8 @@
 from_pretrained()    reads no weights (pretrained.py)
 train()              the ranks agree to skip them (skip_permission.py), and the script's own checkpoint with them
 prepare()            FSDP2 or DeepSpeed shards parameters without values, which the snapshot then fills
+
+transformers may still show its progress bar, and ZeRO-3 still broadcasts each parameter when the model is constructed.
 """
 
 from __future__ import annotations

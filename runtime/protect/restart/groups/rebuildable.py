@@ -2,6 +2,9 @@
 
 DDP, FSDP2, device meshes and DTensors keep the outer group for the life of the process. An operation returns the inner
 group's own work, so it overlaps with computation as before, and raises as before when a peer is lost.
+
+torch's split_group() and _coalescing_manager(device=...) do not work on an outer group. The coalescing of
+batch_isend_irecv() is tested only against a mock.
 """
 
 from __future__ import annotations
