@@ -3,6 +3,11 @@
 A script's own counter may be an index, count within an epoch, or count updates where the loop counts batches. The
 optimizer's count and a scheduler's position may confirm it. What the file cannot show is checked against the resuming
 script: the epoch by epoch_conflict(), and the rate of the counts by runtime/protect/resume_check.py.
+
+File names are never evidence. infer_step() tries these in order: a counter that equals such a count or is one less; a
+counter in a whole ratio to the optimizer's count; the only counter beside bare weights, which stays unconfirmed; a
+counter that ends the saved epoch; and the count of the optimizer, or else of a scheduler that does not count epochs. A
+checkpoint without any count is at step 0, and any other is refused.
 """
 
 from __future__ import annotations

@@ -6,6 +6,9 @@
 Failures are independent Poisson processes. Work that is saved every W seconds, under failures at rate r that cost R
 seconds each, proceeds at rW / (exp(rW) - 1) * exp(-rR). This is Daly's model of checkpoint and restart, applied once to
 snapshots and once to checkpoints on disk. The model ignores stragglers, silent corruption and site-wide outages.
+
+It also ignores live replicas, inexact recovery and the loss of a quorum, so it underestimates the survival of a Trainer
+with replicas and no parity.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The buffers that a spare needs to replace any host of a job. No I/O."""
+"""The buffers that a spare needs to replace any host of a job. No I/O.
+
+Allocation takes about a second per GB, so a spare does it while it waits. The sizes come from the placement of parity,
+so with `--redundancy none` it prepares nothing.
+"""
 
 from __future__ import annotations
 

@@ -26,6 +26,7 @@ from ..util.threads import threads
 from .damage_mark import MARK
 
 VERIFIED_BYTES_MAX: Final = 8 << 30
+"""The largest checkpoint that is verified completely before the ranks start."""
 DAMAGE: Final = (CorruptError, IncompleteError)
 _THREADS: Final = 8
 

@@ -2,6 +2,8 @@
 
 Only the leading saver's clock counts. When the time is up, that saver makes a step due, so ranks and hosts agree on it
 as they do on a multiple of steps.
+
+A time counts from the end of the previous write.
 """
 
 from __future__ import annotations

@@ -16,6 +16,7 @@ spec:
           parallelism: 4
           successPolicy: {rules: [{succeededCount: 3}]} # as --nnodes, because a new spare may find no node
           # Add no podFailurePolicy: with one, the Job waits for a dead node to report that its pod has ended.
+          # The Job therefore cannot tell exit codes apart: after 1 or 2, new pods exit at once until it fails.
           podReplacementPolicy: TerminatingOrFailed
           backoffLimitPerIndex: 6 # with pod-policy.yaml, only failures in a row count
           maxFailedIndexes: 0
@@ -26,7 +27,7 @@ spec:
             spec:
               restartPolicy: Never
               terminationGracePeriodSeconds: 60 # a little more than --checkpoint-grace
-              tolerations: # by default, a pod stays on a dead node for 300 s
+              tolerations: # by default, a pod stays on a dead node for 300 s, after the 50 s that it takes to notice
                 - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 30}
                 - {key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute, tolerationSeconds: 30}
               affinity:

@@ -1,4 +1,7 @@
 # Two rules that a Job cannot express, for pods with Holdfast's label. An administrator applies them once per cluster.
+# They need Kubernetes 1.36. On 1.34 and 1.35, enable the beta feature and its API, and change apiVersion to v1beta1.
+# Without them, the wait for a replacement doubles from 10 s to 10 minutes, the Job fails at the seventh loss of one
+# index, and it completes only once a dead node returns, is deleted or is tainted out-of-service.
 apiVersion: admissionregistration.k8s.io/v1
 kind: MutatingAdmissionPolicy
 metadata:

@@ -1,6 +1,8 @@
 """Stop notices other than signals: --preemption-file, --preemption-command and the scheduler's time limit.
 
 Each is turned into a SIGTERM to the agent, so there is only one way to stop (shutdown.py).
+
+The time limit is read once from SLURM_JOB_END_TIME, which does not follow later changes of the limit.
 """
 
 from __future__ import annotations

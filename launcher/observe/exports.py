@@ -2,6 +2,9 @@
 
 Each writer takes the model and batches of commits and streams its output, so memory does not grow with the length of
 the run. The trace uses the JSON Trace Event Format, which ui.perfetto.dev and chrome://tracing can open.
+
+A trace has no slices within a step. Scalars that are written while the job runs cannot be taken back, so rolled-back
+steps then appear twice.
 """
 
 from __future__ import annotations

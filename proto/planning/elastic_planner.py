@@ -16,7 +16,8 @@ The sum is the same for every cut, so the search minimizes only the second term.
 many microbatches of which layers each rank can take, and a cut is then a path from the first layer and rank to the last
 ones. The ranks form a *line* in the order of their layers, so that neighbours take over from each other and ranks far
 from a loss keep their layers. Stages are kept similar in size (SMALLEST); for such stages, the formula is mostly within
-7 % of the schedule's makespan.
+7 % of the schedule's makespan, which is up to 16 % longer if many stages differ in their ranks. The formula ignores
+transfers and the gradient sum.
 
 Invariants:
 

@@ -2,6 +2,9 @@
 
 State and gradients follow what runtime/trainer/parallel allocates, except that shards are taken to be equal.
 Activations depend on the kernels, so they are only a rough figure.
+
+That figure assumes fused attention and balanced routers. No weight counts as frozen or quantized, and the model's
+`tp_plan` is trusted, whereas Trainer tests each module and may leave more of them replicated.
 """
 
 from __future__ import annotations

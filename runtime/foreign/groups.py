@@ -3,6 +3,8 @@
 A saved learning rate that no scheduler explains was either changed by the loop, or the user has edited the script.
 A protect() loop starts with the saved rate, as after load_state_dict(), and protect/resume_check.py then requires that
 it sets one itself. Wherever that cannot be observed, the user decides.
+
+After a change of the schedule, the script's rate applies, and with ReduceLROnPlateau the saved one does.
 """
 
 from __future__ import annotations

@@ -6,6 +6,9 @@
 
 Invariant: all names of one module come from one key, so that a model is never mixed with a copy of it such as a moving
 average.
+
+If several keys fit a module, it gets the one of its own name. Otherwise the trained module gets the file's `model` or
+`state_dict`, and a copy gets the only key that is left.
 """
 
 from __future__ import annotations

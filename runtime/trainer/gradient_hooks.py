@@ -1,4 +1,7 @@
-"""The script's hooks on the gradients of parameters. They run for each microbatch, before gradients are added."""
+"""The script's hooks on the gradients of parameters. They run for each microbatch, before gradients are added.
+
+For a tied weight, a hook of `register_post_accumulate_grad_hook()` sees only its first use on a rank.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
 """Measures how far an elastic job with ZeRO can shrink before this rank's shards outgrow its memory.
 
 Only the shards, their gradients and their snapshots count, so a size that passes may still be too small.
+
+The activations are not known at the start, and all stages are taken to shrink evenly.
 """
 
 from __future__ import annotations

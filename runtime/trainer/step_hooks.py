@@ -9,6 +9,9 @@ hook that uses no tensor. Invariant: all ranks that divide a tensor gather it in
 
 Beyond KEPT_BYTES, a round first releases the tensors that are no longer in use. That needs all hooks to be at the same
 operation: otherwise a tensor that is gathered again would mix parts from before and after a change.
+
+A view that the script took before the step is not gathered, and only hooks on the optimizers that the script's function
+returns run here. A hook that combines parameters of several stages is detected only with `model=`.
 """
 
 from __future__ import annotations
@@ -44,6 +47,7 @@ from .parameters.placeholders import is_absent, stand_in, with_data
 
 log = logging.getLogger(__name__)
 KEPT_BYTES: Final = 1 << 30
+"""Gathered weights and gradients stay up to this size. Optimizer state always stays until the hooks return."""
 _WEIGHT: Final = 0
 _GRADIENT: Final = 1
 _STATE: Final = 2

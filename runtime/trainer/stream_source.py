@@ -1,4 +1,8 @@
-"""The microbatches of a stream. Every rank reads all of a step, so that the stream's position is the same on each."""
+"""The microbatches of a stream. Every rank reads all of a step, so that the stream's position is the same on each.
+
+State outside the stream's `state_dict()` is checked only in the first step after a restore, unless two ranks prepare
+the same microbatch.
+"""
 
 from __future__ import annotations
 

@@ -13,6 +13,8 @@ the user's consent. Invariants:
 * all parameters of a group have the same states and step (accounting.evened), because DeepSpeed stores one tensor
   per state and one step for each group;
 * the target appears with `latest` in it, or not at all.
+
+Each group is stored in its widest dtype, and a parameter that never had a gradient gets zero state.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Lightning's .ckpt files: one torch.save dictionary with the weights, a list of optimizers, and the loop state."""
+"""Lightning's .ckpt files: one torch.save dictionary with the weights, a list of optimizers, and the loop state.
+
+In hyperparameters, paths become strings and sets become lists. Objects beyond plain data, tensors, numpy values, dtypes
+and Namespace become text. That includes Hydra's configurations, which load_from_checkpoint() then needs again.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The step and the metrics that a framework recorded, as the metadata topic "trainer"."""
+"""The step and the metrics that a framework recorded, as the metadata topic "trainer".
+
+Lightning does not record a score's step, so a score counts only in its ModelCheckpoint's last file, or in one with the
+same `step=N`. A callback that saves by steps or time does so before validating, so its validation scores do not count.
+"""
 
 from __future__ import annotations
 

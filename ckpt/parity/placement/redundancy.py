@@ -13,6 +13,10 @@ serializes and validates them. Invariants:
 - Either k == m == 0 (no redundancy), or k >= 1, m >= 1 and k + m <= SHARDS_MAX.
 - Chunk i of a slot is [i * chunk, min((i + 1) * chunk, nbytes)), so a placement is compact and has no overlaps.
 - `Placement.from_json` returns a placement that covers every image exactly once, or raises ProtocolViolation.
+
+xor is the cheapest code, but fails if two hosts are lost together. 12+4 tolerates twice the losses of 6+2 with the same
+memory, but a rebuild reads k times the lost bytes. Failure domains have one level: a job survives the loss of any one
+if k+m is at most m times the number of equal domains.
 """
 
 from __future__ import annotations

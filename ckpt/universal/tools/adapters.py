@@ -2,6 +2,9 @@
 
 An adapter's tensors are meaningful only together with its configuration. The same factors with a different `lora_alpha`
 or `use_rslora` are a different update, although all shapes agree.
+
+The two factors are averaged separately, which approximates the average update only for nearby checkpoints. Independent
+adapters need `merge_and_unload()` first.
 """
 
 from __future__ import annotations

@@ -8,6 +8,8 @@ be verified like a Holdfast checkpoint. Otherwise each file is identified by its
 
 No payload is written, and nothing below the original root changes. The commit point is the rename of the manifest's
 folder; a crash before it leaves only a hidden folder.
+
+The base is a relative path, so the manifest still applies if both folders are moved or uploaded side by side.
 """
 
 from __future__ import annotations

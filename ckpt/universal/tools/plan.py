@@ -25,7 +25,7 @@ from ..model import Checkpoint
 
 READ_BYTES_S: Final = 1.0e9
 WRITE_BYTES_S: Final = 0.3e9
-"""Assumed speeds of buffered reads and durable writes on an ordinary disk (docs/guides/checkpoint-tools.md)."""
+"""Assumed speeds of buffered reads and durable writes on an ordinary disk."""
 FIXED_BYTES: Final = 48 << 20
 """The memory of the interpreter with numpy loaded."""
 PER_TENSOR_BYTES: Final = 2048

@@ -32,6 +32,7 @@ from ..chunks import Buffer
 log = logging.getLogger("holdfast.saver")
 
 WORKERS_MAX: Final = 16
+"""Below this limit, each worker needs two cores and WORKER_BYTES."""
 WORKER_BYTES: Final = 1 << 30
 """The data that repays the start of a worker, and the free memory that each one requires."""
 _LENGTH_BYTES: Final = 8

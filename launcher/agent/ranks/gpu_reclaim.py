@@ -24,6 +24,7 @@ from .device_probe import handle_of, load_nvml
 
 Process = subprocess.Popen[bytes] | AdoptedProcess
 RECLAIM_S: Final = 50.0
+"""The longest wait for the previous process to exit and for its memory to be freed."""
 POLL_S: Final = 0.05
 TOLERANCE: Final = 0.1
 """The fraction of a GPU's memory that may remain in use, for example by the contexts of other ranks."""

@@ -15,6 +15,7 @@ from ...options import GRACE_S
 ECHO_S: Final = 2.0
 """Signals within this time count as one, because a scheduler and a batch script may both pass one on."""
 FLUSHED_BYTES: Final = 16 << 20
+"""A write that the kernel has flushed this much of counts as making progress."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,6 +19,7 @@ from ..state.actions import Action, Record
 RECENT_NS: Final = 3600 * 1_000_000_000
 """Failures that are further apart are unrelated."""
 LOSSES: Final = 3
+"""A host that returns after losing contact this often within RECENT_NS gets no ranks."""
 Link = frozenset[int]
 
 

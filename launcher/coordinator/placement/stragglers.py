@@ -5,6 +5,8 @@
 A report contains the best step of a window (rank/step_timing.py), which hides short hiccups, and the median
 cancels whatever slows all ranks equally. A verdict changes only after several consecutive reports, and each change
 doubles the number that this rank needs for the next one. So n reports change it at most log2(n) times.
+
+A rank without a replica that is slow from the start has no better time to compare with, so it is not noticed.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 A *newcomer* is a spare or a replacement on which no rank has committed a step. It is measured against the other hosts,
 which are *established*. An unfit one is ordered to exit, and its ranks then move like those of any lost host.
 Invariant: a failure or a difference among the established hosts is never blamed on a newcomer.
+
+An idle spare does not run the script, so only another certificate or release of Holdfast shows before it gets ranks.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Calls the script's optimizer and scheduler functions. Several optimizers, or their schedulers, look like one."""
+"""Calls the script's optimizer and scheduler functions. Several optimizers, or their schedulers, look like one.
+
+Under ZeRO and tensor parallelism, these functions see complete shapes and attributes, but no reliable values.
+"""
 
 from __future__ import annotations
 

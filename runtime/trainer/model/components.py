@@ -6,6 +6,8 @@ microbatch. Another one may leave out any of them, and may call blocks that have
     traced      0 | image 0 | image 1 | text 0 | text 2 | last
     text only   0 |         |         | text 0 | text 2 | last
     all         0 | image 0 | image 1, audio 0, audio 1 | text 0, text 1 | text 2 | last
+
+A checkpoint resumes even if other data has led to other layers. Each layer has its own seed, so dropout then differs.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 A counter is a buffer or tensor attribute that the traced forward pass adds to in place, and does not otherwise read.
 Invariant: what a run of the executor adds to a counter is the same on every rank, and in every layout.
+
+A block that is recomputed in the backward pass adds twice.
 """
 
 from __future__ import annotations

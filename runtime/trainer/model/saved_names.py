@@ -1,6 +1,9 @@
 """Observes what a model's state_dict() calls each of its tensors, for exports and for weights from files.
 
 state_dict() runs on tensors without memory, so a hook can neither copy a large model nor change its weights.
+
+Snapshots and checkpoints identify a tensor by the path under which it is registered, whatever a hook calls it. Exports
+follow hooks that only rename; a tensor that a hook drops or transforms keeps its path there.
 """
 
 from __future__ import annotations

@@ -41,6 +41,7 @@ from .weight_residency import Weights, is_partial
 
 Batch = tuple[Any, Any]
 _SAMPLES_MAX: Final = 16
+"""How many microbatches of step 1 are searched for further forms to trace, while some weights are unused."""
 _OTHER_TERMS: Final = (
     "the model's loss was one cross-entropy for the first microbatch and has other terms now, which Trainer cannot "
     "weight correctly: compute every term for every microbatch, or pass loss="

@@ -5,6 +5,10 @@ whatever is not linear in a backward pass: an attached loss, a hook that clips, 
 its first backward pass before it has seen all losses, so the total must come from the data.
 
 Invariant: a TargetCount is only a prediction. The step's barrier compares it with the counts that the losses return.
+
+The trace finds out whether a loss counts a field's values other than padding, a mask's ones, or the samples. For any
+other count, and with `layers=`, the gradients are corrected after the backward pass, which is right only if that is
+linear.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 coupling.py and zero1_check.py compare such runs. A run reaches behaviour that starts after a warm-up, or occurs in
 every k-th step, by setting the step counters forward. Invariant: it changes neither the script's optimizer and
 parameters nor the process's RNG state, and calls none of the script's hooks.
+
+A trial misses behaviour that needs larger tensors or is confined to steps that no setting names, and a `step` method
+that the script has replaced on the object. A `step()` that writes to a global variable or a file does so here too.
 """
 
 from __future__ import annotations

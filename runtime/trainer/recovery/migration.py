@@ -13,6 +13,8 @@ In the code, a `giver` sends, a `taker` receives, and `moments` are optimizer st
 
 - A sender's tensors do not change until they are sent, because no rank passes the barrier before finish().
 - A rank that did not receive all of its optimizer state has no valid state.
+
+The pause grows with the weights that a rank receives, and includes fetching a departed rank's snapshot.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 A region is the smallest module around a row-wise linear layer and its column-wise ones, such as attention or an MLP,
 or a module that holds the weights of all experts.
+
+A region must lie inside a block, and attention must take its number of heads from the tensors' shapes. A module of
+experts needs `num_experts`, `forward(tokens, chosen, weights)` and weights that are stacked along their first dim. It
+must compute each token independently, without a capacity limit.
 """
 
 from __future__ import annotations
