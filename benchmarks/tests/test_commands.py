@@ -76,7 +76,7 @@ def test_a_missing_package_is_named_in_one_line(
 
 def test_every_command_of_the_performance_page_is_valid() -> None:
     commands = published.commands(Path(__file__).resolve().parents[2])
-    assert {"lost_time", "step_cost"} <= set(commands.values())
+    assert {"job", "step_cost"} <= set(commands.values())
     for command, name in commands.items():
         benchmark, *words = published.arguments_of(command, name)
         if name != "convergence":

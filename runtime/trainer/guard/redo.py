@@ -9,7 +9,8 @@ Invariant: only the latest complete pass is ever committed. A rank that is inter
 gradients of its latest pass for a roll-forward, which happens only if another rank has committed the step.
 
 The run on other replicas is only a test. A faulty device must not compute the update either, so the step is left to the
-process that replaces its rank.
+process that replaces its rank. If one replica's own buffers cause a NaN, its device is blamed. Without deterministic
+kernels, any unsuspicious redo counts as transient.
 """
 
 from __future__ import annotations

@@ -84,15 +84,16 @@ def test_the_quoted_figures_are_the_recorded_ones():
         return set(re.findall(r"\d+\.\d+", text))
 
     performance = prose("docs/performance.md")
-    recorded = figures(prose("benchmarks/results/README.md"))
-    quoted = re.findall(
-        r"^\|[^|]*\|(.*)\| `(?:compare|lost_time --|step_cost (?:real_size|overhead))", performance, re.MULTILINE
-    )
     headline = prose("README.md").partition("\n## Results\n")[2].partition("\n## ")[0]
-    assert quoted
     assert headline
-    assert figures("".join(quoted)) - recorded == set()
     assert figures(headline) - figures(performance) == set()
+    records = {"compare|step_cost real_size": "README.md", "lost_time job": "job.jsonl"}
+    for command, name in records.items():
+        quoted = re.findall(rf"^\|[^|]*\|(.*)\| `(?:{command})", performance, re.MULTILINE)
+        lines = (ROOT / "benchmarks/results" / name).read_text().splitlines()
+        recorded = " ".join(line.partition('"raw"')[0] for line in lines)
+        assert quoted
+        assert figures("".join(quoted)) - figures(recorded) == set()
 
 
 def test_the_pages_and_headings_that_the_source_names_exist():
