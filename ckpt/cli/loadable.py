@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any, Final
 
-from ..formats.configs import GENERATION_CONFIG, adapter_config, is_adapter, is_peft_model
+from ..formats.configs import GENERATION_CONFIG, MODEL_CONFIG, adapter_config, is_adapter, is_peft_model, model_config
 from ..formats.frameworks.adapters import AdapterView
 from ..universal.accounting import AUTOEP, MISREAD, SAVED_NAMES, some
 from ..universal.declared_ties import architecture_of, lacks_tied_head
@@ -69,11 +69,8 @@ def as_folder(reader: Reader, kind: str, options: Mapping[str, Any], console: Co
             else "so only load_state_dict() loads it; see --to peft"
         )
         console.note(f"the output is the complete PeftModel, not an adapter folder, {why}")
-    elif _lacks_generation_config(checkpoint):
-        console.note(
-            f"the checkpoint does not record {GENERATION_CONFIG} (stop tokens, sampling settings); "
-            "copy it from the original model"
-        )
+    elif note := _missing_config(checkpoint):
+        console.note(note)
     return reader
 
 
@@ -119,6 +116,16 @@ def unnamed_ties(checkpoint: Checkpoint, kind: str) -> Iterator[str]:
         )
 
 
-def _lacks_generation_config(checkpoint: Checkpoint) -> bool:
+def _missing_config(checkpoint: Checkpoint) -> str | None:
+    """Describe a file that from_pretrained() needs, and that the user must add to the output."""
+    if model_config(checkpoint) is None and MODEL_CONFIG not in checkpoint.opaque:
+        if checkpoint.format == "holdfast":  # A job records it for any model of transformers.
+            return None
+        return f"the checkpoint has no {MODEL_CONFIG}; for from_pretrained(), copy the model's into the output"
     recorded = "generation_config" in checkpoint.metadata or GENERATION_CONFIG in checkpoint.opaque
-    return not recorded and re.fullmatch(_GENERATES, architecture_of(checkpoint)) is not None
+    if recorded or not re.fullmatch(_GENERATES, architecture_of(checkpoint)):
+        return None
+    return (
+        f"the checkpoint does not record {GENERATION_CONFIG} (stop tokens, sampling settings); "
+        "copy it from the original model"
+    )

@@ -17,6 +17,7 @@ def test_a_bad_sample_and_a_requested_step_leave_the_bits_of_a_job_without_their
     output, events = jobs.launch("--skip-bad-steps", "1", "--skip-steps", "7:8", "--max-restarts", "1", bad="15:read")
 
     assert "step 4 (epoch 0, batch 3, rank 1, samples [13, 15]) failed with OSError: sample 15 is truncated" in output
+    assert max(line.count("sample 15 is truncated") for line in output.splitlines() if "recovered in" in line) == 1
     assert [(event["step"], event["trigger"]) for event in events] == [(4, "error"), (8, "request")]
     jobs.assert_equal_to_omitting("2,4")
 

@@ -71,14 +71,8 @@ class Training:
         except AssertionError as error:
             raise AssertionError(f"{error}\n{self.log()}") from None
 
-    def _has_passed_drill(self) -> bool:
-        """A later launch has a new event log, and does not repeat a drill that has passed."""
-        outcomes = [drill["outcome"] for drill in self.events("drill")]
-        return "passed" in outcomes or "no drill is needed: an earlier launch passed it" in self.output()
-
     def goes_on(self, recoveries: int = 0) -> None:
-        """Wait until the job has had its drill and that many recoveries, then for new steps with parity."""
-        self.wait(self._has_passed_drill, "the drill")
+        """Wait until the job has had that many recoveries, then for new steps with parity."""
         self.wait(lambda: len(self.events("recovery")) >= recoveries, f"recovery {recoveries}")
         step = self.step()
         self.wait(lambda: self.step() > step + 1 and is_protected(self), "steps, and their parity")

@@ -8,7 +8,7 @@ Detection includes any election. All times are monotonic nanoseconds on the lead
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 
 from holdfast.proto.ids import NO_STEP
@@ -232,7 +232,7 @@ class Recovery:
             event["differs"] = self.difference.fields()
         kept_fields, kept_words = self._kept()
         event |= kept_fields
-        lost = ("; ".join(map(_describe, self.causes)) or "unknown") + kept_words
+        lost = ("; ".join(_descriptions(self.causes)) or "unknown") + kept_words
         event["event"] = "repartition" if self.planned else "recovery"
         steps = ", ".join(f"{name[:-3]} {value:.0f}" for name, value in spans.items())
         line = (
@@ -253,6 +253,15 @@ class Resumed:
     generation: int
     step: int | None
     committed_ns: int
+
+
+def _descriptions(causes: Iterable[Mapping[str, object]]) -> list[str]:
+    """A rank can be lost twice in one recovery, whereas a redone step and its skip are one failure."""
+    descriptions: list[str] = []
+    for cause in causes:
+        if cause.get("rank") is not None or _describe(cause) not in descriptions:
+            descriptions.append(_describe(cause))
+    return descriptions
 
 
 def _describe(cause: Mapping[str, object]) -> str:

@@ -348,6 +348,7 @@ def test_the_guides_three_commands_convert_a_zero3_checkpoint_of_8_ranks(tmp_pat
         words = [sys.executable, "-P", "-m", "holdfast.launcher.cli", *shlex.split(command)[1:]]
         done = subprocess.run(words, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False)
         assert done.returncode == 0, (command, done.stderr)
+        assert ("has no config.json" in done.stderr) == (" export " in command)
     from holdfast.ckpt.formats.registry import open_any
 
     for command, states in zip(commands, (3, 3, 1), strict=True):
