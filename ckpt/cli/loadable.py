@@ -69,8 +69,8 @@ def as_folder(reader: Reader, kind: str, options: Mapping[str, Any], console: Co
             else "so only load_state_dict() loads it; see --to peft"
         )
         console.note(f"the output is the complete PeftModel, not an adapter folder, {why}")
-    elif note := _missing_config(checkpoint):
-        console.note(note)
+    elif missing := _missing_config(checkpoint):
+        console.note(missing)
     return reader
 
 

@@ -79,12 +79,21 @@ for step in protect(torch.nn.Linear(1, 1)).steps(until=6):
     if step == 3 and os.environ["HOLDFAST_INCARNATION"] == "0":
         os.kill(os.getpid(), 9)
 """
+PATIENT = """
+from holdfast.launcher import cli
+from holdfast.launcher.agent.ranks import spawner
+
+spawner.import_patience_s = lambda *_: 200.0
+cli.command()
+"""
+"""`holdfast`, but a recovery waits for the fork server even if its imports take longer than the first rank's did."""
 
 
 @pytest.mark.slow("processes start as they do for users")
 def test_a_fork_has_the_settings_and_the_random_numbers_of_the_fresh_rank_that_it_replaces(tmp_path: Path) -> None:
     (tmp_path / "chooses.py").write_text(CHOOSES)
-    command = ["env", *HOLDFAST, "--standalone", "--protect", "--events", "events.jsonl", "chooses.py"]
+    options = ["--standalone", "--protect", "--events", "events.jsonl"]
+    command = ["env", sys.executable, "-c", PATIENT, "run", *options, "chooses.py"]
     ended = jobs.execute(tmp_path, command, env={"OMP_NUM_THREADS": "1", "MKL_DYNAMIC": "false"})
     assert ended.code == 0, ended.err
     events = map(json.loads, (tmp_path / "events.jsonl").read_text().splitlines())
