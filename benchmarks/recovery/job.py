@@ -13,9 +13,11 @@ baseline, which take turns of 0.25 s from their launches to their exits:
     folders              no failure; Holdfast writes checkpoints as often as transformers does, and they are exported
 
 The kills' places between two checkpoints mirror each other, so that a few of them repeat the mean number of steps.
-Lost time compares with torchrun without any checkpoint or failure. For other failure rates it is computed from these
-contests' costs, for a job so long that its start does not count. The intervals are 95% bootstrap intervals within
-this run, without the variation between launches. A wait for the disk continues in the other job's turn.
+Lost time compares with the baseline's own steps away from saves and restarts. On CPUs, DCP's first save leaves a heap
+that takes fewer page faults, so its later steps are faster than plain torchrun's. That counts in its ratios, but
+Holdfast's lost time comes only from the contests with transformers. For other failure rates, lost time is computed
+from the measured costs, for a job so long that its start does not count. The intervals are 95% bootstrap intervals
+within this run, without the variation between launches. A wait for the disk continues in the other job's turn.
 
 Goals: without failures at most 1.0 of the time with transformers' checkpoints, and 1.02 of that with DCP's; with kills
 at most a third of the better baseline's lost time. The exit code is 1 if a job fails or ends with other weights.
@@ -196,15 +198,18 @@ def play(name: str, baseline: Setup) -> Line:
 def contest_row(name: str, contest: Contest) -> Line:
     own, baseline = contest
     ratio = own.total_s / baseline.total_s
-    return {
+    line = {
         "against": name,
         "steps": own.steps[-1].number,
         "every": baseline.every,
         "seconds": [round(side.total_s) for side in contest],
         "ratio": "{:.2f} ({:.2f}-{:.2f})".format(ratio, *job_times.with_step_noise(ratio, contest.step_ratios())),
-        "lost": [f"{contest.lost(side):.1%}" for side in contest],
-        "start_cost_s": round(contest.start_cost_s(), 1),
+        "baseline_lost": f"{contest.lost(baseline):.1%}",
     }
+    if CONTESTS[name] == "transformers":
+        line["holdfast_lost"] = f"{contest.lost(own):.1%}"
+        line["start_cost_s"] = round(contest.start_cost_s(), 1)
+    return line
 
 
 def samples_of(contests: Mapping[str, Contest], snapshot_every: int) -> dict[str, Samples]:
@@ -213,7 +218,7 @@ def samples_of(contests: Mapping[str, Contest], snapshot_every: int) -> dict[str
         "holdfast": Samples(
             saves=contests["folders"].holdfast.save_costs(),
             downtimes=[steps for contest in contests.values() for steps in contest.holdfast.downtimes()],
-            step_ratios=[ratio for name in ("folders", "dcp") for ratio in contests[name].step_ratios()] or [1.0],
+            step_ratios=contests["folders"].step_ratios() or [1.0],
             repeated=job_times.repeated_from_memory(contests["dcp"].holdfast, snapshot_every),
             in_memory=True,
         )

@@ -1,7 +1,7 @@
 """From the step logs that job.py records to the times and costs that it reports. Nothing here measures.
 
-Every contest pairs Holdfast with a baseline, whose steps away from saves and restarts are plain torchrun steps. They
-give the time of the *unbroken* job, which has no failure and no checkpoint, on the machine as it was in that contest.
+Every contest pairs Holdfast with a baseline. The baseline's steps away from saves and restarts give the time of the
+*unbroken* job, which has no failure and no checkpoint, on the machine as it was in that contest.
 """
 
 from __future__ import annotations
