@@ -119,7 +119,7 @@ def unnamed_ties(checkpoint: Checkpoint, kind: str) -> Iterator[str]:
 def _missing_config(checkpoint: Checkpoint) -> str | None:
     """Describe a file that from_pretrained() needs, and that the user must add to the output."""
     if model_config(checkpoint) is None and MODEL_CONFIG not in checkpoint.opaque:
-        if checkpoint.format == "holdfast":  # A job records it for any model of transformers.
+        if not checkpoint.topic("source").get("framework"):  # A job records it for any model of transformers.
             return None
         return f"the checkpoint has no {MODEL_CONFIG}; for from_pretrained(), copy the model's into the output"
     recorded = "generation_config" in checkpoint.metadata or GENERATION_CONFIG in checkpoint.opaque

@@ -29,7 +29,7 @@ _MODULE_FOLDER: Final = r"\d+_[A-Za-z]+/.*"
 """sentence-transformers keeps the layers that follow the transformer in folders such as `2_Dense`."""
 
 TOOL_FOLDER: Final = "version control or cache data"
-OTHER_CHECKPOINT: Final = "outside the checkpoint that the folder's pointer names"
+OTHER_CHECKPOINT: Final = "other checkpoints and files of the run"
 SECOND_COPY: Final = "a second copy of the weights"
 NO_LOSS: Final = (TOOL_FOLDER, OTHER_CHECKPOINT, SECOND_COPY)
 """Reasons for skipping a file that are reported but need no --allow-lossy."""

@@ -360,6 +360,16 @@ def test_the_guides_three_commands_convert_a_zero3_checkpoint_of_8_ranks(tmp_pat
             assert np.array_equal(array, models.llama()[parameter, kept])
 
 
+def test_a_missing_config_is_noted_for_a_converted_checkpoint_and_not_for_a_jobs(capsys: Capture, saved: Path) -> None:
+    z3, converted = saved.parent / "z3", saved.parent / "converted"
+    assert run("reshard", saved, z3, "--to", "deepspeed:zero3,dp=2") == 0
+    assert run("convert", z3, converted) == 0
+    for source in (saved, converted):
+        capsys.readouterr()
+        assert run("export", source, source.with_suffix(".hf")) == 0
+        assert ("has no config.json" in capsys.readouterr().err) == (source == converted)
+
+
 def test_a_mapping_goes_into_any_target_and_back(capsys: Capture, saved: Path) -> None:
     words = ("--set", "heads=4", "--set", "kv_heads=2")
     there, back = saved.parent / "megatron", saved.parent / "back"
