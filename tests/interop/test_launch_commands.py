@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from importlib.metadata import version
 from pathlib import Path
 
 import pytest
+from packaging.version import Version
 
 from holdfast.launcher.cli.inner_command import unwrap
 from holdfast.proto.errors import ConfigError
@@ -17,13 +19,16 @@ ONE_HOST = {"compute_environment": "LOCAL_MACHINE", "num_processes": 2, "num_mac
 TWO_HOSTS = {"num_processes": 4, "num_machines": 2, "machine_rank": 1, "main_process_ip": "127.0.0.1"}
 TWO_HOSTS |= {"main_process_port": 29555}
 SECOND_OF_TWO = "--nnodes=2 --nproc-per-node=2 --node-rank=1"
+ACCELERATE = Version(version("accelerate"))
+FSDP2 = {"FSDP_VERSION": "2"} if Version("1.6") <= ACCELERATE else {}
 
 
 @pytest.mark.usefixtures("deepspeed")
-def test_accelerate_launch_with_a_deepspeed_configuration_survives_a_kill(tmp_path: Path) -> None:
+def test_accelerate_launch_with_a_deepspeed_configuration_survives_a_kill(tmp_path: Path, free_port) -> None:
     zero = {"zero_stage": 2, "gradient_accumulation_steps": 2, "gradient_clipping": 1.0}
     config = written(tmp_path / "a.yaml", **ONE_HOST, distributed_type="DEEPSPEED", deepspeed_config=zero)
-    launch = ["accelerate", "launch", "--config_file", config, "--main_process_port", "0"]
+    port = 0 if Version("1.11") <= ACCELERATE else free_port()  # With 0, older ones hang without Holdfast too.
+    launch = ["accelerate", "launch", "--config_file", config, "--main_process_port", str(port)]
     assert_survives_a_kill(tmp_path, [*launch, "-m", "zero_launched", "--out", "out"], "out/final.json")
 
 
@@ -56,7 +61,7 @@ def test_lightning_devices_that_cannot_be_ranks_are_refused(
         (
             {"distributed_type": "FSDP", "mixed_precision": "bf16", "fsdp_config": {"fsdp_version": 2}},
             "--nnodes=1 --nproc-per-node=2",
-            {"ACCELERATE_USE_FSDP": "true", "FSDP_VERSION": "2", "ACCELERATE_MIXED_PRECISION": "bf16"},
+            {"ACCELERATE_USE_FSDP": "true", "ACCELERATE_MIXED_PRECISION": "bf16", **FSDP2},
         ),
         ({"distributed_type": "MULTI_GPU", **TWO_HOSTS}, f"{SECOND_OF_TWO} --rdzv-endpoint=127.0.0.1:29555", {}),
         (

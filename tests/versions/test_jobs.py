@@ -65,13 +65,14 @@ def test_a_protected_script_survives_a_kill_and_resumes_from_a_checkpoint(argume
     assert protect_jobs.different(resumed.states, expected.states) == []
 
 
+@pytest.mark.filterwarnings("ignore:torch.distributed is")  # torch 2.6 has no argument `no_dist`
 def test_torch_loads_a_converted_checkpoint_and_holdfast_reads_what_torch_saves(stopped, tmp_path):
     assert ckpt("convert", stopped.folder / "saved", tmp_path / "dcp", "--to", "dcp", "--allow-lossy") == 0
     weights = load(stopped.folder / "saved")
     loaded = {name: torch.zeros_like(tensor) for name, tensor in weights.items()}
-    dcp.load({"model": loaded}, checkpoint_id=tmp_path / "dcp", no_dist=True)
+    dcp.load({"model": loaded}, checkpoint_id=tmp_path / "dcp")
     assert weights
     assert differences(loaded, weights) == []
-    dcp.save({"model": loaded}, checkpoint_id=tmp_path / "again", no_dist=True)
+    dcp.save({"model": loaded}, checkpoint_id=tmp_path / "again")
     assert ckpt("convert", tmp_path / "again", tmp_path / "universal") == 0
     assert differences(load(tmp_path / "universal"), weights) == []
