@@ -11,6 +11,8 @@ from typing import Final
 
 _LOGGING: Final = "torchtitan.observability."
 """torchtitan is the program itself, but this part only logs. It counts the steps of each process on purpose."""
+_STANDARD_LIBRARY: Final = sysconfig.get_path("stdlib")
+"""Read now, because is_installed() runs within imports, and the first call of sysconfig imports a module itself."""
 
 
 def is_own(name: object) -> bool:
@@ -20,12 +22,7 @@ def is_own(name: object) -> bool:
 
 def is_installed(path: str) -> bool:
     """Whether a file or folder belongs to Python or to a package in its usual place."""
-    return "-packages" in path or path.startswith(_standard_library())
-
-
-@functools.cache
-def _standard_library() -> str:
-    return sysconfig.get_path("stdlib")
+    return "-packages" in path or path.startswith(_STANDARD_LIBRARY)
 
 
 @functools.cache

@@ -1,5 +1,6 @@
 """Trackers, the comparison of code and the other API's options neither end a job, misreport it nor weaken it."""
 
+import subprocess
 import sys
 from types import ModuleType, SimpleNamespace
 from unittest import mock
@@ -30,6 +31,21 @@ def test_a_deleted_wandb_run_is_replaced_and_an_interrupted_one_is_no_success(mo
     assert list(launch.LaunchRecord.of(launch.origin()).runs.values()) == [{"id": "new", "name": "second"}]
     trackers.flush(closes=True)
     run.finish.assert_called_once_with(exit_code=1)
+
+
+WATCHED_IMPORT = """
+import sys
+from holdfast.runtime.base.repeat import code
+code.watch_imports()
+before = set(sys.modules)
+import colorsys
+print(*set(sys.modules) - before)
+"""
+
+
+def test_watching_an_import_imports_nothing_else():
+    """On Python 3.14, sysconfig fails if it is called again while it imports its data."""
+    assert subprocess.check_output([sys.executable, "-c", WATCHED_IMPORT], text=True, timeout=60) == "colorsys\n"
 
 
 def test_only_the_projects_sources_are_compared(monkeypatch):
