@@ -1,14 +1,16 @@
-"""Calls a function when a module has been imported, without importing it."""
+"""Calls a function when a module has been imported, without importing it.
+
+children/sitecustomize.py runs this file in other Python environments, so it imports only the standard library.
+"""
 
 from __future__ import annotations
 
+import gc
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
-
-from holdfast.ckpt.util.gc_pause import uncollected
 
 Hook = Callable[[ModuleType], None]
 Observer = Callable[[str, Sequence[str] | None], None]
@@ -27,7 +29,10 @@ def after_import(hooks: Mapping[str, Hook]) -> None:
 
 
 def observe_imports(observer: Observer) -> None:
-    """Call `observer` before each import, with the module's name and the folders of its package."""
+    """Call `observer` before each import, with the module's name and the folders of its package.
+
+    It must import nothing, and use no module that initializes itself lazily: that may be the one that is importing.
+    """
     _observers.add(observer)
     _finder()
 
@@ -93,9 +98,14 @@ class _HookLoader:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._loader, name)
 
-    @uncollected()  # A library's import creates many lasting objects, and hardly any garbage.
     def exec_module(self, module: ModuleType) -> None:
         module.__loader__ = self._spec.loader = self._loader
-        self._loader.exec_module(module)
-        for hook in self._hooks:
-            hook(module)
+        was_collecting = gc.isenabled()
+        gc.disable()  # A library's import creates many lasting objects, and hardly any garbage.
+        try:
+            self._loader.exec_module(module)
+            for hook in self._hooks:
+                hook(module)
+        finally:
+            if was_collecting:
+                gc.enable()

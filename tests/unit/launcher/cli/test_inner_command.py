@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import subprocess
 import sys
 from pathlib import Path
 
@@ -115,3 +116,11 @@ def test_an_adopted_rank_gets_its_own_local_rank_as_an_argument() -> None:
 def test_a_job_that_is_handed_over_gets_the_programs_own_environment(environment: dict[str, str]) -> None:
     watched = {**environment, **sitecustomize.watching(environment), env.HANDOVER: "name"}
     assert sitecustomize.unwatched(watched) == environment
+
+
+def test_a_child_in_an_environment_without_holdfast_starts_quietly_and_runs_its_own_sitecustomize() -> None:
+    Path("tool/sitecustomize.py").write_text("print('its own')")
+    environment = {**sitecustomize.watching({"PYTHONPATH": os.path.abspath("tool")}), env.HANDOVER: "name"}
+    command = [sys.executable, "-S", "-c", "import sitecustomize"]  # -S hides the installed packages
+    child = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60, check=False)
+    assert (child.stdout, child.stderr) == ("its own\n", "")
