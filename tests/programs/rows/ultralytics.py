@@ -56,5 +56,8 @@ PROGRAM = Program(
         "kept out/results.csv",
         "changed before the loop resumed, .*: LambdaLR",
     ),
-    known_faults=("(training has changed|warning: the checkpoint lacks) DetectionModel2",),
+    known_faults=(
+        "(training has changed|warning: the checkpoint lacks) DetectionModel2",
+        r"protect\(\) was not given DetectionModel: n_max_boxes of criterion.assigner \(\w+\): ",  # Each batch sets it.
+    ),
 )
