@@ -32,6 +32,7 @@ def configs_of(model: nn.Module) -> dict[str, str]:
         topics["adapter"] = {"injected": base is model, "resized": _embedding_names(model, base) if resized else []}
     elif is_transformers and base is model:
         config = json.loads(vars(base)["config"].to_json_string())
+        config.pop("_attn_implementation_autoset", None)  # With it, transformers 4.51 loads with eager attention.
         config["architectures"] = [_class_name(base)]
         if dtype := next((p.dtype for p in model.parameters() if p.is_floating_point()), None):
             config["dtype"] = str(dtype).removeprefix("torch.")

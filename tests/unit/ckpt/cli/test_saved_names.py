@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 import torch
 from safetensors.torch import load_file
@@ -87,3 +89,11 @@ def test_a_recipe_moves_values_as_torch_does():
 def test_a_recipe_that_does_not_fit_loses_nothing_and_is_reported(recipe, capsys):
     assert torch.equal(export_with({"v": recipe}, {"w": torch.ones(2)})["w"], torch.ones(2))
     assert "names of state_dict()" in capsys.readouterr().err
+
+
+def test_a_job_does_not_record_that_transformers_has_chosen_its_attention(tmp_path):
+    """from_pretrained() of transformers 4.51 would not choose again, and fall back to eager attention."""
+    model = torch.nn.Linear(1, 1)
+    model.config = SimpleNamespace(to_json_string=lambda: '{"_attn_implementation_autoset": true, "vocab_size": 1}')
+    recorded = save_as_job(model, tmp_path / "job.pt")["model_config"]
+    assert recorded == {"vocab_size": 1, "architectures": ["Linear"], "dtype": "float32"}
