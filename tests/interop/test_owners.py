@@ -40,6 +40,8 @@ def ckpt(*words):
 def test_deepspeed_continues_muon_and_universal_checkpoints_on_other_ranks(lab, tmp_path):
     saved = {f"{kind}{stage}": (kind, {"stage": stage}) for kind in ("Muon", "Adam") for stage in (2, 3)}
     saved["reordered"] = ("Muon", {"stage": 2, "round_robin_gradients": True})
+    if not (has_muon := minor_version(version("deepspeed")) >= (0, 18)):
+        saved = {name: case for name, case in saved.items() if case[0] != "Muon"}
     conversions = [(source, stage) for source in saved for stage in (2, 3)]
     if version("deepspeed") == "0.19.0":  # Its own ZeRO-3 update for Muon gathers unequal shapes, which gloo refuses.
         del saved["Muon3"]
@@ -54,7 +56,8 @@ def test_deepspeed_continues_muon_and_universal_checkpoints_on_other_ranks(lab, 
         assert ckpt("diff", tmp_path / source, tmp_path / f"{source}-{stage}", "--common", "--tensors-only") == 0
         loaded[f"{source}-{stage}"] = (kind, {"stage": stage})
     lab.deepspeed_cases(3, cases=loaded, load=tmp_path)
-    assert ckpt("convert", tmp_path / "Muon2", tmp_path / "out", "--to", "deepspeed-universal") == 2
+    if has_muon:
+        assert ckpt("convert", tmp_path / "Muon2", tmp_path / "out", "--to", "deepspeed-universal") == 2
 
 
 def titan_llama(monkeypatch):
@@ -117,6 +120,7 @@ def test_a_model_that_transformers_saves_under_other_names_resumes_and_exports(k
     step(**objects)
     assert_same_weights(resumed, model)
     export, merge = exported(resumed, host.manager_socket, tmp_path)
+    assert export.config._attn_implementation == model.config._attn_implementation
     assert torch.equal(export(WORDS).logits, model(WORDS).logits)
     assert_same_weights(merge, model)
     if kind == "experts":
@@ -141,6 +145,7 @@ def test_an_adapter_that_peft_has_saved_resumes_and_exports(kind, tmp_path):
 
 
 def test_an_export_that_from_pretrained_would_transpose_is_refused(host, tmp_path, monkeypatch, capsys):
+    pytest.importorskip("transformers", minversion="5")  # Earlier ones convert no tensors.
     from transformers import conversion_mapping
     from transformers.core_model_loading import Transpose, WeightConverter
 
