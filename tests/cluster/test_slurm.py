@@ -80,6 +80,7 @@ def test_a_queued_task_replaces_the_coordinators_node_that_is_set_down(slurm: Sl
 def test_a_running_spare_replaces_the_coordinators_node_that_dies_silently(slurm: Slurm, training: Training) -> None:
     job = slurm.submit("--array=0-3", ARRAY, *training.program)
     training.wait(lambda: "ready to take ranks" in training.output(), "the spare")
+    training.wait(lambda: training.step() > 4, "a later snapshot than that of step 0, which needs no parity")
     training.goes_on()
     slurm.hosts[leader(slurm, training)].power_off()
     training.goes_on(recoveries=1)
