@@ -40,8 +40,8 @@ EXAMPLES: Final = """examples:
   holdfast check -- --nproc-per-node 2 train.py --config small.toml
   holdfast check --steps 120 --kills 8 --json -- --nproc-per-node 8 train.py
 
-The script runs three times, or four with nondeterministic kernels, and what its steps save is undone each time.
-Holdfast's checkpoints are neither read nor written.
+The script runs three times, or four with nondeterministic kernels. Most of what its steps save is undone each time,
+but some files can stay: give it a scratch folder. Holdfast's checkpoints are neither read nor written.
 
 exit codes:
   0   recovery reproduces the script; with nondeterministic kernels, all that is repeatable
