@@ -5,8 +5,9 @@ a6affdf6-loop comes from stored/loop.py instead, 526d1601-divided from stored/di
 stored/towers.py, and e2393a22-protect from stored/frameworks.py, stored/preempted.py and stored/stream.py.
 tests/interop/test_stream_anchors.py resumes the last. e9cb65c7-protect comes from stored/frameworks.py and
 stored/attributes.py, and e9cb65c7-experts from stored/experts.py. `soup` is a greedy soup of two equal checkpoints.
-`bucket` holds the objects that it wrote to S3. Only the host name and absolute paths in the event records were
-replaced. Never regenerate them; add a folder instead.
+`bucket` holds the objects that it wrote to S3. 19e7d9b2-protect comes from stored/frameworks.py, and 19e7d9b2-stages
+from stored/stages.py. Only the host name and absolute paths in the event records were replaced. Never regenerate them;
+add a folder instead.
 """
 
 import csv
@@ -22,14 +23,16 @@ from compatibility.surface import call
 from support import warm
 from support.object_store import copy_folder, s3  # noqa: F401
 
-RELEASES = [STORED / name for name in ("b113258", "39506fa", "a6affdf6", "526d1601", "e2393a22", "e9cb65c7")]
+COMMITS = ("b113258", "39506fa", "a6affdf6", "526d1601", "e2393a22", "e9cb65c7", "19e7d9b2")
+RELEASES = [STORED / name for name in COMMITS]
 DIVIDED = [STORED / "526d1601-divided" / kind for kind in ("zero3", "slices", "parts")]
 CHECKPOINTS = [
     path for release in RELEASES for path in sorted(release.iterdir()) if path.is_dir() and path.name != "run"
 ] + [job / "step-00000004" for job in DIVIDED]
 CHECKPOINTS += sorted(STORED.glob("*-protect/*/step-*"))
 EXPERTS = STORED / "e9cb65c7-experts"
-CHECKPOINTS += [EXPERTS / "step-00000004"]
+STAGES = STORED / "19e7d9b2-stages"
+CHECKPOINTS += [EXPERTS / "step-00000004", STAGES / "step-00000004"]
 each_release = pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
 
 
@@ -102,7 +105,7 @@ def test_a_protected_loop_resumes_from_a_stored_checkpoint_at_the_same_sample(ra
 @pytest.mark.job
 @pytest.mark.slow("the job imports the framework")
 @pytest.mark.parametrize("framework", ["transformers", "lightning"])
-@pytest.mark.parametrize("release", ["e2393a22", "e9cb65c7"])
+@pytest.mark.parametrize("release", ["e2393a22", "e9cb65c7", "19e7d9b2"])
 def test_a_framework_resumes_with_the_attributes_and_flags_that_the_old_release_stored(
     release, framework, tmp_path, monkeypatch
 ):
@@ -116,6 +119,14 @@ def test_a_framework_resumes_with_the_attributes_and_flags_that_the_old_release_
 def test_a_job_continues_in_a_folder_with_a_claim_a_drill_and_the_attributes_of_a_dataset(tmp_path):
     job = shutil.copytree(STORED / "e9cb65c7-protect" / "attributes", tmp_path / "saved")
     assert_continues(job, tmp_path, "--checkpoint-dir", job, "--resume", "latest", STORED / "attributes.py")
+
+
+@pytest.mark.job
+def test_a_scripts_two_stages_resume_as_one_with_their_experiment_record_and_skipped_steps(tmp_path):
+    """The checkpoint has the skip of step 2, and the request to skip step 6."""
+    job = shutil.copytree(STAGES, tmp_path / "saved")
+    options = ("--checkpoint-dir", job, "--resume", "latest", "--skip-bad-steps", "1")
+    assert_continues(job, tmp_path, *options, STORED / "stages.py")
 
 
 @pytest.mark.job
