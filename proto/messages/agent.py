@@ -42,6 +42,7 @@ class Beat:
     managed: bool = False
     """Some rank of the job has connected, so every agent supervises its ranks, even those that have not connected."""
     policy: RestartPolicy = RestartPolicy.REPLACE_ONE
+    """The highest that the sender knows of. An agent hears it from a rank before the coordinator does."""
     stalled: bool = False
     """From a leader: no rank makes progress."""
     device: str = ""

@@ -15,10 +15,13 @@ from pathlib import Path
 
 import psutil
 import pytest
+import torch
 
+from holdfast.ckpt.tensors import load
 from holdfast.launcher.agent.rendezvous import store_deadlines as store
 from holdfast.proto.errors import TryAgain
 
+from support import jobs
 from support.hosts import wait_for
 from support.loopback import LoopbackJob
 from support.variants import long_except
@@ -100,6 +103,42 @@ def test_a_single_fault_during_the_start_up_ends_in_a_recovery_or_an_exit_with_a
         assert case not in KNOWN or set(codes) == {KNOWN[case]}, job.output()
         if 0 in codes:
             assert len([*(tmp_path / "out").glob("*.json")]) == 2, "both ranks have trained to the end"
+
+
+# ---- a rank dies on the way to its first step ------------------------------------------------------------
+
+MOMENTS = ("AgentLink.__init__", "Lease.__init__", "Lease.watch", "Member.join", "Member.restored")
+"""Before its hello, between its hellos to the agent and to the coordinator (twice), and while it joins."""
+DEATHS = ["-".join(case) for case in itertools.product(("protect", "trainer"), MOMENTS, ("killed", "raises"), "12")]
+
+
+def plain_weights() -> dict[str, torch.Tensor]:
+    torch.manual_seed(0)
+    model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Linear(4, 4))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    for _ in range(3):
+        torch.nn.functional.mse_loss(model(torch.ones(4)), torch.zeros(4)).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    return model.state_dict()
+
+
+@pytest.mark.parametrize("case", long_except(DEATHS, "protect-Lease.__init__-killed-1"))
+def test_a_rank_that_dies_before_its_first_step_is_replaced_or_ends_the_job(case: str, tmp_path: Path) -> None:
+    api, function, how, ranks = case.split("-")
+    script = HELPERS / "scripts" / "dies_early.py"
+    ended = jobs.job(tmp_path, int(ranks), script, api, function, how, options=("--checkpoint-dir", "saved"))
+    assert (tmp_path / "died").exists(), ended.err
+    # A rank that has not greeted its agent is torchrun's, unless another one has.
+    may_fail = how == "raises" or function == MOMENTS[0]
+    if may_fail and ended.code:
+        assert (ended.code, len(ended.errors)) == (1, 1), ended.err
+        assert how == "killed" or "a name of a newer torch" in ended.err
+    elif (api, ranks) == ("trainer", "1") and function in MOMENTS[1:4]:  # No other rank vouches for its initial state.
+        assert (ended.code, len(ended.errors)) == (75, 1), ended.err
+    else:
+        assert (ended.code, how) == (0, "killed"), ended.err
+        torch.testing.assert_close(load(tmp_path / "saved"), plain_weights(), rtol=0, atol=0)
 
 
 # ---- the rendezvous' host is frozen before the first connection ------------------------------------------

@@ -10,16 +10,18 @@ import os
 import random
 import re
 from collections import Counter
+from functools import partial
 
 import pytest
 
 from holdfast.launcher.agent.control.startup_deadlines import StartupDeadlines
 from holdfast.launcher.coordinator.events import host_events
 from holdfast.launcher.coordinator.recovery.waits import WaitReporter
+from holdfast.proto.messages.agent import Beat
 
 from support.simhosts import world as world_module
 from support.simhosts.network import MS, S
-from support.simhosts.play import simulate
+from support.simhosts.play import seeds, simulate
 from support.simhosts.random_scenarios import rough_start
 from support.simhosts.scenario import Fault, Scenario
 from support.variants import long_except, sample_size
@@ -86,6 +88,53 @@ def test_a_slow_start_without_a_fault_completes() -> None:
 def test_several_faults_during_the_start_up_never_leave_a_job_waiting_without_a_reason_or_an_end() -> None:
     worlds = [simulate(seed, rough_start) for seed in SEEDS[: sample_size(12, 500)]]
     assert len(SEEDS) == 1 or any(world.done for world in worlds)
+
+
+MOMENTS = ("launch", "hello", "fence", "join", "form", "restore")
+"""What happens to a rank between its launch and its first step. Its hello reaches its agent before the coordinator."""
+
+
+def dying_early(seed: int, *, with_coordinator: bool = False) -> Scenario:
+    """A rank dies at one of these moments, on one host or on each. Seeds go through the APIs, sizes and moments."""
+    chance = random.Random(13 * seed + 5)
+    protect, hosts, moment = seed % 2 == 0, 1 + seed // 2 % 3, MOMENTS[seed // 6 % len(MOMENTS)]
+    per_host = chance.choice((1, 1, 2))
+    nth = chance.choice((1, chance.randint(1, hosts * per_host))) if moment not in ("fence", "form") else 1
+    delay_ns = chance.choice((0, chance.randrange(50 * MS)))
+    faults = [Fault("rank", delay_ns, moment, nth, count=chance.choice((1, hosts)))]
+    if with_coordinator:
+        faults.append(Fault("coordinator", delay_ns + chance.randrange(30 * MS), moment, nth, hosts=(0,)))
+    return Scenario(
+        hosts=hosts,
+        per_host=per_host,
+        protect=protect,
+        alike=True,
+        start_ns=chance.choice((0, 0, 300 * MS, 2 * S)),
+        until_ns=100 * S,
+        faults=tuple(faults),
+    )
+
+
+def assert_ends(seed: int, *, with_coordinator: bool = False) -> bool:
+    """Returns whether the job has recovered. It may end instead only if a rank died unsupervised, as under torchrun."""
+    world = simulate(seed, partial(dying_early, with_coordinator=with_coordinator))
+    assert world.done or "a rank failed, as under torchrun" in world.exits, f"{world}: {world.stopped}"
+    assert world.done or world.stopped or not any(machine.agent for machine in world.machines), f"{world}: hosts wait"
+    return world.done
+
+
+@pytest.mark.parametrize("with_coordinator", [False, True], ids=["alone", "with the coordinator"])
+def test_a_ranks_death_between_its_launch_and_its_first_step_ends_in_a_recovery_or_an_exit(with_coordinator) -> None:
+    recovered = {assert_ends(seed, with_coordinator=with_coordinator) for seed in seeds(36, 1500)}
+    assert "SIM_SEED" in os.environ or recovered == {False, True}
+
+
+def test_the_simulation_notices_a_coordinator_that_learns_of_protect_only_from_ranks(monkeypatch) -> None:
+    on_beat = host_events.on_beat
+    monkeypatch.setattr(host_events, "on_beat", lambda *given: on_beat(*given[:-1], Beat()))
+    with pytest.raises(AssertionError, match=r"hangs|stands still"):  # noqa: PT012
+        for seed in range(6, 1000, 36):
+            assert_ends(seed)
 
 
 def test_a_wait_for_a_host_is_reported_on_every_host_until_it_ends(monkeypatch: pytest.MonkeyPatch) -> None:

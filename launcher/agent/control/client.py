@@ -179,8 +179,7 @@ class CoordinatorSession:
         with self._changed:
             if beat != self._protocol.own_beat:
                 self._changed.notify_all()
-            self._protocol.own_beat = beat
-            self._protocol.me.device = beat.device or self._protocol.me.device  # for the next leader
+            self._do(self._protocol.report(beat))
 
     def leave(self, grace_s: float) -> Departure:
         """Ask the other hosts to continue without this one, and wait for that within the grace period."""

@@ -373,6 +373,13 @@ class AgentProtocol:
             case WarmRanks():
                 self._warm = message
 
+    def report(self, beat: Beat) -> list[Deed]:
+        """Send `beat` as the heartbeat from now on. A new policy goes out at once, ahead of any rank's exit."""
+        before = self.own_beat
+        self.own_beat = beat
+        self.me.device = beat.device or self.me.device  # for the next leader
+        return [beat] if beat.policy != before.policy else []
+
     def fenced(self, held: tuple[HeldBefore, ...] = ()) -> None:
         """Become a host without ranks, after the local ranks were killed because no leader was heard.
 

@@ -1,7 +1,7 @@
 """The agent socket, on which a rank sends its hello, receives its lease page and learns the coordinator's address.
 
-    rank ──{"hello": {rank, incarnation, pid}}──▶ agent ──{"welcome": {...}} + lease page──▶ rank
-    rank ──{"config_error"} | {"done"}─────────▶        ──{"coordinator": "host:port"}────▶
+    rank ──{"hello": {rank, incarnation, own_loop}}──▶ agent ──{"welcome": {...}} + lease page──▶ rank
+    rank ──{"config_error"} | {"done"}───────────────▶       ──{"coordinator": "host:port"}─────▶
 
 When the connection closes, the rank concludes that the agent is gone. Messages are JSON lines over an abstract Unix
 socket, and only processes of the same user are accepted.
@@ -18,6 +18,7 @@ from functools import partial
 from typing import Any, Final
 
 from holdfast.ckpt.ipc.sockets import user_of
+from holdfast.proto.messages.rank import RestartPolicy
 
 from ..event_loop import Loop
 
@@ -48,8 +49,8 @@ class AgentSocket:
     """The server side of the socket. Methods are called by the loop thread unless they say otherwise."""
 
     loop: Loop
-    on_hello: Callable[[int, int, int], Welcome | None]
-    """Gets the rank, incarnation and pid, and returns None to refuse."""
+    on_hello: Callable[[int, int, RestartPolicy], Welcome | None]
+    """Gets the rank, its incarnation and its API's policy, and returns None to refuse."""
     on_message: Callable[[int, dict[str, Any]], None]
     """Gets the local rank and a message."""
 
@@ -135,7 +136,8 @@ class AgentSocket:
             if connection.local_rank >= 0:
                 self.on_message(connection.local_rank, message)
             return
-        welcome = self.on_hello(int(hello["rank"]), int(hello["incarnation"]), int(hello["pid"]))
+        policy = RestartPolicy.RESTART_ALL if hello.get("own_loop") else RestartPolicy.REPLACE_ONE
+        welcome = self.on_hello(int(hello["rank"]), int(hello["incarnation"]), policy)
         if welcome is None:
             self._drop(connection)
             return

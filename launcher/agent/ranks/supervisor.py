@@ -20,6 +20,7 @@ import threading
 import time
 import traceback
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any, Final
 
 from holdfast.ckpt.memory.memfd import room
@@ -226,7 +227,7 @@ class Supervisor:
         leader = self.spawner.coordinator
         return leader if self._relay in ("", leader) else f"{self._relay}{VIA}{leader}"
 
-    def _on_hello(self, rank: int, incarnation: int, pid: int) -> Welcome | None:
+    def _on_hello(self, rank: int, incarnation: int, policy: RestartPolicy) -> Welcome | None:
         with self.lock:  # also held while torch starts the ranks, so a fast rank waits instead of being refused
             for slot in self.watcher.slots.values():
                 if (slot.rank, slot.incarnation, slot.state) == (rank, incarnation, SlotState.RUNNING):
@@ -234,6 +235,7 @@ class Supervisor:
                         self.status.fail(ConfigError(f"rank {rank} {JOINED_TWICE}"))
                         return None
                     self.spawner.on_hello()
+                    self.replacer.policy = max(self.replacer.policy, policy)
                     self._begin_watching()
                     self.watcher.on_hello(slot)
                     if not any(one.adopted or not one.hello for one in self.watcher.slots.values()):
@@ -266,8 +268,6 @@ class Supervisor:
             self.replacer.on_rejoining(slot, bool(message["rejoining"]))
         if "skips_weights" in message:
             self._setup_memory.is_settled = True
-        if "own_loop" in message:
-            self.replacer.policy = RestartPolicy.RESTART_ALL
         if "imports" in message:
             self.spawner.learn(local_rank, message["imports"], message.get("environment"), len(self.watcher.slots))
         if "trainer" in message:
@@ -388,6 +388,7 @@ class Supervisor:
             if self._frozen or not self.managed:
                 return
             lost = dict(self.watcher.verdicts(own_loop=not self.replacer.policy.owns_step))
+            self._session.report(replace(self.watcher.beat, policy=self.replacer.policy))
             for slot, verdict in (self.replacer.misplaced() | lost).items():
                 self._link.drain(slot.local_rank)  # the rank's last message may say why it exited
                 if self.status.error is None and not (self.status.refusal and self._session.me.is_new):
@@ -398,7 +399,6 @@ class Supervisor:
             self.spawner.teach_if_due(self.watcher.slots.values())
             if self.replacer.policy.coordinated:
                 self.spawner.prepare_warm_standbys(self.watcher.slots.values())
-        self._session.report(self.watcher.beat)
         silence_s = self._session.silence_s if self.status.decided_by_coordinator else 0.0
         if silence_s > self._fence_s and self.watcher.slots:
             self._fence(f"no coordinator has answered for {silence_s:.1f} s")

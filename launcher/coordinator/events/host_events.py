@@ -71,10 +71,17 @@ def _start_missing(
 
 
 def on_beat(job: Job, now_ns: int, index: int, beat: Beat) -> list[Action]:
-    """Record what a heartbeat says about the host's devices. Ranks that waited for a GPU may not need one."""
+    """Record what a heartbeat says about the script's API and the host's devices.
+
+    A rank may die before its own hello arrives. Ranks that waited for a GPU may not need one.
+    """
     host = job.book.all.get(index)
     if host is None:
         return []
+    if beat.policy.coordinated and (early_loss := start.learn_policy(job, beat.policy)):
+        return start.begin(job, now_ns, early_loss, {"rank": None, "reason": early_loss})
+    if beat.policy.coordinated and not job.quorum.newest and not job.publisher.awaits_founders():
+        job.restart.on_all_started(index)
     if index in job.restart.out_of_step:  # not at its hello: the exits that follow it give a better reason
         reason = f"contact with host {host.name} was interrupted while its ranks exited or restarted"
         return start.begin(job, now_ns, reason, {"rank": None, "reason": reason, "detected_ns": now_ns})

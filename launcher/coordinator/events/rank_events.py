@@ -89,18 +89,11 @@ def on_rank_exited(job: Job, now_ns: int, exited: RankExited) -> list[Action]:
 
 def on_rank_hello(job: Job, now_ns: int, hello: Hello) -> list[Action]:
     """A rank has opened its session, for the first time or after a change of coordinator."""
-    membership = job.membership
-    # A host or a rank may have been lost before it was known that all ranks of this script must restart together.
-    is_news = hello.policy.coordinated and not membership.policy.coordinated and not job.quorum.newest
-    lost_host = is_news and job.book.lost_founder()
-    lost_rank = is_news and any(one.pid and not (one.alive or one.ended) for one in job.ranks.values())
-    job.managed = True
+    early_loss = start.learn_policy(job, hello.policy)
     job.recoveries.exactness.carried(hello.inexact_since)
-    membership.policy = max(membership.policy, hello.policy)
     actions = _admit(job, now_ns, hello)
-    if lost_host or lost_rank:
-        reason = f"a {'host' if lost_host else 'rank'} was lost during startup"
-        actions += start.begin(job, now_ns, reason, {"rank": None, "reason": reason})
+    if early_loss:
+        actions += start.begin(job, now_ns, early_loss, {"rank": None, "reason": early_loss})
     return actions
 
 

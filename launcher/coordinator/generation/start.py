@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from holdfast.proto.messages.agent import Adopt, StopJob
+from holdfast.proto.messages.rank import RestartPolicy
 
 from ..job import Job
 from ..recovery.drill import DRILL
@@ -38,6 +39,22 @@ def begin(
         return [*actions, *restart.restart_alone(now_ns, lost)]
     job.recoveries.on_restart([], why_all if restart.kept.wanted else "")
     return [*actions, *restart.restart_all(now_ns)]
+
+
+def learn_policy(job: Job, policy: RestartPolicy) -> str:
+    """Record that the script has reached an API with this policy.
+
+    Returns:
+        The loss for which all ranks must now restart, because it came before that was known. Empty if there is none.
+    """
+    is_news = policy.coordinated and not job.membership.policy.coordinated and not job.quorum.newest
+    job.managed = True
+    job.membership.policy = max(job.membership.policy, policy)
+    if is_news and job.book.lost_founder():
+        return "a host was lost during startup"
+    if is_news and any(record.pid and not (record.alive or record.ended) for record in job.ranks.values()):
+        return "a rank was lost during startup"
+    return ""
 
 
 def fall_back(job: Job, now_ns: int, why: str = "") -> list[Action]:

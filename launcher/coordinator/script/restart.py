@@ -66,6 +66,14 @@ class ScriptRestart:
                 record.advance_to(published.get(rank, 0))
         return orders
 
+    def on_all_started(self, host: int) -> None:
+        """A host has started its first ranks. One that is not running has exited under an earlier coordinator."""
+        if self._incarnation or self.pending:
+            return
+        records = [record for record in self._membership.ranks.values() if record.host == host]
+        if not all(record.alive or record.ended for record in records):
+            self.out_of_step.add(host)
+
     def greet(self, host: int) -> None:
         """From now on, that host's orders come from this coordinator."""
         self._greeted.add(host)

@@ -83,7 +83,8 @@ class AgentLink:
         with contextlib.suppress(OSError):
             self._socket.connect("\0" + identity.agent)
             self._socket.settimeout(COORDINATOR_DEADLINE_S)  # the wait ends at once if the agent is gone
-            self.send({"hello": {"rank": identity.rank, "incarnation": identity.incarnation, "pid": os.getpid()}})
+            hello = {"rank": identity.rank, "incarnation": identity.incarnation, "own_loop": identity.own_loop}
+            self.send({"hello": hello})
             data, fds, _, _ = socket.recv_fds(self._socket, 65536, 1)
         if not fds or not data:
             # This is not a script error: a job can end, or a rank be replaced, while the rank is still starting.
@@ -94,8 +95,6 @@ class AgentLink:
         self.page.set(Word.STACK_SIGNAL, offer_stack(fds[0]))
         line, _, self._buffer = self._buffer.partition(b"\n")
         self.coordinator: str = json.loads(line)["welcome"]["coordinator"]
-        if identity.own_loop:
-            self.send({"own_loop": True})
 
     def send(self, message: dict[str, object]) -> None:
         """Send a message to the agent. Exits the process if the agent is gone."""

@@ -1,7 +1,7 @@
 """The job that wrote 19e7d9b2-stages. It runs unchanged under later releases.
 
-Usage: holdfast run --skip-bad-steps 1 --skip-steps 6:6 stages.py. Each rank is one stage. The weights after each step go
-to expected.json, or with several ranks to expected-RANK.json. Step 2 cannot read a sample.
+Usage: holdfast run --skip-bad-steps 1 --skip-steps 6:6 stages.py. Each rank is one stage. The weights after each step
+go to expected.json, or with several ranks to expected-RANK.json. Step 2 cannot read a sample.
 """
 
 import json

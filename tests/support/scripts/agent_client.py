@@ -22,7 +22,7 @@ class Client:
         self.incarnation = int(os.environ[env.INCARNATION])
         self.socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         self.socket.connect("\0" + os.environ[env.AGENT])
-        self.send({"hello": {"rank": self.rank, "incarnation": self.incarnation, "pid": os.getpid()}})
+        self.send({"hello": {"rank": self.rank, "incarnation": self.incarnation}})
         data, fds, _, _ = socket.recv_fds(self.socket, 65536, 1)
         if not fds:
             raise SystemExit("the agent refused this rank")

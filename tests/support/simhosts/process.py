@@ -69,6 +69,7 @@ class Process(Client):
         self.tries = self.pauses = 0
         self.world.every[rank, incarnation] = self
         self.greeted = False  # it has connected to its agent
+        self.world.happens("launch", self.machine)
         if agent.flaw == "setup":
             self.soon(lambda: agent.setup_fails(self), 100.0)
             return

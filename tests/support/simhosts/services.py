@@ -43,7 +43,7 @@ from holdfast.proto.messages.agent import (
     StopJob,
 )
 from holdfast.proto.messages.bad_device import PLACE, BadDevice
-from holdfast.proto.messages.rank import HeldBefore
+from holdfast.proto.messages.rank import HeldBefore, RestartPolicy
 from holdfast.proto.messages.stalls import RankStall, Stalls, Whereabouts
 
 from .network import MS, SERVER, Client, Party, Pipe, S
@@ -246,6 +246,8 @@ class Agent(Client):
 
     def supervise(self) -> None:
         """Begin to supervise, because a rank has connected on this host or another."""
+        if self.attached:
+            self.do(self.protocol.report(Beat(policy=RestartPolicy(self.world.scenario.protect))))
         if self.early is not None and self.attached:
             early, self.early = self.early, None
             self.do(early)
