@@ -373,13 +373,13 @@ class HostServices:
             parts.recorder = Recorder(run.events, self.job, self.name, lambda: self.index, self.site.hosts)
             self.supervisor.on_process = parts.recorder.follow
         parts.daemons.watch(parts.loop)
-        parts.preemption.start(parts.loop)
+        parts.preemption.start(parts.loop, run.signals)
         TimeLimit(
             run.end_time,
             parts.daemons.stop_s,
             has_state=lambda: self.supervisor.view().managed or parts.memory.has_checkpoints(),
             is_ending=lambda: self.ending,
-        ).start(parts.loop)
+        ).start(parts.loop, run.signals)
         self.session.start(self._first_leader)
         parts.loop.later(1.0, self._restore_directory)
         if self.site.several:

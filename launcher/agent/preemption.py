@@ -1,6 +1,7 @@
 """Stop notices other than signals: --preemption-file, --preemption-command and the scheduler's time limit.
 
-Each is turned into a SIGTERM to the agent, so there is only one way to stop (shutdown.py).
+Each is turned into a SIGTERM to the agent, so there is only one way to stop (shutdown.py). That signal does not count
+towards a second one, because the scheduler's own signal is expected to follow a notice.
 
 The time limit is read once from SLURM_JOB_END_TIME, which does not follow later changes of the limit.
 """
@@ -20,12 +21,20 @@ from holdfast.proto.slow_storage import StorageQueue
 
 from ..processes import kill_group
 from .event_loop import Loop
+from .services.write_limit import StopSignals
 
 POLL_S: Final = 0.5
 COMMAND_S: Final = 10.0
 """A command that has not exited after this long is killed and run again."""
 CANNOT_RUN: Final = (126, 127)
 """Exit codes of the shell for a command that is not executable, or not found."""
+
+
+def stop_for_notice(signals: StopSignals, message: str) -> None:
+    """Log `message`, and stop this host as SIGTERM does."""
+    job_log.warning(message)
+    signals.expect_own()
+    os.kill(os.getpid(), signal.SIGTERM)
 
 
 class Preemption:
@@ -38,21 +47,18 @@ class Preemption:
         self._deadline = 0.0
         self._warned = False
         self._has_file = False
-        self.has_signalled = False
         self._checks = StorageQueue(flushes_at_exit=False)
 
-    def start(self, loop: Loop) -> None:
+    def start(self, loop: Loop, signals: StopSignals) -> None:
         """Start polling."""
         if self._path or self._command:
-            loop.later(POLL_S, lambda: self._poll(loop))
+            loop.later(POLL_S, lambda: self._poll(loop, signals))
 
-    def _poll(self, loop: Loop) -> None:
+    def _poll(self, loop: Loop, signals: StopSignals) -> None:
         if notice := self.notice():
-            job_log.warning(f"stop notice: {notice}")
-            self.has_signalled = True
-            os.kill(os.getpid(), signal.SIGTERM)
+            stop_for_notice(signals, f"stop notice: {notice}")
         else:
-            self.start(loop)
+            self.start(loop, signals)
 
     def _check_file(self) -> None:
         self._has_file |= os.path.exists(self._path)
@@ -114,15 +120,14 @@ class TimeLimit:
         self._longest_s = max(stop_s(), (end_time - time.time()) / 2)
         self._has_state, self._is_ending = has_state, is_ending
 
-    def start(self, loop: Loop) -> None:
+    def start(self, loop: Loop, signals: StopSignals) -> None:
         """Start polling, unless the allocation is shorter than the grace period: every run would then stop at once."""
         if time.time() + self._stop_s() < self._end_time < math.inf:
-            self._poll(loop)
+            self._poll(loop, signals)
 
-    def _poll(self, loop: Loop) -> None:
+    def _poll(self, loop: Loop, signals: StopSignals) -> None:
         left_s = self._end_time - time.time()
         if left_s > min(self._stop_s(), self._longest_s) or not self._has_state():
-            loop.later(1.0, lambda: self._poll(loop))
+            loop.later(1.0, lambda: self._poll(loop, signals))
         elif not self._is_ending():
-            job_log.warning(f"the allocation ends in {left_s:.0f} s: stopping")
-            os.kill(os.getpid(), signal.SIGTERM)
+            stop_for_notice(signals, f"the allocation ends in {left_s:.0f} s: stopping")

@@ -24,6 +24,7 @@ from .memory_dir.folder import MemoryFolder
 from .rendezvous.admission import Admission
 from .rendezvous.bootstrap import Bootstrap
 from .services.checkpoint_options import Saving
+from .services.write_limit import StopSignals
 
 
 class RunningHost(Protocol):
@@ -89,8 +90,7 @@ class LocalRun:
     """Set once the host's services have started."""
     end_time: float = float("inf")
     """When the scheduler's allocation ends, in seconds since the epoch."""
-    signals_s: list[float] = field(default_factory=list)
-    """The monotonic times of the stop signals so far."""
+    signals: StopSignals = field(default_factory=StopSignals)
     saved: bool = False
     """Whether the newest state is on disk."""
     disk: OnDisk = field(default_factory=OnDisk)

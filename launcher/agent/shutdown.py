@@ -205,7 +205,7 @@ class HostShutdown:
         else:
             timeout_s = max(1.0, self._deadline - time.monotonic())
         stall_s = 0.0 if self._has_fixed_deadline() else GRACE_S
-        finish = partial(SaverProcess.finish, patience_s=timeout_s, stall_s=stall_s, signals_s=self._signals_s)
+        finish = partial(SaverProcess.finish, patience_s=timeout_s, stall_s=stall_s, signals=run.signals)
         if self._discards():
             run.saved = True  # The state is not wanted.
             if saver is not None:
@@ -235,10 +235,6 @@ class HostShutdown:
 
     def _has_fixed_deadline(self) -> bool:
         return self._deadline is not None and self._parts.daemons.saving.is_grace_given
-
-    def _signals_s(self) -> list[float]:
-        """A stop notice does not count, because the scheduler's own signal is expected to follow it."""
-        return self._run.signals_s[self._parts.preemption.has_signalled :]
 
     def _discards(self) -> bool:
         """Whether the job ends in the middle of a drill, with a state that the drill's restart may have damaged."""

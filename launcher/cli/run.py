@@ -447,7 +447,7 @@ def _signals(names: str, run: LocalRun) -> Iterator[None]:
         nonlocal received
         if signal.Signals(number).name not in known:  # torch 2.9 installs this handler for a fixed set of signals
             return
-        run.signals_s.append(time.monotonic())
+        run.signals.record(number, time.monotonic())
         if number == signal.SIGINT or not (received or (run.host is not None and run.host.ending)):
             received = True
             raise SignalException(f"got signal {number}", sigval=signal.Signals(number))

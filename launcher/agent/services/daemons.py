@@ -45,7 +45,7 @@ from ..exit_code import OnDisk
 from ..ranks.failure_detector import describe_exit
 from .checkpoint_options import END_S, LATEST, Saving
 from .process import GOODBYE_S, LocalJob, Service
-from .write_limit import WriteLimit, WriteProgress
+from .write_limit import StopSignals, WriteLimit, WriteProgress
 
 MANAGER_TTL_S: Final = 3
 RETRY_S: Final = 0.5
@@ -464,7 +464,7 @@ class SaverProcess(Service):
         patience_s: float = END_S,
         *,
         stall_s: float = 0.0,
-        signals_s: Callable[[], Sequence[float]] = tuple,
+        signals: StopSignals | None = None,
         finished: bool = False,
     ) -> bool:
         """Write the final checkpoint and stop the saver. Returns whether it reached the disk in time.
@@ -472,7 +472,7 @@ class SaverProcess(Service):
         Args:
             patience_s: How long the write may take in any case.
             stall_s: After that, it continues until it has made no progress for this long.
-            signals_s: Returns the monotonic times of the stop signals so far.
+            signals: The stop signals, of which a second one ends the write.
             finished: The job completed, so no advice on resuming is printed.
         """
         self._finished = finished
@@ -483,7 +483,7 @@ class SaverProcess(Service):
 
         def left_s(started_s: float) -> float:
             now_s = time.monotonic()
-            found_s = limit.left_s(now_s, self._progress(), signals_s())
+            found_s = limit.left_s(now_s, self._progress(), signals.times_s if signals else ())
             if stall_s and found_s > 0 and now_s - began_s > GRACE_S and not self._announced_wait:
                 self._announced_wait = True
                 job_log.info("the last checkpoint is still being written; a further Ctrl-C abandons it")

@@ -1,11 +1,13 @@
 """Decides how long a host waits for its last checkpoint. No I/O: callers pass the time and what they have observed.
 
-Invariant: only an explicit --checkpoint-grace or a second signal ends a write that makes progress.
+Invariant: only an explicit --checkpoint-grace or a second signal ends a write that makes progress. A notice of
+the stop does not count as a signal.
 """
 
 from __future__ import annotations
 
 import math
+import signal
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
@@ -16,6 +18,25 @@ ECHO_S: Final = 2.0
 """Signals within this time count as one, because a scheduler and a batch script may both pass one on."""
 FLUSHED_BYTES: Final = 16 << 20
 """A write that the kernel has flushed this much of counts as making progress."""
+
+
+class StopSignals:
+    """The stop signals so far, without the notices: the agent's signals to itself, and Slurm's SIGUSR1."""
+
+    def __init__(self) -> None:
+        self.times_s: list[float] = []
+        self._own = 0
+
+    def expect_own(self) -> None:
+        """The agent is about to send itself SIGTERM for a notice."""
+        self._own += 1
+
+    def record(self, number: int, now_s: float) -> None:
+        """A stop signal has arrived."""
+        if number == signal.SIGTERM and self._own:
+            self._own -= 1
+        elif number != signal.SIGUSR1:
+            self.times_s.append(now_s)
 
 
 @dataclass(frozen=True, slots=True)

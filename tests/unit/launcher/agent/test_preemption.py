@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import signal
 from pathlib import Path
 from types import SimpleNamespace
@@ -11,6 +12,7 @@ import pytest
 from holdfast.launcher.agent import preemption
 from holdfast.launcher.agent.preemption import Preemption, TimeLimit
 from holdfast.launcher.agent.services.checkpoint_options import Saving
+from holdfast.launcher.agent.services.write_limit import StopSignals, signalled_end_s
 
 
 def answer(watch: Preemption) -> str:
@@ -59,11 +61,35 @@ def test_a_job_stops_in_time_for_its_measured_write(write_s, ahead_s, monkeypatc
     monkeypatch.setattr(preemption, "time", SimpleNamespace(time=lambda: now))
     monkeypatch.setattr(preemption, "os", SimpleNamespace(getpid=int, kill=lambda *_: stops.append(now)))
     limit = TimeLimit(1000, lambda: Saving().stop_s(write_s if now else 0), has_state=lambda: True, is_ending=bool)
-    limit.start(SimpleNamespace(later=lambda _, call: pending.append(call)))
+    signals = StopSignals()
+    limit.start(SimpleNamespace(later=lambda _, call: pending.append(call)), signals)
     while pending:
         now += 1
         pending.pop()()
     assert stops == [1000 - ahead_s]
+    signals.record(signal.SIGTERM, now)
+    assert signals.times_s == [], "the limit's own signal is a notice"
+
+
+@pytest.mark.parametrize(
+    ("arrivals", "ends"),
+    [
+        ("notice USR1", False),
+        ("notice USR1 TERM", False),
+        ("USR1 notice TERM", False),
+        ("notice notice TERM", False),
+        ("TERM USR1", False),
+        ("TERM TERM", True),
+        ("notice USR1 TERM TERM", True),
+    ],
+)
+def test_only_a_second_signal_that_is_no_notice_ends_the_last_write(arrivals: str, ends: bool) -> None:
+    signals = StopSignals()
+    for index, name in enumerate(arrivals.split()):
+        if name == "notice":
+            signals.expect_own()
+        signals.record(signal.SIGUSR1 if name == "USR1" else signal.SIGTERM, 30.0 * index)
+    assert math.isfinite(signalled_end_s(signals.times_s)) == ends
 
 
 def test_a_short_grace_period_still_leaves_time_to_end_the_ranks() -> None:
