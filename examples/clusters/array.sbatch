@@ -38,6 +38,14 @@ code=$?
 
 # Exit code 75 asks for a requeue. A cancelled or preempted task is no longer RUNNING, and is left to Slurm.
 if [ $code = 75 ] && [ "$(squeue --noheader --jobs "$task" --format %T)" = RUNNING ]; then
+    # The array's pending tasks avoid the nodes on which Holdfast has excluded a device.
+    bad=$(sed -nE 's/.*"host": "([^".]+).*/\1/p' "$run"/bad-devices/*.json 2>/dev/null)
+    bad=$(sinfo --noheader --Node --format '%n %N' | awk -v bad="$bad" '
+        BEGIN { split(bad, names); for (i in names) is_bad[names[i]] } $1 in is_bad { print $2 }')
+    avoided=$(squeue --noheader --jobs "$task" --format %x)
+    [ -z "$bad" ] || bad=$(scontrol show hostnames "$(echo $avoided $bad)" | sort -u | paste -sd ,)
+    trap '' TERM # Slurm changes only a pending task, and the requeue signals this shell.
     scontrol requeue "$task"
+    [ -z "$bad" ] || scontrol update JobId="$SLURM_ARRAY_JOB_ID" ExcNodeList="$bad"
 fi
 exit $code

@@ -205,10 +205,19 @@ def on_tick(job: Job, now_ns: int) -> list[Action]:
             return [*actions, StopJob(1, why)]
         actions += start.begin(job, now_ns, reason, {"rank": None, "reason": reason, "detected_ns": now_ns})
     if late := sorted(rank for rank, until in job.assignment.deadlines() if now_ns > until):
-        reason = f"no host became available for rank {', '.join(map(str, late))}; add one or raise --host-wait"
-        reasons = bad_devices.summary(job), newcomers.summary(job.book), reason
-        actions.append(StopJob(1, "; ".join(filter(None, reasons)), interrupted=True))
+        actions.append(_stop_without_hosts(job, late))
     return [*actions, *forming.on_tick(job, now_ns), *host_events.on_tick(job, now_ns)]
+
+
+def _stop_without_hosts(job: Job, late: list[int]) -> StopJob:
+    """End a job whose `late` ranks have found no place. It asks for a requeue only if that can change the outcome."""
+    would_recur = bad_devices.is_short_since_launch(job)
+    remedy = "add one or raise --host-wait"
+    if would_recur:
+        remedy = "run the job on other hosts, or repair the device and delete its file in the run folder's bad-devices"
+    reason = f"no host became available for rank {', '.join(map(str, late))}; {remedy}"
+    reasons = bad_devices.summary(job), newcomers.summary(job.book), reason
+    return StopJob(1, "; ".join(filter(None, reasons)), interrupted=not would_recur)
 
 
 def next_tick_ns(job: Job) -> int | None:

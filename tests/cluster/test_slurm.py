@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 import random
+import re
 import signal
+import sys
 import threading
 from pathlib import Path
 
@@ -159,3 +161,91 @@ def test_one_allocation_survives_a_node_and_saves_on_usr1(slurm: Slurm, training
     training.hurry()
     training.wait(lambda: training.codes() == [0, 0], "the end on the nodes that are left")
     training.check_bits()
+
+
+# ---- requeues -------------------------------------------------------------------------------------------
+
+LOOP = SCRIPT.with_name("allocation_job.py")
+NO_FREE_GPU = ("--lost-host", "wait")
+
+
+def nodes_of(slurm: Slurm, job: str) -> list[int]:
+    """The nodes of a running job. The first runs the batch script."""
+    names = slurm("scontrol", "show", "hostnames", slurm("squeue", "-h", "-j", job, "-o", "%N").strip())
+    return [int(name.removeprefix("host")) for name in names.split()]
+
+
+def restarts(slurm: Slurm, job: str) -> int:
+    return int(re.search(r"Restarts=(\d+)", slurm("scontrol", "show", "job", job))[1])
+
+
+def assert_torchruns_bits(slurm: Slurm, training: Training) -> None:
+    torchrun = f"{sys.executable} -m torch.distributed.run --standalone --nproc-per-node=2"
+    slurm.submit("--wrap", f"{torchrun} {LOOP} torchrun.pt --plain")
+    training.wait(slurm.is_idle, "the job under torchrun")
+    ours, theirs = (torch.load(training.folder / name) for name in ("holdfast.pt", "torchrun.pt"))
+    torch.testing.assert_close(ours, theirs, rtol=0, atol=0)
+
+
+def test_the_loss_of_each_node_of_an_allocation_ends_in_a_requeue(slurm: Slurm, training: Training) -> None:
+    job = slurm.submit("--nodes=2", ALLOCATION, *NO_FREE_GPU, "--snapshot-every=1", LOOP, "holdfast.pt")
+    saved = 0
+    for position in range(2):
+        training.wait(lambda: training.step() > saved + 4, "a later snapshot than the checkpoint")  # noqa: B023
+        training.goes_on()
+        slurm.hosts[nodes_of(slurm, job)[position]].power_off()
+        training.wait(lambda: restarts(slurm, job) > position, "the requeue")  # noqa: B023
+        assert training.saved() > saved, training.log()
+        saved = training.saved()
+    training.hurry()
+    training.wait(slurm.is_idle, "the end of the job")
+    assert slurm.ends(job) == ["COMPLETED 0"], training.log()
+    assert training.output().count("rank 0 step 1\n") == 1
+    assert_torchruns_bits(slurm, training)
+
+
+def test_a_job_that_outlives_the_batch_scripts_node_is_saved_and_requeued(slurm: Slurm, training: Training) -> None:
+    job = slurm.submit("--nodes=3", ALLOCATION, *training.program)
+    training.goes_on()
+    slurm.hosts[nodes_of(slurm, job)[0]].power_off()
+    training.wait(lambda: restarts(slurm, job), "the requeue")
+    assert training.events("recovery")
+    assert [event["reason"] for event in training.events("exit")] == ["stopped by SIGUSR1"] * 2
+    assert training.saved() > training.events("recovery")[0]["resume_step"]
+    finish(slurm, training)
+    assert slurm.ends(job) == ["COMPLETED 0"], training.log()
+
+
+@pytest.mark.parametrize("recipe", [ALLOCATION, ARRAY], ids=lambda path: path.stem)
+def test_a_requeue_avoids_a_node_with_an_excluded_device(slurm: Slurm, training: Training, recipe: Path) -> None:
+    training.hurry()
+    size = ("--nodes=2",) if recipe is ALLOCATION else ("--array=0-1",)
+    options = (*NO_FREE_GPU, "--host-wait=15", "--health-check", 'test "$HOLDFAST_CHECK_HOST" != host0')
+    variables = "--export=ALL,BAD_HOST=host0,HOSTS=2"
+    job = slurm.submit(*size, "--exclude=host3", variables, recipe, *options, LOOP, "holdfast.pt")
+    training.wait(slurm.is_idle, "the end of the job")
+    assert set(slurm.ends(job)) == {"COMPLETED 0"}, training.log()
+    assert set(re.findall(r"ExcNodeList=(\S+)", slurm("scontrol", "show", "job", job))) == {"host0,host3"}
+    assert_torchruns_bits(slurm, training)
+    if recipe is ALLOCATION:
+        job = slurm.submit("--nodelist=host[0-1]", *size, variables, recipe, *options, LOOP, "holdfast.pt")
+        training.wait(slurm.is_idle, "the end of a job on the same nodes")
+        assert (slurm.ends(job), restarts(slurm, job)) == (["FAILED 1"], 0), training.log()
+
+
+def test_an_allocation_whose_launches_save_nothing_is_not_requeued_for_ever(slurm: Slurm, training: Training) -> None:
+    event = '{"event":"exit","exit_code":75,"reason":"the job hung"}'
+    (training.folder / "bin" / "holdfast").write_text(f"#!/bin/sh\nsleep 2; echo '{event}' >$RUN/events.jsonl; exit 75")
+    job = slurm.submit("--nodes=2", ALLOCATION, "train.py")
+    training.wait(slurm.is_idle, "the end of the job")
+    assert (slurm.ends(job), restarts(slurm, job)) == (["FAILED 1"], 2), training.log()
+
+
+def test_an_allocation_that_loses_a_node_before_its_hosts_meet_is_requeued(slurm: Slurm, training: Training) -> None:
+    stub = '#!/bin/sh\n[ -z "$SLURM_RESTART_COUNT" ] || exit 0; touch started$SLURM_NODEID; sleep 10; exit 75'
+    (training.folder / "bin" / "holdfast").write_text(stub)
+    job = slurm.submit("--nodes=2", ALLOCATION, "train.py")
+    training.wait((training.folder / "started1").exists, "the second node's task")
+    slurm.hosts[nodes_of(slurm, job)[1]].power_off()
+    training.wait(slurm.is_idle, "the end of the job")
+    assert (slurm.ends(job), restarts(slurm, job)) == (["COMPLETED 0"], 1), training.log()

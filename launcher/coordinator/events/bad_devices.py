@@ -108,6 +108,14 @@ def on_finished(job: Job, rank: int) -> list[Action]:
     return _confirm(job, lambda bad: bad.rank == rank)
 
 
+def is_short_since_launch(job: Job) -> bool:
+    """Whether the job lacks only devices that earlier launches have excluded, as the next launch would too."""
+    hosts = job.book.all.values()
+    excluded = [bad for host in hosts for bad in host.bad_devices]
+    has_changed = any(host.lost or host.drained or host.unfit for host in hosts)
+    return bool(excluded) and all(bad.rank < 0 for bad in excluded) and not has_changed
+
+
 def summary(job: Job) -> str:
     """The excluded devices, for the message that ends a job. Empty if there are none."""
     rows = [row for row in device_rows(job.book.live().values()) if row["state"] == "excluded"]

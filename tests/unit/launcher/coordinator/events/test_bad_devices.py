@@ -74,6 +74,20 @@ def test_a_job_that_waits_in_vain_blames_the_device() -> None:
     assert stop.reason.startswith("device place:0 of host host1 is excluded (it failed); no host became available")
 
 
+@pytest.mark.parametrize("also", ["nothing", "another device", "a host"])
+def test_a_requeue_is_not_requested_if_only_a_device_of_an_earlier_launch_is_missing(also: str) -> None:
+    cluster = Cluster(spread=False, wait_ns=1)
+    cluster.job.book.all[1].bad_devices = (BadDevice("place:0", 0, reason="it failed"),)
+    fail(cluster, 1)
+    if also == "another device":
+        fail(cluster, 2)
+    if also == "a host":
+        cluster.kill(2)
+    stop = of(StopJob, cluster.pass_time(0.5, *cluster.job.book.live()))[0]
+    assert (stop.exit_code, stop.interrupted) == (1, also != "nothing")
+    assert ("run the job on other hosts" in stop.reason) == (also == "nothing")
+
+
 def test_a_host_that_returns_with_its_bad_device_gets_no_rank() -> None:
     cluster = Cluster()
     cluster.hello(replace(host(3), bad_devices=(BadDevice("place:0", 0),)))
