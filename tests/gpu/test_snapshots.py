@@ -2,8 +2,10 @@
 
 import contextlib
 
+import numpy as np
 import pytest
 import torch
+from torch.overrides import TorchFunctionMode
 
 from holdfast.runtime.base.device import backend
 
@@ -33,6 +35,41 @@ def test_a_read_waits_for_at_most_one_piece_of_a_snapshot(mock, shapes):
     with mock.lag(60_000):
         device.copy_to_host([*copies, Reading()], [*weights, torch.ones(1)], device.mark())
     assert 0 < mock.bytes_waited_for() - before <= 32 * MIB
+    assert all(copy.min() == copy.max() == 7 for copy in copies)
+
+
+class Backlog(TorchFunctionMode):
+    """Records after each call how many bytes are queued for the host, and have not arrived in the zeroed `copies`."""
+
+    def __init__(self, mock, copies):
+        super().__init__()
+        self.mock = mock
+        self.arrays = [copy.numpy() for copy in copies]
+        self.before = mock.bytes_to_host()
+        self.most_bytes = 0
+
+    def __torch_function__(self, function, types, args=(), kwargs=None):
+        result = function(*args, **kwargs or {})
+        arrived = sum(map(np.count_nonzero, self.arrays))
+        self.most_bytes = max(self.most_bytes, self.mock.bytes_to_host() - self.before - arrived)
+        return result
+
+
+@pytest.mark.parametrize(("tensors", "devices"), [(1, 1), (128, 1), (2, 2)])
+def test_a_synchronization_waits_for_only_a_few_pieces_of_a_snapshot(mock, monkeypatch, tensors, devices):
+    """Several GPUs have that many queued at the same time, so their copies overlap."""
+    piece_bytes = 1024
+    monkeypatch.setattr(backend, "PIECE_BYTES", piece_bytes)
+    size = 32 * piece_bytes // tensors
+    weights = [torch.ones(size, dtype=torch.uint8, device=f"cuda:{number % devices}") for number in range(tensors)]
+    device = backend.device_of(weights)
+    copies = [backend.pinned_like(weight).zero_() for weight in weights]
+    with mock.lag(60_000):
+        for weight in weights:
+            weight.mul_(7)
+        with Backlog(mock, copies) as backlog:
+            device.copy_to_host(copies, weights, device.mark())
+    assert backlog.most_bytes == devices * backend.QUEUED_PIECES * piece_bytes
     assert all(copy.min() == copy.max() == 7 for copy in copies)
 
 

@@ -16,7 +16,9 @@ import contextlib
 import ctypes
 import logging
 import os
-from collections.abc import Iterable, Sequence
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import zip_longest
 from pathlib import Path
 from typing import Any, Final
 
@@ -38,6 +40,9 @@ Devices = torch.device | Sequence[torch.device]
 PCI_DEVICES: Final = Path("/sys/bus/pci/devices")
 PIECE_BYTES: Final = 32 << 20
 """The most of a snapshot that one of training's own reads from the device has to wait for."""
+QUEUED_PIECES: Final = 4
+"""The most that a synchronization of the whole device has to wait for. They take about 5 ms at 25 GB/s, which keeps the
+link busy while the copy thread waits for the GIL."""
 _REGISTER_PORTABLE: Final = 1  # cudaHostRegisterPortable: the memory is page-locked for every device
 
 
@@ -122,9 +127,12 @@ class GpuDevice:
         for destination, source in zip(destinations, sources, strict=True):
             pairs.setdefault(source.device, []).append((destination, source))
         with self.after(mark), contextlib.ExitStack() as copies:  # Also after an error, no copy may outlive this call.
+            queues = []
             for device in filter(pairs.__contains__, self.devices):
                 copies.callback(self._streams[device].synchronize)
-                _queue_copies(pairs.pop(device), self._scratch[device])
+                queues.append(_queue_copies(pairs.pop(device), self._streams[device], self._scratch[device]))
+            for _ in zip_longest(*queues):  # The devices take turns, so that they copy at the same time.
+                pass
             for device, unmarked in pairs.items():  # Host tensors, and any that have moved to another device.
                 if device.type != "cpu":
                     torch.accelerator.synchronize(device)
@@ -144,14 +152,24 @@ def pieces_of(tensor: torch.Tensor) -> list[torch.Tensor]:
     return [piece for row in tensor for piece in pieces_of(row)]
 
 
-def _queue_copies(pairs: Iterable[tuple[torch.Tensor, torch.Tensor]], scratch: torch.Tensor) -> None:
-    """A copy engine serves one stream until that has no copy ready, so a tiny kernel between pieces lets others in."""
+def _queue_copies(
+    pairs: Iterable[tuple[torch.Tensor, torch.Tensor]], stream: torch.Stream, scratch: torch.Tensor
+) -> Iterator[None]:
+    """Queue copies on `stream`, which is current, with at most QUEUED_PIECES unfinished. Yields between pieces.
+
+    A copy engine serves one stream until that has no copy ready, so a tiny kernel between pieces lets others in.
+    """
+    ends: deque[torch.Event] = deque()
     queued_bytes = 0
     for destination, source in pairs:
         for target, piece in zip(pieces_of(destination), pieces_of(source), strict=True):
             if queued_bytes + piece.nbytes > PIECE_BYTES:
                 scratch.fill_(1)
+                ends.append(stream.record_event())
                 queued_bytes = 0
+                yield
+                if len(ends) == QUEUED_PIECES:
+                    ends.popleft().synchronize()
             target.copy_(piece, non_blocking=True)
             queued_bytes += piece.nbytes
 
