@@ -35,6 +35,7 @@ from holdfast.proto.messages.agent import (
     Term,
 )
 from holdfast.proto.messages.bad_device import PLACE, BadDevice
+from holdfast.proto.messages.bad_steps import BatchFailed
 from holdfast.proto.messages.drill import DrillState
 from holdfast.proto.messages.rank import HeldBefore, HeldParity, PlannedEnd, RestartPolicy, local
 from holdfast.proto.messages.stalls import CheckDevice, KillRank, Stalls
@@ -233,6 +234,7 @@ AgentMessage = (
     | Retired
     | WarmRanks
     | Stalls
+    | BatchFailed
 )
 AgentOrder = (
     AgentWelcome

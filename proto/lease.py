@@ -150,6 +150,7 @@ class Word(IntEnum):
     NUMERICS = 51  # number of the trainer whose numerics identity the page holds; 0: none
     NOTES = 52  # number of StepNotes written to their ring, at first by the agent from the previous page
     STEADY_NS = 54  # a silence that each of the last steps may have had; 0 until there are enough of them
+    WATCHED_STEP = 55  # the last step in which the rank looks for the batch of a device's error; written by the agent
     REJOINING = 118  # 1: the rank is recovering, or has only waited for peers since it was
     EXIT_LOCKED = 119  # 1: the monitor thread holds EXIT_LOCK
     EXIT_LOCK = 120  # the first of 8 words that hold a mutex (exit_lock.py)

@@ -19,7 +19,7 @@ from holdfast.proto.messages.agent import (
     Retired,
     StopJob,
 )
-from holdfast.proto.messages.bad_steps import StepRedone
+from holdfast.proto.messages.bad_steps import BatchFailed, StepRedone
 from holdfast.proto.messages.drill import DrillReport
 from holdfast.proto.messages.fingerprint import Compared, Fingerprint
 from holdfast.proto.messages.rank import (
@@ -147,6 +147,8 @@ def on_agent_message(job: Job, host: int, message: AgentMessage, now_ns: int, *,
             return host_events.on_rank_failed(job, now_ns, host, rank, reason, held)
         case AgentFailed(reason, waits):
             return host_events.on_agent_failed(job, host, reason, waits=waits)
+        case BatchFailed():
+            return job.recoveries.on_batch_failed(message)
         case Retired(held):
             return drain.on_retired(job, host, held)
         case Beat():

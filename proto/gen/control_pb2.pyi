@@ -904,7 +904,7 @@ class RetentionDecision(_message.Message):
     def __init__(self, generation: _Optional[int] = ..., decided: _Optional[int] = ..., steps: _Optional[_Iterable[int]] = ..., sealed: _Optional[int] = ..., protected: _Optional[int] = ..., placement: _Optional[int] = ..., due: _Optional[int] = ..., inexact_since: _Optional[int] = ..., replicas_differ: bool = ..., every: _Optional[int] = ..., awaited: _Optional[int] = ..., count_only: bool = ...) -> None: ...
 
 class AgentMessage(_message.Message):
-    __slots__ = ("hello", "planned_end", "started", "exited", "beat", "failed", "promised", "acknowledged", "leaving", "retired", "warm", "stalls")
+    __slots__ = ("hello", "planned_end", "started", "exited", "beat", "failed", "promised", "acknowledged", "leaving", "retired", "warm", "stalls", "batch_failed")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     PLANNED_END_FIELD_NUMBER: _ClassVar[int]
     STARTED_FIELD_NUMBER: _ClassVar[int]
@@ -917,6 +917,7 @@ class AgentMessage(_message.Message):
     RETIRED_FIELD_NUMBER: _ClassVar[int]
     WARM_FIELD_NUMBER: _ClassVar[int]
     STALLS_FIELD_NUMBER: _ClassVar[int]
+    BATCH_FAILED_FIELD_NUMBER: _ClassVar[int]
     hello: AgentHello
     planned_end: PlannedEnd
     started: RankStarted
@@ -929,7 +930,8 @@ class AgentMessage(_message.Message):
     retired: Retired
     warm: WarmRanks
     stalls: Stalls
-    def __init__(self, hello: _Optional[_Union[AgentHello, _Mapping]] = ..., planned_end: _Optional[_Union[PlannedEnd, _Mapping]] = ..., started: _Optional[_Union[RankStarted, _Mapping]] = ..., exited: _Optional[_Union[RankExited, _Mapping]] = ..., beat: _Optional[_Union[Beat, _Mapping]] = ..., failed: _Optional[_Union[AgentFailed, _Mapping]] = ..., promised: _Optional[_Union[Promised, _Mapping]] = ..., acknowledged: _Optional[_Union[Acknowledged, _Mapping]] = ..., leaving: _Optional[_Union[Leaving, _Mapping]] = ..., retired: _Optional[_Union[Retired, _Mapping]] = ..., warm: _Optional[_Union[WarmRanks, _Mapping]] = ..., stalls: _Optional[_Union[Stalls, _Mapping]] = ...) -> None: ...
+    batch_failed: BatchFailed
+    def __init__(self, hello: _Optional[_Union[AgentHello, _Mapping]] = ..., planned_end: _Optional[_Union[PlannedEnd, _Mapping]] = ..., started: _Optional[_Union[RankStarted, _Mapping]] = ..., exited: _Optional[_Union[RankExited, _Mapping]] = ..., beat: _Optional[_Union[Beat, _Mapping]] = ..., failed: _Optional[_Union[AgentFailed, _Mapping]] = ..., promised: _Optional[_Union[Promised, _Mapping]] = ..., acknowledged: _Optional[_Union[Acknowledged, _Mapping]] = ..., leaving: _Optional[_Union[Leaving, _Mapping]] = ..., retired: _Optional[_Union[Retired, _Mapping]] = ..., warm: _Optional[_Union[WarmRanks, _Mapping]] = ..., stalls: _Optional[_Union[Stalls, _Mapping]] = ..., batch_failed: _Optional[_Union[BatchFailed, _Mapping]] = ...) -> None: ...
 
 class AgentHello(_message.Message):
     __slots__ = ("host", "ranks", "world_size", "cluster", "promised", "outage_ns")
@@ -1232,6 +1234,14 @@ class RankStall(_message.Message):
     starting: bool
     holds_gil: bool
     def __init__(self, rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., step: _Optional[int] = ..., activity: _Optional[str] = ..., silent_ns: _Optional[int] = ..., notable: bool = ..., blocked: bool = ..., overdue: bool = ..., gpu_stalled: bool = ..., whereabouts: _Optional[_Union[Whereabouts, _Mapping]] = ..., within_timeout: bool = ..., starting: bool = ..., holds_gil: bool = ...) -> None: ...
+
+class BatchFailed(_message.Message):
+    __slots__ = ("rank", "report")
+    RANK_FIELD_NUMBER: _ClassVar[int]
+    REPORT_FIELD_NUMBER: _ClassVar[int]
+    rank: int
+    report: StepFailed
+    def __init__(self, rank: _Optional[int] = ..., report: _Optional[_Union[StepFailed, _Mapping]] = ...) -> None: ...
 
 class Stalls(_message.Message):
     __slots__ = ("ranks",)

@@ -54,11 +54,12 @@ def contradicted_by(error: str, step: int, devices: Iterable[BadDevice]) -> list
 
 
 def _has_same_cause(bad: BadDevice, error: str, step: int) -> bool:
-    may_be_bug = not (_blames_hardware(error) or _blames_hardware(bad.error))
+    may_be_bug = not (blames_hardware(error) or blames_hardware(bad.error))
     if bad.suspected and not bad.is_passed(step):
         return bad.error == error or may_be_bug  # one faulty kernel shows as different errors, on different lines
     return bad.error == error and may_be_bug and abs(step - bad.step) <= EXPIRY_STEPS
 
 
-def _blames_hardware(error: str) -> bool:
+def blames_hardware(error: str) -> bool:
+    """Whether no script or sample can have caused this failure."""
     return error.startswith(DeviceFault.__name__) or _HARDWARE.search(error) is not None

@@ -1,9 +1,11 @@
-"""The report of a step that was computed again because its result was suspicious."""
+"""The reports of a step that was computed again, because its result was suspicious or its device had an error."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from typing import Final
+
+from .skips import StepFailed
 
 _TRIGGERS: Final = {
     "loss": "a non-finite loss",
@@ -61,3 +63,11 @@ class StepRedone:
     def _place(self) -> dict[str, int]:
         known = {"rank": self.rank, "microbatch": self.microbatch, "layer": self.layer}
         return {name: value for name, value in known.items() if value >= 0}
+
+
+@dataclass(frozen=True, slots=True)
+class BatchFailed:
+    """A message from an agent: a batch has twice ended a rank with a device's error, and the device is healthy."""
+
+    rank: int
+    report: StepFailed

@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import Final
+
+SHOWN_SAMPLES: Final = 64
+"""A line names at most so many samples. The event has all of them."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -40,3 +45,9 @@ class StepFailed:
     """`Skip.since` of the updates that count against it, including those of earlier launches."""
     is_repeated: bool = False
     """Whether the ranks have already redone the step by themselves."""
+
+
+def list_samples(samples: Sequence[int]) -> str:
+    """Dataset indices as a line shows them."""
+    more = ", ..." if len(samples) > SHOWN_SAMPLES else ""
+    return f"[{', '.join(map(str, samples[:SHOWN_SAMPLES]))}{more}]"

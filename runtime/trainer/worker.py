@@ -44,7 +44,7 @@ from .engine import Engine
 from .gather_weights import WeightGatherer
 from .guard.redo import Halted
 from .guard.repeatability import check_repeatable
-from .guard.skipping import failure_of, is_skippable, repeated_failure
+from .guard.skipping import failure_of, is_skippable, repeated_failure, watching_step
 from .guard.state_check import NOT_FINITE, StateCheck
 from .initial_weights import fill_divided, share_initial_weights
 from .layer_builder import setup_of
@@ -196,12 +196,13 @@ class Worker:
         engine = self.engine
         passes = itertools.count()
         try:
-            # Only now, because the loop's body may prepare the layers for a step.
-            if engine.unrepeatable is None and not engine.skips.covers(self.step + 1):
-                check_repeatable(engine, self.session)
-                self.snapshots.exact &= not engine.unrepeatable
-            started = time.monotonic()
-            gathered, gradients = self.runner.compute(lambda: self._ready(redo=next(passes) > 0))
+            with watching_step(engine, self.session.lease):
+                # Only now, because the loop's body may prepare the layers for a step.
+                if engine.unrepeatable is None and not engine.skips.covers(self.step + 1):
+                    check_repeatable(engine, self.session)
+                    self.snapshots.exact &= not engine.unrepeatable
+                started = time.monotonic()
+                gathered, gradients = self.runner.compute(lambda: self._ready(redo=next(passes) > 0))
         except Halted as halted:
             self._halt(halted.redone)
         except Exception as error:

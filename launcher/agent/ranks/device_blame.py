@@ -2,6 +2,7 @@
 
     a device error, or a repeated failure ──▶ check ─┬─ unhealthy ────────────────────────────────▶ EXCLUDE
                                                      └─ healthy ─┬─ a first device error ─────────▶ REPLACE
+                                                                 ├─ repeated in a skippable batch ▶ SKIP
                                                                  ├─ repeated, and a place is free ▶ TRY_ELSEWHERE
                                                                  └─ repeated, and none is ────────▶ GIVE_UP
 
@@ -18,6 +19,7 @@ from dataclasses import dataclass, replace
 from enum import Enum
 
 from holdfast.proto.messages.bad_device import BadDevice
+from holdfast.proto.messages.skips import StepFailed, list_samples
 from holdfast.proto.messages.stalls import GPU_HUNG
 
 from ...messages import Host
@@ -28,6 +30,7 @@ class Remedy(Enum):
     """What is done with a rank after its device has been checked."""
 
     REPLACE = "replace"
+    SKIP = "skip"
     EXCLUDE = "exclude"
     TRY_ELSEWHERE = "try elsewhere"
     GIVE_UP = "give up"
@@ -45,6 +48,52 @@ class Failure:
     """Another process in the same place would not help, or is not allowed."""
     insists: bool
     """The rank is moved although it has failed here only once: it blames its device, or it was already moved."""
+    batch: StepFailed | None = None
+    """The batch in which a device's error has occurred again, if it is one that a sample can cause."""
+
+
+@dataclass(frozen=True, slots=True)
+class DeviceError:
+    """The steps in which a process may have had its device's error. The rank's next process watches their batches."""
+
+    first_step: int
+    last_step: int
+    batch: StepFailed | None = None
+    """Known if the process has watched the batch itself."""
+
+    @staticmethod
+    def in_batch(batch: StepFailed) -> DeviceError:
+        """An error whose batch is known."""
+        return DeviceError(batch.remedy.step, batch.remedy.step, batch)
+
+    def is_repeated_by(self, batch: StepFailed) -> bool:
+        """Whether a later failure of `batch` is in the same place."""
+        if self.batch is not None:
+            return self.batch.remedy == batch.remedy
+        return self.first_step <= batch.remedy.step <= self.last_step
+
+
+class DeviceErrors:
+    """The last device error of each rank of a host, as far as a sample may have caused it."""
+
+    def __init__(self) -> None:
+        self._last: dict[int, DeviceError] = {}
+
+    def record(self, rank: int, error: DeviceError) -> StepFailed | None:
+        """Record the error that has ended a process. Returns its batch, if the rank's last error was there too."""
+        earlier = self._last.get(rank)
+        self._last[rank] = error
+        if earlier is not None and error.batch is not None and earlier.is_repeated_by(error.batch):
+            return error.batch
+        return None
+
+    def watched_step(self, rank: int) -> int:
+        """The last step whose batches the rank's next process must watch, or 0."""
+        return self._last[rank].last_step if rank in self._last else 0
+
+    def forget(self, rank: int) -> None:
+        """The error has been explained, or the rank runs elsewhere."""
+        self._last.pop(rank, None)
 
 
 def signature(death: Death) -> str:
@@ -64,10 +113,21 @@ def suspect_device(
     return Failure(error=signature(last), reason=reason, final=bool(refusal), insists=insists)
 
 
+def with_batch(failure: Failure, batch: StepFailed | None) -> Failure:
+    """Add the batch in which a failure has repeated. The error may have surfaced in a later step."""
+    if batch is None:
+        return failure
+    samples = f" (samples {list_samples(batch.samples)})" if batch.samples else ""
+    reason = f"{failure.reason}; step {batch.remedy.step}{samples} failed with {batch.what}"
+    return replace(failure, batch=batch, reason=reason)
+
+
 def after_check(failure: Failure, *, healthy: bool, may_move: bool) -> Remedy:
     """Decide what follows from a check. A first device error on a healthy device may well be transient."""
     if not healthy:
         return Remedy.EXCLUDE
+    if failure.batch is not None and (failure.batch.limit or failure.batch.remedy.is_requested):
+        return Remedy.SKIP
     if may_move and (failure.final or failure.insists):
         return Remedy.TRY_ELSEWHERE
     return Remedy.GIVE_UP if failure.final else Remedy.REPLACE

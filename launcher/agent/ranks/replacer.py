@@ -17,7 +17,8 @@ from holdfast.proto.exit_codes import left_early
 from holdfast.proto.lease import Word
 from holdfast.proto.log import job_log
 from holdfast.proto.messages.agent import Adopt, AgentFailed, Retire, Retired
-from holdfast.proto.messages.bad_device import BadDevice, contradicted_by
+from holdfast.proto.messages.bad_device import BadDevice, blames_hardware, contradicted_by
+from holdfast.proto.messages.bad_steps import BatchFailed
 from holdfast.proto.messages.drill import DrillPhase
 from holdfast.proto.messages.rank import HeldBefore, RestartPolicy
 from holdfast.proto.messages.stalls import GPU_HUNG, CheckDevice
@@ -25,7 +26,17 @@ from holdfast.proto.messages.stalls import GPU_HUNG, CheckDevice
 from ...options import JobOptions
 from ..control.client import CoordinatorSession
 from ..gpus import UUID_PREFIXES, renumbering_variables
-from .device_blame import Failure, Remedy, after_check, choose_place, has_other_place, signature, suspect_device
+from .device_blame import (
+    DeviceErrors,
+    Failure,
+    Remedy,
+    after_check,
+    choose_place,
+    has_other_place,
+    signature,
+    suspect_device,
+    with_batch,
+)
 from .devices import DeviceChecks, HostDevices
 from .exit_reason import OUT_OF_MEMORY, OomKills, Raised
 from .failure_detector import (
@@ -77,6 +88,7 @@ class Replacer:
         self._raised = Raised()
         self._last_error = ""  # the exception of the last lost process, with its message
         self._oom = OomKills()
+        self._device_errors = DeviceErrors()
         self._checks = DeviceChecks(self.options, self.devices, self.processes.gpus, self.processes.reclaim.is_over)
         self._listed: tuple[BadDevice, ...] | None = None  # the bad devices that the files were last updated for
         self.best_step = -1
@@ -107,7 +119,8 @@ class Replacer:
         self._rejoining[slot.local_rank] = slot.incarnation if rejoining else -1
 
     def on_hello(self, slot: Slot) -> None:
-        """Let a new process see that the fault `device` was injected into its place."""
+        """Let a new process see what it must watch, and that the fault `device` was injected into its place."""
+        slot.page.lease.set(Word.WATCHED_STEP, self._device_errors.watched_step(slot.rank))
         if slot.local_rank in self._checks.injected:
             slot.page.lease.set(Word.DEVICE_BROKEN, 1)
 
@@ -134,6 +147,7 @@ class Replacer:
         self.best_step = -1
         for slot in self.watcher.slots.values():
             slot.deaths.clear()
+            self._device_errors.forget(slot.rank)
 
     # ---- lost ranks -----------------------------------------------------------------------------------
 
@@ -162,6 +176,7 @@ class Replacer:
             self._move(slot, bad)
             return
         device_error = self._raised.is_device_error(raised) or slot.local_rank in self._checks.injected
+        device_error |= slot.marks.failed_batch is not None
         if not device_error and self._is_consequence(slot, verdict, raised):
             self._vacate(slot)
             return
@@ -194,6 +209,8 @@ class Replacer:
             self._give_up(slot, early + self._circumstances(slot, in_setup), raised=True)
             return
         if (failure := self._suspect_device(slot, device_error, refusal)) is not None:
+            if device_error and not death.injected and not blames_hardware(death.raised):
+                failure = with_batch(failure, self._device_errors.record(slot.rank, slot.locate_device_error()))
             self._checks.begin(slot, self.spawner.programs[slot.local_rank], failure, gpu_job=self._is_gpu_job())
         elif refusal:
             self._give_up(slot, refusal, raised=bool(death.raised))
@@ -320,6 +337,11 @@ class Replacer:
                     self._move(slot, replace(bad, error=failure.error, suspected=True))
                 case Remedy.GIVE_UP:
                     self._give_up(slot, failure.reason, raised=any(death.raised for death in slot.deaths[-1:]))
+                case Remedy.SKIP:
+                    assert failure.batch is not None
+                    slot.deaths.clear()
+                    self._device_errors.forget(slot.rank)
+                    self.session.send(BatchFailed(slot.rank, failure.batch))
                 case Remedy.REPLACE:
                     job_log.info(f"device {device} passed its check, so rank {slot.rank} stays on it")
 
@@ -356,6 +378,7 @@ class Replacer:
 
     def _move(self, slot: Slot, bad: BadDevice) -> None:
         self.devices.record(bad)
+        self._device_errors.forget(slot.rank)
         self._retire(slot)
         slot.broken = True
         self.session.send(AgentFailed(bad.reason, rank=slot.rank, held=self.held(), device=bad))

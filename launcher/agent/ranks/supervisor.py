@@ -253,6 +253,8 @@ class Supervisor:
         slot = self.watcher.slots[local_rank]
         if "raised" in message:
             self.replacer.on_exception(slot, message["raised"])
+        if "failed_batch" in message:
+            slot.on_failed_batch(str(message["failed_batch"]))
         if "done" in message:
             slot.done, slot.looping = message["done"], True
         if "failed" in message:

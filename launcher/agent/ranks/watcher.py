@@ -32,6 +32,7 @@ from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.lease import MAY_EXIT, MUST_WAIT, ON_CPU, ON_GPU, PAGE_BYTES, LeasePage, Phase, Word
 from holdfast.proto.linux import ProcessHandle, memory_file
 from holdfast.proto.messages.agent import Beat, RankExited
+from holdfast.proto.messages.skips import StepFailed
 from holdfast.proto.messages.stalls import KillRank, RankStall, Stalls, Whereabouts
 from holdfast.proto.net.codec import of_proto
 from holdfast.proto.recovery.slow_phases import REMEMBERED
@@ -39,6 +40,7 @@ from holdfast.proto.recovery.slow_phases import REMEMBERED
 from ...options import Limits
 from ...processes import AdoptedProcess, is_running, kill_group, parse_stat
 from .activity import LOOK_NS, Signs, halted
+from .device_blame import DeviceError
 from .failure_detector import (
     LOST,
     NOWHERE,
@@ -138,6 +140,7 @@ class Marks:
     whereabouts: Whereabouts = NOWHERE
     waited_at_ns: int = 0  # when it was last seen blocked on another rank
     verdict: Verdict | None = None  # the coordinator's
+    failed_batch: StepFailed | None = None  # in which it has reported a device's error
     exiting: threading.Event | None = None  # exists once a thread waits for the process to begin its exit
 
     def cost_ns(self) -> int:
@@ -259,6 +262,17 @@ class Slot:
     def injected(self) -> bool:
         """Whether a fault was injected into this process."""
         return self.ordered or self.page.lease.get(Word.FIRED_MASK) != self.fired_at_start
+
+    def on_failed_batch(self, encoded: str) -> None:
+        """Record the process's report of the batch in which its device has failed."""
+        self.marks.failed_batch = of_proto(StepFailed, pb.StepFailed.FromString(bytes.fromhex(encoded)))
+
+    def locate_device_error(self) -> DeviceError:
+        """Where the device has failed: after the last step that it has finished, and up to the one that was queued."""
+        if self.marks.failed_batch is not None:
+            return DeviceError.in_batch(self.marks.failed_batch)
+        lease = self.page.lease
+        return DeviceError(lease.get(Word.STEP if self.gpu is None else Word.DEVICE_STEP), lease.get(Word.STEP))
 
     def sample(self, clock_ns: int) -> Sample:
         """Take one sample. `clock_ns` is the watcher's clock."""

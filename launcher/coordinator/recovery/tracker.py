@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
 from holdfast.proto.messages.agent import Announce
+from holdfast.proto.messages.bad_steps import BatchFailed
 from holdfast.proto.messages.drill import listed
 from holdfast.proto.messages.fingerprint import BATCH, Compared, Fingerprint
 from holdfast.proto.messages.rank import (
@@ -33,7 +34,7 @@ from ..script.retention import Retention
 from ..script.verification import Difference, Verifier
 from ..state.actions import Action, Record
 from ..state.exactness import Exactness, Formation
-from ..state.membership import Membership
+from ..state.membership import Membership, State
 from .drill import DRILL
 from .record import Recovery, Resumed, span_ms
 
@@ -278,6 +279,16 @@ class RecoveryTracker:
         """Record that a rank cannot complete a step."""
         if self._membership.is_running(report.generation):
             self.redo.record(now_ns, rank, report, len(self._membership.members))
+
+    def on_batch_failed(self, failed: BatchFailed) -> list[Action]:
+        """Skip a step in the generation that is forming. One that has formed without the rank tries the step itself."""
+        membership = self._membership
+        if membership.state is not State.FORMING:
+            return []
+        since = failed.report.remedy.since
+        membership.step = min(membership.step, since - 1)
+        self._verifier.invalid_from(since)
+        return self.redo.failed.decide_after_check(failed)
 
     def decide_redo(self, now_ns: int) -> tuple[list[Action], str]:
         """Act on those reports if that is due. Also returns why all ranks must restart; empty if they need not."""

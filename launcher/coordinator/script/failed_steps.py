@@ -3,24 +3,21 @@
     StepFailed(s) ─▶ all ranks redo s ─▶ the same StepFailed(s) ─┬─ within the limit ─▶ all ranks skip s
                                                                  └─ beyond it, or s is already skipped ─▶ stop
 
+A device's error ends its process, so the agent compares the two failures (agent/ranks/device_blame.py).
 The ranks store the skips with their state, and report those that count against the limit.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
-from typing import Final
+from dataclasses import dataclass, replace
 
 from holdfast.proto import exit_codes
 from holdfast.proto.messages.agent import Announce, StopJob
-from holdfast.proto.messages.bad_steps import StepRedone
-from holdfast.proto.messages.skips import Skip, StepFailed
+from holdfast.proto.messages.bad_steps import BatchFailed, StepRedone
+from holdfast.proto.messages.skips import Skip, StepFailed, list_samples
 
 from ..state.actions import Action, Record
-
-SHOWN_SAMPLES: Final = 64
-"""A line names at most so many samples. The event has all of them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,8 +59,7 @@ class FailedStep:
         place = [f"epoch {skip.epoch}, batch {skip.batch}"] if skip.batch >= 0 else []
         place += [f"rank {self.rank}"] if self.rank >= 0 else []
         if self.samples:
-            more = ", ..." if len(self.samples) > SHOWN_SAMPLES else ""
-            place.append(f"samples [{', '.join(map(str, self.samples[:SHOWN_SAMPLES]))}{more}]")
+            place.append(f"samples {list_samples(self.samples)}")
         where = f" ({', '.join(place)})" if place else ""
         return f"step {skip.step}{where} failed with {self.report.what}"
 
@@ -76,6 +72,12 @@ class FailedSteps:
         self.redone_since = 0
         """The first step of the update that is being redone or skipped; 0 for none."""
         self._seen: set[tuple[Skip, str]] = set()
+
+    def decide_after_check(self, failed: BatchFailed) -> list[Action]:
+        """Decide about a device's error that has repeated. The ranks that it has ended report it one by one."""
+        if failed.report.remedy in self.skips:
+            return []
+        return self.decide(FailedStep.of({failed.rank: replace(failed.report, is_repeated=True)}))
 
     def decide(self, finding: FailedStep) -> list[Action]:
         """All ranks then redo the step, unless the last action stops the job."""

@@ -101,12 +101,14 @@ def excuse_setup(kind: type[BaseException], error: BaseException, trace: Traceba
 
 
 def install(
-    send: Callable[[dict[str, Any]], None], is_consequence: Callable[[BaseException], bool] = lambda error: False
+    send: Callable[[dict[str, Any]], None],
+    is_consequence: Callable[[BaseException], bool] = lambda error: False,
+    on_error: Callable[[BaseException], None] = lambda error: None,
 ) -> None:
     """Report uncaught exceptions through `send`, or through the hook that the script has installed.
 
     `is_consequence` returns whether the error follows from the loss of another rank. The agent terminates this process
-    anyway in that case, so nothing is reported.
+    anyway in that case, so nothing is reported. `on_error` sees every exception first.
     """
     previous = sys.excepthook
     # The hook that a torch process group installs only prefixes each line with the rank, so it can be replaced.
@@ -115,6 +117,7 @@ def install(
     )
 
     def hook(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+        on_error(error)
         interrupted = issubclass(kind, KeyboardInterrupt)  # the normal way for Ctrl-C to end a script
         if not interrupted and _device_error(error) is None and is_consequence(error):
             send({"rejoining": True})  # the restart may wait for a host or a check, and this exit must not count

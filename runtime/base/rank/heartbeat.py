@@ -23,6 +23,7 @@ from holdfast.proto.lease import MUST_WAIT, ON_CPU, ON_GPU, LeasePage, Phase, St
 from holdfast.proto.net.codec import to_proto
 from holdfast.proto.recovery.slow_phases import SLOW_NS, SlowPhases
 
+from .batch_watch import BatchWatch
 from .device_progress import DeviceProgress
 from .fault_injection import fire
 from .group_timeouts import longest_chosen_s
@@ -45,6 +46,7 @@ class Lease:
         self._phase = Phase.STARTING
         self._witness = Witness(page, self._locate)
         self.locator = Locator()
+        self.batch_watch = BatchWatch(page)
         self._device: DeviceProgress | None = None
         self.own_end: Callable[[], int] = lambda: 0
         self.on_planned_end: Callable[[], None] = lambda: None

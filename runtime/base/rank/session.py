@@ -184,7 +184,9 @@ class Seat:
         self.stopping.outlive(identity.signals)
         self.stopping.excuse_workers(identity.signals)
         self.lease.own_end = self.stopping.own_end
-        excepthook.install(link.send, self._is_consequence if identity.own_loop else lambda error: False)
+        self.lease.batch_watch.notify_agent = link.send
+        is_consequence = self._is_consequence if identity.own_loop else lambda error: False
+        excepthook.install(link.send, is_consequence, self.lease.batch_watch.failed)
         self.on_uncaught: Callable[[BaseException], None] = lambda error: None
         self.made = 0
         """Number of trainers created so far."""

@@ -14,6 +14,7 @@ Invariant: no snapshot is taken between the first batch of an omitted update and
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import replace
 from typing import Any, Final
 
 import torch
@@ -69,6 +70,7 @@ class Omission:
         self._session = session
         self._state = state
         self._skipper = skipper
+        self._watch = session.lease.batch_watch
         self._can_redo = can_redo
         self._scalers = [one for one in objects if isinstance(one, GradScaler) and one.is_enabled()]
         self._formed: tuple[Skip, ...] = ()
@@ -91,6 +93,7 @@ class Omission:
 
     def entered(self, formed: Form, *, is_resized: bool) -> None:
         """Follow the coordinator's orders for a generation, whose state has been restored."""
+        self._watch.abandon()
         self._formed = formed.skips
         self._is_resized = is_resized
         self._end_update(formed.resume_step)
@@ -142,6 +145,8 @@ class Omission:
             return None
         origin = self._origin = self._batches.origin()
         self._samples += origin.samples
+        if self._watch.is_due(self._state.step + 1) and not origin.is_replaced:
+            self._watch.begin(self._watched_batch(), devices)
         if self.is_active:
             self._remember()
             self._generators = (rng.capture(devices), devices)
@@ -153,6 +158,7 @@ class Omission:
 
     def batch_ends(self) -> None:
         """Call when the loop has computed that batch."""
+        self._watch.end()
         self._origin = None
         if self._generators is not None:
             rng.restore(*self._generators)
@@ -160,6 +166,7 @@ class Omission:
 
     def updating(self) -> None:
         """Put the buffers back, before an update and whatever the loop does with its result."""
+        self._watch.end()
         for entry in self._state.buffers() if self._buffers else ():
             before = (self._buffers or {}).get(entry.name)
             if before is not None and before.shape == entry.tensor.shape:
@@ -215,6 +222,13 @@ class Omission:
             where=error["where"],
             samples=origin.samples,
         )
+
+    def _watched_batch(self) -> StepFailed:
+        """The report for a device's error in the current batch. It allows no skip unless the batch can be replaced."""
+        report = self.failed_batch({"what": "", "where": ""})
+        if self.can_skip_batch:
+            return report
+        return replace(report, remedy=replace(report.remedy, is_requested=False), limit=0)
 
     def failed_update(self, step: int, tensor: str) -> StepFailed | None:
         """The report of an update that has made the state non-finite. None without --skip-bad-steps (any thread)."""

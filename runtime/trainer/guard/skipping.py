@@ -6,14 +6,17 @@ redo the step or pass over it (step.py).
 
 from __future__ import annotations
 
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.lease import Phase
 from holdfast.proto.log import print_verbatim
 from holdfast.proto.messages.bad_steps import StepRedone
 from holdfast.proto.messages.skips import Skip, StepFailed
 
 from ...base.rank.excepthook import describe_error
+from ...base.rank.heartbeat import Lease
 from ...base.rank.step_errors import may_be_data
 from ..engine import Engine
 
@@ -29,17 +32,31 @@ def is_skippable(engine: Engine, error: BaseException) -> bool:
 
 def failure_of(engine: Engine, error: Exception, *, is_redo: bool) -> StepFailed:
     """The report of an exception in the next step. Prints its traceback, unless the step `is_redo`."""
-    step = engine.step + 1
     described = describe_error(error)
     if not is_redo:
         print_verbatim(described["trace"])
+    return _next_step_failed(engine, described["what"], described["where"])
+
+
+def watching_step(engine: Engine, lease: Lease) -> AbstractContextManager[None]:
+    """The context in which the next step is computed. After a device's error, it shows whether the step causes it."""
+    step = engine.step + 1
+    if not lease.batch_watch.is_due(step) or engine.skips.covers(step):
+        return nullcontext()
+    lease.renew(Phase.USER)  # reading data runs user code
+    engine.prefetcher.begin(step, engine.group)
+    return lease.batch_watch.watching(_next_step_failed(engine, "", ""), engine.device.devices)
+
+
+def _next_step_failed(engine: Engine, what: str, where: str) -> StepFailed:
+    step = engine.step + 1
     own = [number for number, path in enumerate(engine.plan.paths) if any(hop.rank == engine.rank for hop in path.hops)]
     return engine.skips.failure(
         engine.group.generation,
         Skip(step, step),
         trigger="error",
-        what=described["what"],
-        where=described["where"],
+        what=what,
+        where=where,
         samples=(sample for microbatch in own for sample in engine.prefetcher.source.samples(step, microbatch)),
     )
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from types import SimpleNamespace
 from unittest.mock import MagicMock
 
@@ -12,11 +13,15 @@ from holdfast.launcher.agent.ranks.job_status import JobStatus
 from holdfast.launcher.agent.ranks.replacer import Replacer
 from holdfast.launcher.agent.ranks.second_try import SecondTries
 from holdfast.launcher.agent.ranks.spawner import Spawner
-from holdfast.launcher.agent.ranks.watcher import Slot, SlotState
+from holdfast.launcher.agent.ranks.watcher import Marks, Slot, SlotState
+from holdfast.launcher.messages import Host
 from holdfast.launcher.options import JobOptions
 from holdfast.proto.lease import ON_GPU, Word
-from holdfast.proto.messages.agent import Adopt
+from holdfast.proto.messages.agent import Adopt, AgentFailed
+from holdfast.proto.messages.bad_steps import BatchFailed
 from holdfast.proto.messages.rank import RestartPolicy
+from holdfast.proto.messages.skips import Skip, StepFailed
+from holdfast.proto.net.codec import to_proto
 
 
 class Agent:
@@ -134,3 +139,87 @@ def test_a_late_exit_of_the_first_try_is_not_a_failure_of_the_second():
     tries = SecondTries()
     tries.on_restart(2, 5.0, is_second_try=True)
     assert tries.on_lost(1, 1, 6.0, failed=True, has_joined=False)
+
+
+ASSERTED = "AcceleratorError at train.py:9 (CUDA error: device-side assert triggered)"
+BATCH = StepFailed(1, Skip(7, 7, 0, 6), "error", "CUDA error: device-side assert triggered", "", (12, 13), limit=1)
+
+
+class FailingRank:
+    """A host's only rank, whose GPU has finished step 5 while the host has queued step 8. No other place is free."""
+
+    def __init__(self):
+        self.slot = Slot.vacant(0, 0, 0, 0)
+        self.session = MagicMock(me=Host(0), cluster=SimpleNamespace(hosts=(), holders={}))
+        self.session.me.is_new = False
+        parts = {name: MagicMock() for name in ("processes", "status", "held", "devices")}
+        spawner = MagicMock(setup_failure=lambda slot: "", programs={0: MagicMock(stderr="")}, times_collectives=False)
+        watcher = SimpleNamespace(slots={0: self.slot})
+        self.replacer = Replacer(JobOptions(budget=9), self.session, watcher=watcher, spawner=spawner, **parts)
+        self.replacer._checks = MagicMock(injected=set())
+
+    def fail(self, raised="", batch=None, *, found=""):
+        """End a process, with SIGABRT unless it has `raised`. The check of its device has `found` this wrong."""
+        slot = self.slot
+        slot.marks = Marks()
+        for word, value in {Word.DEVICE: ON_GPU, Word.DEVICE_STEP: 6, Word.STEP: 8}.items():
+            slot.page.lease.set(word, value)
+        if raised:
+            self.replacer.on_exception(slot, {"what": raised, "where": raised, "trace": "", "device": "yes"})
+        if batch is not None:
+            slot.on_failed_batch(to_proto(batch).SerializeToString().hex())
+        self.replacer.on_lost(slot, Verdict(Health.EXITED, "exit 1" if raised else "SIGABRT"), 0)
+        checks = self.replacer._checks
+        checks.results.return_value = [(slot, checks.begin.call_args.args[2], "GPU-a", found)]
+        self.replacer.follow_checks()
+
+    def watched_step(self):
+        self.replacer.on_hello(self.slot)
+        return self.slot.page.lease.get(Word.WATCHED_STEP)
+
+    def sent(self, kind):
+        return [call.args[0] for call in self.session.send.call_args_list if isinstance(call.args[0], kind)]
+
+
+@pytest.mark.parametrize("raised", [ASSERTED, ""])
+@pytest.mark.parametrize("batch", [BATCH, replace(BATCH, remedy=Skip(7, 7, 0, 6, is_requested=True), limit=0)])
+def test_a_batch_is_blamed_for_a_device_error_that_repeats_in_it(raised, batch):
+    rank = FailingRank()
+    assert rank.watched_step() == 0
+    rank.fail(raised)
+    assert (rank.watched_step(), rank.sent(BatchFailed)) == (8, [])
+    rank.fail(raised, batch)
+    assert (rank.sent(BatchFailed), rank.sent(AgentFailed)) == ([BatchFailed(0, batch)], [])
+    assert (rank.watched_step(), rank.slot.deaths) == (0, [])
+
+
+@pytest.mark.parametrize(
+    ("first", "batch"),
+    [
+        (ASSERTED, replace(BATCH, remedy=Skip(5, 5, 0, 4))),  # The GPU had finished that step.
+        ("AcceleratorError at train.py:9 (uncorrectable ECC error)", BATCH),
+        ("", None),  # Nothing shows why the process has aborted.
+    ],
+)
+def test_no_batch_is_blamed_without_two_errors_that_it_may_have_caused(first, batch):
+    rank = FailingRank()
+    rank.fail(first)
+    rank.fail("", batch)
+    assert rank.sent(BatchFailed) == []
+
+
+def test_a_device_that_fails_its_check_is_excluded_although_the_batch_has_failed_twice():
+    rank = FailingRank()
+    rank.fail(ASSERTED)
+    rank.fail(ASSERTED, BATCH, found="the probe failed")
+    assert rank.sent(BatchFailed) == []
+    assert [(failed.device.device, failed.device.suspected) for failed in rank.sent(AgentFailed)] == [("GPU-a", False)]
+
+
+def test_a_job_that_may_not_skip_ends_with_the_step_and_its_samples():
+    rank = FailingRank()
+    rank.fail(ASSERTED)
+    rank.fail(ASSERTED, replace(BATCH, limit=0))
+    (failed,) = rank.sent(AgentFailed)
+    assert failed.reason.endswith("; step 7 (samples [12, 13]) failed with CUDA error: device-side assert triggered")
+    assert rank.sent(BatchFailed) == []

@@ -14,6 +14,8 @@ from holdfast.launcher.coordinator_client import state_of
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.messages.agent import Adopt, AgentFailed, RankExited, StopJob
 from holdfast.proto.messages.bad_device import BadDevice
+from holdfast.proto.messages.bad_steps import BatchFailed
+from holdfast.proto.messages.skips import Skip, StepFailed
 
 from support.coordinator import Cluster, event, host, of
 
@@ -132,3 +134,20 @@ def test_a_second_device_is_excluded_too_if_its_failure_is_unrelated(
     assert bool(of(StopJob, fail(cluster, 2, second, step=step))) != unrelated
     commit(cluster, step + 2)
     assert states(cluster) == [(1, "excluded"), (2, "excluded")] * unrelated
+
+
+def test_a_batch_that_an_agent_blames_is_skipped_once_and_only_in_a_generation_that_has_not_formed() -> None:
+    cluster = with_spares(0)
+    report = StepFailed(1, Skip(7, 7), "error", "CUDA error: out of memory", samples=(12, 13), limit=1)
+
+    def blame(rank: int, failed: StepFailed) -> list[Action]:
+        return dispatch.on_agent_message(cluster.job, rank, BatchFailed(rank, failed), cluster.now_ns, foreign=False)
+
+    assert blame(1, report) == []
+    rank_events.on_rank_exited(cluster.job, cluster.now_ns, RankExited(1, 0, "exit 1"))
+    redone = event(blame(1, report), "step_redone")
+    assert (redone["action"], redone["rank"], redone["samples"]) == ("skipped", 1, [12, 13])
+    assert blame(2, report) == []
+    assert cluster.job.recoveries.redo.failed.skips == (report.remedy,)
+    (stop,) = of(StopJob, blame(1, replace(report, remedy=Skip(9, 9))))
+    assert "--skip-bad-steps 1 is used up" in stop.reason
