@@ -151,6 +151,7 @@ class Word(IntEnum):
     NOTES = 52  # number of StepNotes written to their ring, at first by the agent from the previous page
     STEADY_NS = 54  # a silence that each of the last steps may have had; 0 until there are enough of them
     WATCHED_STEP = 55  # the last step in which the rank looks for the batch of a device's error; written by the agent
+    MARKS_COLLECTIVES = 56  # 1: the rank records which collectives its GPU has reached; written by the agent
     REJOINING = 118  # 1: the rank is recovering, or has only waited for peers since it was
     EXIT_LOCKED = 119  # 1: the monitor thread holds EXIT_LOCK
     EXIT_LOCK = 120  # the first of 8 words that hold a mutex (exit_lock.py)

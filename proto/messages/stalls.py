@@ -29,7 +29,7 @@ class RecordedCollective:
     timeout_s: int = 0
     """The timeout that the script has chosen for it; 0 if it has torch's default."""
     running: bool = False
-    """Whether the GPU is known to have started it. torch records that only with TORCH_NCCL_ENABLE_TIMING."""
+    """Whether the GPU is known to have reached it. That is recorded only once several GPUs have stalled together."""
 
     def __str__(self) -> str:
         return f"{self.name} {self.number}" if self.number else self.name

@@ -531,9 +531,14 @@ def intercept_process_groups(make: Callable[[GroupRequest], Any], is_alone: Call
     _c10d._new_process_group_helper, _c10d.rendezvous = new_group, lone_rendezvous
 
 
+def process_groups() -> list[Any]:
+    """The process groups that torch knows."""
+    return list(_c10d._world.pg_map)
+
+
 def group_timeouts() -> Iterator[timedelta]:
     """The timeout of each process group."""
-    for group in list(_c10d._world.pg_map):
+    for group in process_groups():
         for device in group._device_types:
             with suppress(AttributeError, RuntimeError):  # The backend has no options, or the group is not connected.
                 yield group._get_backend(device).options._timeout

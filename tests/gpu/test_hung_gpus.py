@@ -49,9 +49,13 @@ def test_each_gpu_in_turn_hangs_and_fails_its_check(kind, fault, uninterrupted, 
 
 
 @pytest.mark.parametrize("kind", long_except(KINDS, "fsdp"))
-def test_a_gpu_that_passes_its_check_is_found_because_it_starts_no_collective(kind, uninterrupted, tmp_path):
+@pytest.mark.parametrize("backend", long_except(("second", "first", "kept"), "second"))
+def test_a_gpu_that_passes_its_check_is_found_because_it_starts_no_collective(kind, backend, uninterrupted, tmp_path):
+    """With either of torch's NCCL backends, if it has both. --keep-ranks puts the second behind groups of its own."""
     require_gpus(3)
-    ended = run(tmp_path, 2, LEASE, (kind, "--fail", "flaky:1:19"))
+    options = (*LEASE, "--keep-ranks") if backend == "kept" else LEASE
+    variables = {"TORCH_DIST_USE_NCCL2": "0" if backend == "first" else "1"}
+    ended = run(tmp_path, 2, options, (kind, "--fail", "flaky:1:19"), **variables)
     assert set(events(ended, "rank_lost", "rank")) == {1}, ended.err
     assert events(ended, "device_excluded", "device") == [uuid_of(1)], ended.err
     assert_same(ended, uninterrupted(kind))

@@ -121,6 +121,7 @@ class Replacer:
     def on_hello(self, slot: Slot) -> None:
         """Let a new process see what it must watch, and that the fault `device` was injected into its place."""
         slot.page.lease.set(Word.WATCHED_STEP, self._device_errors.watched_step(slot.rank))
+        slot.page.lease.set(Word.MARKS_COLLECTIVES, self.spawner.times_collectives)
         if slot.local_rank in self._checks.injected:
             slot.page.lease.set(Word.DEVICE_BROKEN, 1)
 

@@ -24,6 +24,7 @@ from holdfast.proto.net.codec import to_proto
 from holdfast.proto.recovery.slow_phases import SLOW_NS, SlowPhases
 
 from .batch_watch import BatchWatch
+from .collective_marks import CollectiveMarks
 from .device_progress import DeviceProgress
 from .fault_injection import fire
 from .group_timeouts import longest_chosen_s
@@ -52,11 +53,13 @@ class Lease:
         self.on_planned_end: Callable[[], None] = lambda: None
         self.on_stop_request: Callable[[], None] = lambda: None
         """Called on every heartbeat while the job is being stopped."""
-        self._read_timeouts()
+        self._read_groups()
 
-    def _read_timeouts(self) -> None:
+    def _read_groups(self) -> None:
         self._group_count = dist.get_pg_count()
         self.page.set(Word.TIMEOUT_S, longest_chosen_s())
+        if self.locator.marks is not None:
+            self.locator.marks.follow_groups()
 
     def watch(self, device: torch.device) -> None:
         """Record the device that the rank trains on. If it is a GPU, follow its progress from now on."""
@@ -66,6 +69,9 @@ class Lease:
             fire(FaultKind.DEVICE)
         polled = self.page.get(Word.BEAT_NS)  # without an agent there is no monitor thread
         self._device = DeviceProgress(self.page, device) if polled and not on_cpu else None
+        if self._device is not None and self.page.get(Word.MARKS_COLLECTIVES) and self.locator.marks is None:
+            self.locator.marks = CollectiveMarks(device)
+            self.locator.marks.follow_groups()
 
     def renew(self, phase: Phase) -> None:
         """Record progress. `phase` is the phase that starts now."""
@@ -81,7 +87,7 @@ class Lease:
             self.page.set(Word.REJOINING, phase is Phase.RECOVERING)
         self.page.renew(now_ns, phase)
         if dist.get_pg_count() != self._group_count:
-            self._read_timeouts()
+            self._read_groups()
         if self._device is not None:
             self._device.mark(phase)
         order = self.page.get(Word.FAULT_ORDER)
@@ -106,7 +112,7 @@ class Lease:
             self._publish_longest(now_ns)
         self._commits += 1
         if self._commits.bit_count() == 1:  # A framework may shorten its timeouts after the first steps.
-            self._read_timeouts()
+            self._read_groups()
 
     def describe(self, until: int, layers: Sequence[int] = ()) -> None:
         """Record, for the display, the script's last step and the layers that this rank runs."""
@@ -118,7 +124,7 @@ class Lease:
         """Record that a new generation has formed."""
         self._step_began_ns = time.monotonic_ns()
         self.locator.since_ns = time.time_ns()
-        self._read_timeouts()  # A replacement under --keep-ranks has only now connected its groups.
+        self._read_groups()  # A replacement under --keep-ranks has only now connected its groups.
         self.page.set(Word.GENERATION, generation)
         self.page.set(Word.STEP, step + 1 if step != NO_STEP else 0)
 

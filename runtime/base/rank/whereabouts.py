@@ -19,7 +19,7 @@ import traceback
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from types import FrameType
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 import torch.distributed as dist
 
@@ -29,6 +29,7 @@ from holdfast.proto.messages.stalls import RecordedCollective, Whereabouts
 from .. import torch_compat
 from ..state.inspection import locals_of
 from . import tcp_traffic
+from .collective_marks import CollectiveMarks
 from .group_timeouts import chosen_s
 
 COMPUTING_NS: Final = 10_000_000
@@ -73,6 +74,8 @@ class Locator:
     def __init__(self) -> None:
         self.mailbox: Mailbox | None = None
         """That of a Trainer's current generation."""
+        self.marks: CollectiveMarks | None = None
+        """Set if the agent has asked for them."""
         self.since_ns = 0
         """Collectives from before this wall time belong to an earlier generation."""
         self._thread = threading.get_ident()
@@ -98,7 +101,7 @@ class Locator:
         # A logger's uploads must not hide a deadlock. What goes to another rank counts where it arrives.
         if not receives and found.stack == last.stack:
             # Reading the entire flight recorder holds the GIL for tens of milliseconds, so it is read once.
-            found = replace(found, collectives=last.collectives or last_collectives(self.since_ns))
+            found = replace(found, collectives=last.collectives or last_collectives(self.since_ns, self.marks))
             on_device = self.device_awaits_peer
             own_wait = on_device or (phase is Phase.WAITING and self._waits_for_message(frames))
             if on_device or (used_ns < COMPUTING_NS and (own_wait or waits_in_torch(frame, found))):
@@ -114,7 +117,8 @@ class Locator:
         received = sum(now.received - then.received for then, now in pairs)
         delivered = sum(now.delivered - then.delivered for then, now in pairs)
         groups = [record.get("pg_status") for record in torch_compat.flight_records(entries=False)]
-        counters = (action, groups, self.mailbox and dict(self.mailbox.received))
+        unreached = self.marks and self.marks.count_unreached()
+        counters = (action, groups, self.mailbox and dict(self.mailbox.received), unreached)
         changed = counters != self._counters
         self._counters = counters
         return changed or received > TRANSFER_BYTES, delivered > TRANSFER_BYTES
@@ -166,7 +170,7 @@ def waits_in_torch(frame: FrameType, found: Whereabouts) -> bool:
     return is_unrecorded and bool(_MAY_WAIT.match(module))
 
 
-def last_collectives(since_ns: int) -> tuple[RecordedCollective, ...]:
+def last_collectives(since_ns: int, marks: CollectiveMarks | None = None) -> tuple[RecordedCollective, ...]:
     """The last completed collectives and the oldest pending ones, from torch's flight recorder."""
     entries = [entry for record in torch_compat.flight_records(entries=True) for entry in record.get("entries", ())]
     recorded = [
@@ -177,13 +181,19 @@ def last_collectives(since_ns: int) -> tuple[RecordedCollective, ...]:
             str(entry["input_sizes"][:COLLECTIVES_MAX]),
             done=entry["retired"] or entry["state"] == "completed" or entry["time_created_ns"] < since_ns,
             timeout_s=chosen_s(entry["timeout_ms"] / 1000),
-            running=entry["state"] == "started",
+            running=entry["state"] == "started" or _is_reached(entry, marks),
         )
         for entry in sorted(entries, key=lambda entry: entry["time_created_ns"])
     ]
     done = [one for one in recorded if one.done]
     pending = [one for one in recorded if not one.done]
     return (*done[-COLLECTIVES_MAX:], *pending[:COLLECTIVES_MAX])
+
+
+def _is_reached(entry: Mapping[str, Any], marks: CollectiveMarks | None) -> bool:
+    if marks is None or entry["retired"]:
+        return False
+    return marks.has_reached(str(entry["process_group"][0]), entry["time_created_ns"])
 
 
 def _module(frame: FrameType) -> str:
