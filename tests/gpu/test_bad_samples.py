@@ -54,8 +54,7 @@ def test_the_first_step_and_successive_steps_on_both_ranks_are_skipped_as_on_a_c
     on_cpu = run(tmp_path / "cpu", api, SKIP, *arguments, CUDA_VISIBLE_DEVICES="")
     assert "IndexError" in on_cpu.err
     assert [step for step, _, _ in skips(ended)] == [step for step, _, _ in skips(on_cpu)] == [1, 20, 21], ended.err
-    assert (ended.code, on_cpu.code) == (0, 0), ended.err
-    torch.testing.assert_close(ended.state(), on_cpu.state())  # The optimizer takes another path on a GPU.
+    assert_same(ended, on_cpu)
 
 
 def test_a_requested_skip_passes_over_the_batch(without_step, tmp_path):
@@ -82,8 +81,9 @@ def test_without_the_option_the_final_error_names_the_step(api, place, tmp_path)
 @pytest.mark.parametrize("api", APIS)
 def test_a_device_that_fails_its_check_is_excluded_and_causes_no_skip(mock, api, tmp_path):
     """The first check passes, so only the second stands between the repeated assertion and a skip."""
+    intact = run(tmp_path / "intact", api, ())
     ended = run(tmp_path, api, SKIP, "--fail-on-gpu", "1")
     assert events(ended, "device_excluded", "device") == [uuid_of(1)], ended.err
     assert "passed its check" in ended.err
     assert skips(ended) == []
-    assert_same(ended, run(tmp_path / "intact", api, ()))
+    assert_same(ended, intact)

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import sys
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum
 
@@ -79,17 +79,21 @@ class DeviceErrors:
     def __init__(self) -> None:
         self._last: dict[int, DeviceError] = {}
 
-    def record(self, rank: int, error: DeviceError) -> StepFailed | None:
-        """Record the error that has ended a process. Returns its batch, if the rank's last error was there too."""
+    def record(self, rank: int, error: DeviceError, failure: Failure) -> Failure:
+        """Record the error that has ended a process. Returns its `failure` with what is known about the batch."""
         earlier = self._last.get(rank)
         self._last[rank] = error
-        if earlier is not None and error.batch is not None and earlier.is_repeated_by(error.batch):
-            return error.batch
-        return None
+        if (batch := error.batch) is None:
+            return failure
+        samples = f" (samples {list_samples(batch.samples)})" if batch.samples else ""
+        reason = f"{failure.reason}; step {batch.remedy.step}{samples} failed with {batch.what}"
+        is_repeated = earlier is not None and earlier.is_repeated_by(batch)
+        return replace(failure, reason=reason, batch=batch if is_repeated else None)
 
-    def watched_step(self, rank: int) -> int:
-        """The last step whose batches the rank's next process must watch, or 0."""
-        return self._last[rank].last_step if rank in self._last else 0
+    def watched_step(self, rank: int, devices: Iterable[BadDevice]) -> int:
+        """The last step whose batches the rank's next process must watch, or 0. It may have left one of `devices`."""
+        tried = [bad.step + 1 for bad in devices if bad.suspected and bad.rank == rank]
+        return max([self._last[rank].last_step if rank in self._last else 0, *tried])
 
     def forget(self, rank: int) -> None:
         """The error has been explained, or the rank runs elsewhere."""
@@ -111,15 +115,6 @@ def suspect_device(
         return None
     reason = refusal or f"rank {rank} failed with {signature(last)}"
     return Failure(error=signature(last), reason=reason, final=bool(refusal), insists=insists)
-
-
-def with_batch(failure: Failure, batch: StepFailed | None) -> Failure:
-    """Add the batch in which a failure has repeated. The error may have surfaced in a later step."""
-    if batch is None:
-        return failure
-    samples = f" (samples {list_samples(batch.samples)})" if batch.samples else ""
-    reason = f"{failure.reason}; step {batch.remedy.step}{samples} failed with {batch.what}"
-    return replace(failure, batch=batch, reason=reason)
 
 
 def after_check(failure: Failure, *, healthy: bool, may_move: bool) -> Remedy:

@@ -333,7 +333,10 @@ def ends_early(reached: ScriptPosition, furthest: ScriptPosition) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Death:
-    """One death of a rank. `best_step` is the newest step committed by then; `injected` marks a deliberate fault."""
+    """One death of a rank. `best_step` is the newest step committed by then.
+
+    `injected` marks a deliberate fault, or a watched batch that has failed only after another rank's loss.
+    """
 
     best_step: int
     reason: str

@@ -35,7 +35,6 @@ from .device_blame import (
     has_other_place,
     signature,
     suspect_device,
-    with_batch,
 )
 from .devices import DeviceChecks, HostDevices
 from .exit_reason import OUT_OF_MEMORY, OomKills, Raised
@@ -120,7 +119,7 @@ class Replacer:
 
     def on_hello(self, slot: Slot) -> None:
         """Let a new process see what it must watch, and that the fault `device` was injected into its place."""
-        slot.page.lease.set(Word.WATCHED_STEP, self._device_errors.watched_step(slot.rank))
+        slot.page.lease.set(Word.WATCHED_STEP, self._device_errors.watched_step(slot.rank, self._bad_devices()))
         slot.page.lease.set(Word.MARKS_COLLECTIVES, self.spawner.times_collectives)
         if slot.local_rank in self._checks.injected:
             slot.page.lease.set(Word.DEVICE_BROKEN, 1)
@@ -183,7 +182,8 @@ class Replacer:
             return
         # torch's watchdog rethrows a CUDA error in its own thread, which aborts the process without a Python exception.
         device_error |= verdict.reason == "SIGABRT" and slot.gpu is not None
-        slot.deaths.append(Death(self.best_step, verdict.reason, slot.injected, raised))
+        is_excused = slot.injected or slot.marks.failed_after_loss
+        slot.deaths.append(Death(self.best_step, verdict.reason, is_excused, raised))
         if in_setup and tries_again and not device_error:
             job_log.info(f"the setup of rank {slot.rank} failed: its second try will not see what training has saved")
             self._vacate(slot)
@@ -211,7 +211,7 @@ class Replacer:
             return
         if (failure := self._suspect_device(slot, device_error, refusal)) is not None:
             if device_error and not death.injected and not blames_hardware(death.raised):
-                failure = with_batch(failure, self._device_errors.record(slot.rank, slot.locate_device_error()))
+                failure = self._device_errors.record(slot.rank, slot.locate_device_error(), failure)
             self._checks.begin(slot, self.spawner.programs[slot.local_rank], failure, gpu_job=self._is_gpu_job())
         elif refusal:
             self._give_up(slot, refusal, raised=bool(death.raised))

@@ -254,7 +254,7 @@ class Supervisor:
         if "raised" in message:
             self.replacer.on_exception(slot, message["raised"])
         if "failed_batch" in message:
-            slot.on_failed_batch(str(message["failed_batch"]))
+            slot.on_failed_batch(str(message["failed_batch"]), after_loss=bool(message["after_loss"]))
         if "done" in message:
             slot.done, slot.looping = message["done"], True
         if "failed" in message:

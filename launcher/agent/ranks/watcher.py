@@ -141,6 +141,7 @@ class Marks:
     waited_at_ns: int = 0  # when it was last seen blocked on another rank
     verdict: Verdict | None = None  # the coordinator's
     failed_batch: StepFailed | None = None  # in which it has reported a device's error
+    failed_after_loss: bool = False  # its generation was over by then, so an aborted collective may be the cause
     exiting: threading.Event | None = None  # exists once a thread waits for the process to begin its exit
 
     def cost_ns(self) -> int:
@@ -263,9 +264,10 @@ class Slot:
         """Whether a fault was injected into this process."""
         return self.ordered or self.page.lease.get(Word.FIRED_MASK) != self.fired_at_start
 
-    def on_failed_batch(self, encoded: str) -> None:
+    def on_failed_batch(self, encoded: str, *, after_loss: bool) -> None:
         """Record the process's report of the batch in which its device has failed."""
         self.marks.failed_batch = of_proto(StepFailed, pb.StepFailed.FromString(bytes.fromhex(encoded)))
+        self.marks.failed_after_loss = after_loss
 
     def locate_device_error(self) -> DeviceError:
         """Where the device has failed: after the last step that it has finished, and up to the one that was queued."""

@@ -39,6 +39,8 @@ class BatchWatch:
 
     def __init__(self, page: LeasePage) -> None:
         self.notify_agent: Callable[[dict[str, Any]], None] = lambda message: None
+        self.is_fenced: Callable[[], bool] = lambda: False
+        """Whether the generation is over. An aborted collective may then have given a kernel values that it rejects."""
         self._page = page
         self._batch: StepFailed | None = None
         self._streams: list[torch.Stream] = []
@@ -99,7 +101,8 @@ class BatchWatch:
                 return
             report = replace(self._batch, what=describe_error(cause)["what"])
             self._batch = None
-            self.notify_agent({"failed_batch": to_proto(report).SerializeToString().hex()})
+            encoded = to_proto(report).SerializeToString().hex()
+            self.notify_agent({"failed_batch": encoded, "after_loss": self.is_fenced()})
 
     def _synchronize(self) -> None:
         """A wait for the whole device could include a transfer that a peer completes only in the next step."""

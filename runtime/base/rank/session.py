@@ -185,6 +185,7 @@ class Seat:
         self.stopping.excuse_workers(identity.signals)
         self.lease.own_end = self.stopping.own_end
         self.lease.batch_watch.notify_agent = link.send
+        self.lease.batch_watch.is_fenced = lambda: self.member.fenced
         is_consequence = self._is_consequence if identity.own_loop else lambda error: False
         excepthook.install(link.send, is_consequence, self.lease.batch_watch.failed)
         self.on_uncaught: Callable[[BaseException], None] = lambda error: None

@@ -18,6 +18,7 @@ from holdfast.launcher.messages import Host
 from holdfast.launcher.options import JobOptions
 from holdfast.proto.lease import ON_GPU, Word
 from holdfast.proto.messages.agent import Adopt, AgentFailed
+from holdfast.proto.messages.bad_device import BadDevice
 from holdfast.proto.messages.bad_steps import BatchFailed
 from holdfast.proto.messages.rank import RestartPolicy
 from holdfast.proto.messages.skips import Skip, StepFailed
@@ -158,7 +159,7 @@ class FailingRank:
         self.replacer = Replacer(JobOptions(budget=9), self.session, watcher=watcher, spawner=spawner, **parts)
         self.replacer._checks = MagicMock(injected=set())
 
-    def fail(self, raised="", batch=None, *, found=""):
+    def fail(self, raised="", batch=None, *, found="", after_loss=False):
         """End a process, with SIGABRT unless it has `raised`. The check of its device has `found` this wrong."""
         slot = self.slot
         slot.marks = Marks()
@@ -167,7 +168,7 @@ class FailingRank:
         if raised:
             self.replacer.on_exception(slot, {"what": raised, "where": raised, "trace": "", "device": "yes"})
         if batch is not None:
-            slot.on_failed_batch(to_proto(batch).SerializeToString().hex())
+            slot.on_failed_batch(to_proto(batch).SerializeToString().hex(), after_loss=after_loss)
         self.replacer.on_lost(slot, Verdict(Health.EXITED, "exit 1" if raised else "SIGABRT"), 0)
         checks = self.replacer._checks
         checks.results.return_value = [(slot, checks.begin.call_args.args[2], "GPU-a", found)]
@@ -223,3 +224,17 @@ def test_a_job_that_may_not_skip_ends_with_the_step_and_its_samples():
     (failed,) = rank.sent(AgentFailed)
     assert failed.reason.endswith("; step 7 (samples [12, 13]) failed with CUDA error: device-side assert triggered")
     assert rank.sent(BatchFailed) == []
+
+
+def test_a_batch_that_fails_after_another_ranks_loss_is_neither_skipped_nor_ends_the_job():
+    rank = FailingRank()
+    rank.fail(ASSERTED)
+    rank.fail(ASSERTED, BATCH, after_loss=True)
+    assert (rank.sent(BatchFailed), rank.sent(AgentFailed), rank.watched_step()) == ([], [], 8)
+
+
+def test_a_rank_that_has_left_a_suspected_device_of_another_host_watches_the_step_of_its_failure():
+    rank = FailingRank()
+    suspected = BadDevice("GPU-b", 0, rank=0, error=ASSERTED, suspected=True, step=6)
+    rank.session.cluster.hosts = [Host(1, bad_devices=(suspected, replace(suspected, rank=1, step=9)))]
+    assert rank.watched_step() == 7
