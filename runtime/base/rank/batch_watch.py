@@ -10,9 +10,11 @@ which aborts the process. Invariant: a rank waits for its device only in the ste
 from __future__ import annotations
 
 import atexit
+import ctypes
+import signal
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from typing import Any, Final
 
@@ -28,10 +30,26 @@ from ..device.streams import current_stream, prepare_polling_thread
 from .excepthook import describe_error
 from .step_errors import may_be_batch_error
 
-POLL_S: Final = 0.002
-"""Far shorter than the 100 ms after which NCCL's watchdog sees the same error."""
+POLL_S: Final = 0.01
 SAMPLES_MAX: Final = 4096
 """The agent accepts lines of 64 KiB."""
+_SIGACTION_BYTES: Final = 256  # more than a struct sigaction on any architecture
+
+
+@contextmanager
+def delayed_abort() -> Iterator[None]:
+    """A context in which abort() ends the process only after six seconds, during which its other threads run.
+
+    A handler in Python would run too late. So the handler is the C library's sleep(), which gets the signal's number.
+    """
+    libc = ctypes.CDLL(None)
+    previous = ctypes.create_string_buffer(_SIGACTION_BYTES)
+    libc.sigaction(signal.SIGABRT, None, previous)
+    libc.signal(signal.SIGABRT, libc.sleep)
+    try:
+        yield
+    finally:
+        libc.sigaction(signal.SIGABRT, previous, None)
 
 
 class BatchWatch:
@@ -44,7 +62,7 @@ class BatchWatch:
         self._page = page
         self._batch: StepFailed | None = None
         self._streams: list[torch.Stream] = []
-        self._ended = threading.Event()
+        self._cleanup = ExitStack()
         self._lock = threading.Lock()
 
     def is_due(self, step: int) -> bool:
@@ -57,10 +75,14 @@ class BatchWatch:
         self._streams = [current_stream(device) for device in devices if device.type != "cpu"]
         self._synchronize()
         self._batch = replace(batch, samples=batch.samples[:SAMPLES_MAX])
-        self._ended = threading.Event()
-        if self._streams:
-            atexit.register(self._look)  # The script may exit with another error, or with none.
-            threading.Thread(target=self._poll, args=(self._ended,), name="holdfast-batch", daemon=True).start()
+        if not self._streams:
+            return
+        self._cleanup.enter_context(delayed_abort())  # The watchdog may see the error first.
+        atexit.register(self._look)  # The script may exit with another error, or with none.
+        self._cleanup.callback(atexit.unregister, self._look)
+        ended = threading.Event()
+        self._cleanup.callback(ended.set)
+        threading.Thread(target=self._poll, args=(ended,), name="holdfast-batch", daemon=True).start()
 
     def end(self) -> None:
         """Call when its kernels are queued, and before any update. Raises their errors."""
@@ -77,8 +99,7 @@ class BatchWatch:
         """Blame no further error on the current batch."""
         with self._lock:
             self._batch = None
-        self._ended.set()
-        atexit.unregister(self._look)
+        self._cleanup.close()
 
     @contextmanager
     def watching(self, batch: StepFailed, devices: Sequence[torch.device]) -> Iterator[None]:
@@ -89,6 +110,7 @@ class BatchWatch:
             self.end()
         except Exception as error:
             self.failed(error)
+            self._look()
             raise
         finally:
             self.abandon()

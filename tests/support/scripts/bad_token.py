@@ -4,9 +4,9 @@ It runs on the accelerator if there is one. Each rank writes its final weights t
 """
 
 import argparse
+import ctypes
 import os
 import threading
-import time
 from pathlib import Path
 
 import torch
@@ -39,14 +39,12 @@ data = torch.utils.data.TensorDataset(tokens, targets)
 
 
 def abort_after_error(stream):
-    """As NCCL's watchdog does."""
+    """As NCCL's watchdog does, but always before any other thread has seen the error."""
     try:
         while True:
-            time.sleep(0.1)
             stream.query()
     except RuntimeError:
-        time.sleep(0.1)
-        os.abort()
+        ctypes.CDLL(None).abort()  # without the GIL
 
 
 def loss(output, target):

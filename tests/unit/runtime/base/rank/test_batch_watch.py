@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import ctypes
+import signal
 import threading
 from unittest.mock import Mock
 
@@ -84,3 +86,22 @@ def test_an_assertion_is_reported_although_the_training_thread_never_sees_it(wat
     watched.stream.query.side_effect = RuntimeError(ASSERTION)
     assert watched.has_blamed.wait(60)
     assert watched.blamed == [f"RuntimeError: {ASSERTION}"]
+
+
+def test_an_assertion_is_reported_although_a_library_has_raised_another_error(watched):
+    watched.stream.query.side_effect = RuntimeError(ASSERTION)
+    with pytest.raises(RuntimeError), watched.watch.watching(BATCH, GPU):
+        raise RuntimeError("CUDA error: CUBLAS_STATUS_EXECUTION_FAILED")
+    assert watched.blamed == [f"RuntimeError: {ASSERTION}"]
+
+
+def test_the_handler_of_an_abort_is_put_back_after_the_batch(watched):
+    def handler() -> bytes:
+        action = ctypes.create_string_buffer(256)
+        ctypes.CDLL(None).sigaction(signal.SIGABRT, None, action)
+        return action.raw[:8]
+
+    before = handler()
+    with watched.watch.watching(BATCH, GPU):
+        assert handler() != before
+    assert handler() == before
