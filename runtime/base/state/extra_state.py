@@ -33,7 +33,9 @@ def extra_state_of(module: Any) -> Any:
     """The extra state of a module that defines get_extra_state()."""
     if tensors := _scaling_tensors(module):
         meta = module.fp8_meta
-        fields = {field.name: getattr(meta["recipe"], field.name) for field in dataclasses.fields(meta["recipe"])}
+        # A load builds the library's own class, which lacks the further fields of a subclass.
+        declared = dataclasses.fields(sys.modules[_RECIPES].DelayedScaling)
+        fields = {field.name: getattr(meta["recipe"], field.name) for field in declared}
         settings = {
             "format": fields["fp8_format"].name,
             "recipe": {name: value for name, value in fields.items() if isinstance(value, int)},
@@ -75,7 +77,7 @@ def _scaling_tensors(module: Any) -> list[torch.Tensor]:
         meta = module.fp8_meta
         states = meta["scaling_fwd"], meta["scaling_bwd"]
         is_known = (
-            type(meta["recipe"]) is sys.modules[_RECIPES].DelayedScaling
+            isinstance(meta["recipe"], sys.modules[_RECIPES].DelayedScaling)
             and callable(module.init_fp8_meta_tensors)
             and callable(module.reset_fp8_meta_tensors)
             and states[0].amax_history.shape
