@@ -1,22 +1,26 @@
 """Skips the update of a step in a script's own loop.
 
 Optimizers leave a parameter without a gradient unchanged, so the gradients are hidden for the length of
-`optimizer.step()`, and are zero afterwards. Buffers that the step made non-finite are put back. All
-else in the step runs as usual, including schedulers and the data loader.
+`optimizer.step()`, and are zero afterwards. What that call counts or creates regardless is undone (optimizer_undo.py).
+Buffers that the step made non-finite are put back. All else in the step runs as usual, including schedulers and the
+data loader.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection
+from contextlib import ExitStack
 from typing import Any
 
 import torch
 import torch.distributed as dist
+from torch.utils.hooks import RemovableHandle
 
 from ...base.snapshot.finite import is_faulty, is_watched
 from ...base.state.dtensor import local_of
 from ..state.adapters import parameters_of
 from ..state.script_state import ScriptState
+from .optimizer_undo import restore_at_exit
 
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
@@ -31,6 +35,8 @@ class Skipper:
         self._hooked = self._skipped = False
         self._omits = False
         self._hidden: list[tuple[torch.Tensor, torch.Tensor]] = []
+        self._pre_hooks: list[RemovableHandle] = []
+        self._calls: list[ExitStack] = []  # One for each running step(). A subclass's may call its base's.
         self._statistics: dict[str, torch.Tensor] = {}  # As of the last update.
 
     def skip(self, steps: Collection[int]) -> None:
@@ -49,7 +55,8 @@ class Skipper:
         if not self._hooked:
             self._hooked = True
             for optimizer in self._state.optimizers:
-                optimizer.register_step_pre_hook(self._before)
+                self._pre_hooks.append(optimizer.register_step_pre_hook(self._before))
+                _move(optimizer.register_step_post_hook(self._undo), last=False)
                 optimizer.register_step_post_hook(self._after)
 
     @property
@@ -59,6 +66,9 @@ class Skipper:
 
     def committed(self, *, updated: bool, overflowed: bool = False) -> None:
         """Call at the start and before each commit, to repair the buffers and remember them for a later step."""
+        self._calls.clear()  # A call that has raised has not run its post hooks.
+        for handle in self._pre_hooks:
+            _move(handle, last=True)
         skipped, self._skipped = self._skipped or overflowed, self._skipped and not updated
         if not updated or not (self._by_gradients or (self._steps and self._state.step < max(self._steps))):
             return
@@ -71,20 +81,22 @@ class Skipper:
     def _before(self, optimizer: torch.optim.Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments:
         """`args` begins with the optimizer. With a closure, the gradients exist only once that has run."""
         closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
+        undo = ExitStack()
+        self._calls.append(undo)
         if not callable(closure):
-            self._hide_if_due(optimizer)
+            self._hide_if_due(optimizer, undo)
             return args, kwargs
 
         def then_hide() -> Any:
             loss = closure()
-            self._hide_if_due(optimizer)
+            self._hide_if_due(optimizer, undo)
             return loss
 
         if "closure" in kwargs:
             return args, kwargs | {"closure": then_hide}
         return (args[0], then_hide, *args[2:]), kwargs
 
-    def _hide_if_due(self, optimizer: torch.optim.Optimizer) -> None:
+    def _hide_if_due(self, optimizer: torch.optim.Optimizer, undo: ExitStack) -> None:
         parameters = parameters_of(optimizer)
         is_due = self._omits or self._state.step + 1 in self._steps
         if is_due or (self._by_gradients and _any_nonfinite(parameters)):
@@ -92,11 +104,23 @@ class Skipper:
             self._hidden += [(one, one.grad) for one in parameters if one.grad is not None]
             for parameter in parameters:
                 parameter.grad = None
+            restore_at_exit(optimizer, undo)
+
+    def _undo(self, *_: Any) -> None:
+        if self._calls:
+            self._calls.pop().close()
 
     def _after(self, *_: Any) -> None:
         while self._hidden:
             parameter, gradient = self._hidden.pop()
             parameter.grad = gradient.detach().zero_()
+
+
+def _move(handle: RemovableHandle, *, last: bool) -> None:
+    """Keep a hook next to the update. The script's hooks may change a setting before it, and change it back after."""
+    hooks = handle.hooks_dict_ref()
+    if hooks is not None and handle.id in hooks:
+        hooks.move_to_end(handle.id, last=last)
 
 
 def _any_nonfinite(parameters: list[torch.Tensor]) -> bool:

@@ -1,0 +1,42 @@
+"""Undoes what an optimizer's step() changes although it has no gradients, such as the counter of a fused Adam.
+
+Invariant: containers and tensors keep their identity, because schedulers, wrappers and CUDA graphs refer to them.
+Only tensors with one element are copied. A copy of the others would double the memory of the optimizer's state.
+"""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from typing import Any
+
+import torch
+
+
+def restore_at_exit(optimizer: torch.optim.Optimizer, undo: ExitStack) -> None:
+    """Make `undo` restore the present groups, state and attributes of `optimizer`, and of the optimizers inside it."""
+    seen: set[int] = set()
+    pending: list[Any] = [optimizer]
+    while pending:
+        value = pending.pop()
+        if id(value) in seen:
+            continue
+        seen.add(id(value))
+        if isinstance(value, torch.optim.Optimizer):
+            pending.append(vars(value))
+        elif isinstance(value, dict):
+            undo.callback(_restore_dict, value, dict(value))
+            pending += value.values()
+        elif isinstance(value, list):
+            undo.callback(value.__setitem__, slice(None), list(value))
+            pending += value
+        elif type(value) is torch.Tensor and value.numel() == 1:
+            undo.callback(value.data.copy_, value.detach().clone())
+
+
+def _restore_dict(current: dict[Any, Any], before: dict[Any, Any]) -> None:
+    """Touch only what has changed: torch is iterating over the optimizer's dictionary of hooks."""
+    for key in current.keys() - before.keys():
+        del current[key]
+    for key, value in before.items():
+        if key not in current or current[key] is not value:
+            current[key] = value
