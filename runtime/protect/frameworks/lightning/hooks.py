@@ -56,4 +56,4 @@ def _wrap(protected: Callable[[Any, str], Any], module: ModuleType) -> None:
 
 def _spawns(trainer: Any) -> bool:
     """Whether Lightning's Trainer would train in child processes even if a launcher has started the ranks."""
-    return type(trainer.strategy.launcher).__name__ == "_MultiProcessingLauncher"
+    return any(kind.__name__ == "_MultiProcessingLauncher" for kind in type(trainer.strategy.launcher).__mro__)
