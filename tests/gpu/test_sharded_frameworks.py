@@ -1,5 +1,6 @@
 """FSDP1 and FSDP2 inside transformers and Lightning end as under torchrun, also where a recovery skips the weights."""
 
+import json
 import sys
 from pathlib import Path
 
@@ -73,3 +74,26 @@ def test_skipped_weights_combine_with_the_other_ways_to_restart(option, tmp_path
 @pytest.mark.parametrize(("framework", "version"), [("transformers", "1"), ("lightning", "1"), ("lightning", "2")])
 def test_the_frameworks_other_kinds_of_fsdp_recover(framework, version, tmp_path):
     recovers_as_under_torchrun(tmp_path, framework, version)
+
+
+@long
+def test_a_job_that_keeps_its_global_batch_on_fewer_ranks_keeps_its_gradients_sharded(tmp_path):
+    def printed(ended, label):
+        assert ended.code == 0, ended.err
+        return [line.partition(label)[2] for line in ended.out.splitlines() if label in line]
+
+    require_gpus(4)
+    script = Path(__file__).parents[1] / "interop" / "fixtures" / "kept_batch.py"
+    fsdp = {"fsdp": True, "fsdp_config": {"version": 2}, "use_cpu": False}
+    settings = f"arguments={json.dumps({**fsdp, 'gradient_accumulation_steps': 1, 'max_steps': 3})}"
+    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "4", str(script)]
+    original = jobs.execute(tmp_path / "original", [*command, "transformers", settings])
+    options = ("--protect", "--keep-global-batch", "--checkpoint-dir", "saved", "--resume", "latest")
+    first = jobs.job(tmp_path / "kept", 4, script, "transformers", settings, "stop=1", options=options)
+    found = printed(first, "STEP ")
+    second = jobs.job(tmp_path / "kept", 2, script, "transformers", settings, options=options)
+    found += printed(second, "STEP ")
+    assert printed(second, "SHARDED ") == ["True", "True"]
+    for step, expected in zip(map(json.loads, found), map(json.loads, printed(original, "STEP ")), strict=True):
+        assert step["microbatches"] == expected["microbatches"]
+        assert (step["loss"], step["weights"]) == pytest.approx((expected["loss"], expected["weights"]), rel=1e-5)

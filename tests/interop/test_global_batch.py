@@ -3,11 +3,17 @@
 import importlib.util
 import json
 import sys
+from contextlib import ExitStack
 from functools import cache
 from itertools import groupby
 from pathlib import Path
+from unittest import mock
 
 import pytest
+import torch
+
+from holdfast.proto.global_batch import GlobalBatch
+from holdfast.runtime.protect.frameworks.transformers import global_batch
 
 from long.host_losses import come_back, count, is_protected, leader
 from support import jobs, stacks
@@ -69,6 +75,44 @@ def test_a_job_that_loses_a_rank_in_its_first_epoch_keeps_every_step(torchrun, t
     faults = ["rank=1,step=1,at=commit,kind=gone"]
     ended = launch(tmp_path, "transformers", 2, "samples=17", options=("--min-ranks", "1"), faults=faults)
     check(steps_of(ended), torchrun("transformers", 2, "samples=17"), [2, 1])
+
+
+def no_sync_calls(folder, batch):
+    """Train for one step on one rank, and count the Trainer's calls of Accelerate's no_sync()."""
+    from accelerate import Accelerator
+    from transformers import Trainer, TrainingArguments
+
+    class Model(torch.nn.Linear):
+        def forward(self, inputs):
+            return {"loss": super().forward(inputs).sum()}
+
+    options = {"gradient_accumulation_steps": batch.accumulation, "per_device_train_batch_size": 1, "max_steps": 1}
+    arguments = TrainingArguments(folder, use_cpu=True, report_to=[], save_strategy="no", **options)
+    trainer = Trainer(Model(1, 1), arguments, train_dataset=[{"inputs": torch.ones(1)}] * 8)
+    before = dict(trainer.accelerator.gradient_state.plugin_kwargs)
+    with ExitStack() as undo:
+        spy = undo.enter_context(mock.patch.object(Accelerator, "no_sync", autospec=True))
+        undo.enter_context(mock.patch.object(global_batch, "of_next_training", return_value=batch))
+        global_batch.KeptBatch(trainer, undo)
+        trainer.train()
+    assert trainer.accelerator.gradient_state.plugin_kwargs == before
+    assert "no_sync" not in vars(trainer.accelerator)
+    return spy.call_count
+
+
+@pytest.mark.parametrize(
+    ("ranks", "accumulation", "is_fsdp2", "calls"),
+    [
+        pytest.param(4, 1, True, 0, id="FSDP2"),
+        pytest.param(4, 1, False, 3, id="DDP"),
+        pytest.param(2, 2, True, 3, id="a job that has accumulated"),
+        pytest.param(1, 4, True, 3, id="a job on all of its ranks"),
+    ],
+)
+def test_only_fsdp2_that_did_not_accumulate_reduces_each_microbatch(ranks, accumulation, is_fsdp2, calls, tmp_path):
+    """Accelerate cannot run FSDP2 on CPUs. tests/gpu/test_sharded_frameworks.py has the real job."""
+    with mock.patch.object(global_batch, "uses_fsdp2", return_value=is_fsdp2):
+        assert no_sync_calls(tmp_path, GlobalBatch(ranks=ranks, accumulation=accumulation)) == calls
 
 
 @long

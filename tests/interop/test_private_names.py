@@ -236,7 +236,7 @@ def test_without_a_name_for_skipping_weights_they_are_loaded_with_a_warning(monk
 
     accelerator = SimpleNamespace(is_fsdp2=True)
     trainer = SimpleNamespace(accelerator=accelerator, is_deepspeed_enabled=False, model=torch.nn.Linear(1, 1))
-    monkeypatch.setattr(initial_weights, "_uses_fsdp2", lambda _: True)
+    monkeypatch.setattr(initial_weights, "uses_fsdp2", lambda _: True)
     monkeypatch.setattr(initial_weights, "_is_sharded_by_fsdp2", lambda _: True)
     monkeypatch.delattr(torch.utils._python_dispatch, "_get_current_dispatch_mode")
     assert not initial_weights.InitialWeights(trainer, contextlib.ExitStack()).are_skipped

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from typing import Any
 
 from holdfast.proto.errors import ConfigError
@@ -12,7 +12,9 @@ from ...data.accelerate_loaders import is_prepared
 from ...data.redealing import redeal_prepared
 from ...global_batch import of_next_training
 from ...refusal import refuse
+from ...state.param_names import is_a
 from ..framework_state import replace_until
+from .initial_weights import uses_fsdp2
 from .trl_rollouts import has_rollouts
 
 
@@ -61,12 +63,23 @@ class KeptBatch:
             return
         self._undo.callback(vars(args).update, gradient_accumulation_steps=args.gradient_accumulation_steps)
         vars(args).update(gradient_accumulation_steps=accumulation)
+        # A job with FSDP1 cannot change its number of ranks, and DeepSpeed never gets no_sync().
+        if batch.accumulation == 1 and (uses_fsdp2(trainer) or is_a(trainer.model, "FSDPModule")):
+            self._reduce_each_microbatch()
         if trainer.is_deepspeed_enabled:  # Its "auto" values were filled in when the Trainer was created.
             config = trainer.accelerator.state.deepspeed_plugin.deepspeed_config
             total = accumulation * args.world_size * batch.microbatch_size
             values = {"gradient_accumulation_steps": accumulation, "train_batch_size": total}
             self._undo.callback(config.update, {name: config.get(name, "auto") for name in values})
             config.update(values)
+
+    def _reduce_each_microbatch(self) -> None:
+        """Under no_sync(), FSDP2 keeps unsharded gradients, for which a job that did not accumulate has no memory."""
+        accelerator = self._trainer.accelerator
+        settings = {**accelerator.gradient_state.plugin_kwargs, "sync_each_batch": True}
+        replace_until(self._undo, accelerator.gradient_state, "plugin_kwargs", settings)
+        # The Trainer of transformers 4 ignores that setting.
+        replace_until(self._undo, accelerator, "no_sync", lambda model: nullcontext())
 
     def warning(self) -> str:
         """Why the steps would weigh their samples differently on other ranks, or ""."""

@@ -143,12 +143,13 @@ class InitialWeights:
             self._permission.leave(has_snapshot=True)
 
 
-def _uses_fsdp2(trainer: Any) -> bool:
+def uses_fsdp2(trainer: Any) -> bool:
+    """Whether Accelerate shards the model with FSDP2."""
     return ACCELERATE.at_least("1.6") and bool(trainer.accelerator.is_fsdp2)
 
 
 def _warn_if_unavailable(trainer: Any) -> None:
-    libraries = [TORCH] if _uses_fsdp2(trainer) else []
+    libraries = [TORCH] if uses_fsdp2(trainer) else []
     if trainer.is_deepspeed_enabled and any(stored(weight) is not weight for weight in trainer.model.parameters()):
         libraries = [TORCH, TRANSFORMERS] if pretrained.can_skip() else []
     for library in libraries:
@@ -159,7 +160,7 @@ def _warn_if_unavailable(trainer: Any) -> None:
 def _is_sharded_by_fsdp2(trainer: Any) -> bool:
     """Whether FSDP2 is about to replace all parameters. It is the same on all ranks."""
     accelerator = trainer.accelerator
-    if not _uses_fsdp2(trainer) or not dist.is_initialized() or env.AGENT not in os.environ:
+    if not uses_fsdp2(trainer) or not dist.is_initialized() or env.AGENT not in os.environ:
         return False
     if os.environ.get(env.KEEP_RANKS) and setup.has_joined():  # Kept ranks would not take part in a vote.
         return False

@@ -62,8 +62,8 @@ PATCHES: Final = (
     ),
     Patch(
         "runtime/protect/frameworks/transformers/global_batch.py",
-        "Trainer.get_train_dataloader",
-        "With --keep-global-batch, adapt the loader and the accumulation before the Trainer counts its steps.",
+        "Trainer.get_train_dataloader Accelerator.no_sync GradientState.plugin_kwargs",
+        "With --keep-global-batch, adapt the loader and the accumulation, and keep FSDP2's gradients sharded.",
         "interop/test_global_batch.py",
     ),
     Patch(
