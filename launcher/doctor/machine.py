@@ -15,7 +15,7 @@ import psutil
 
 from holdfast.proto.errors import ConfigError
 from holdfast.runtime.base.compat import features
-from holdfast.runtime.base.compat.framework_tables import ACCELERATE, DEEPSPEED
+from holdfast.runtime.base.compat.framework_tables import ACCELERATE, DEEPSPEED, MEGATRON
 from holdfast.runtime.base.compat.library import untested
 from holdfast.runtime.base.compat.torch_table import PYTHON, TORCH
 from holdfast.runtime.protect.frameworks.tables import LIBRARIES
@@ -27,7 +27,7 @@ from .verdicts import Result
 
 DEVICE_FILES: Final = Path("/dev")
 BUSY_PERCENT: Final = 50
-FRAMEWORKS: Final = (*LIBRARIES, ACCELERATE, DEEPSPEED)
+FRAMEWORKS: Final = (*LIBRARIES, ACCELERATE, DEEPSPEED, MEGATRON)
 
 
 def versions(folder: Path, timeout_s: float) -> Result:

@@ -22,6 +22,7 @@ from holdfast.proto.messages.rank import RetentionDecision
 from holdfast.proto.recovery.interval import Every, checked_every
 
 from ..base.compat import features
+from ..base.compat.framework_tables import MEGATRON
 from ..base.compat.torch_table import TORCH
 from ..base.device.backend import device_of
 from ..base.drill.rehearsal import DrilledLoop, Rehearsal
@@ -56,6 +57,7 @@ from .snapshot.retention import ScriptRetention
 from .snapshot.sequence import Turn
 from .snapshot.snapshotter import Snapshotter
 from .stage_rebuild import StageRebuild
+from .state import megatron_layout
 from .state.adapters import without_containers
 from .state.deepspeed_state import DeepSpeedState
 from .state.mastered_state import MasteredState
@@ -84,6 +86,8 @@ def start_loop(
     integration has, and calls end() after the last commit, before anything else changes the state. Under
     --keep-global-batch, a script passes its `accumulation`, and an integration the `kept_batch` that it has applied.
     """
+    if classes := megatron_layout.classes_in(given.values()):
+        refuse_unless_supported(features.FRAMEWORK_LOOP, MEGATRON, classes=classes)
     objects = without_containers(given)
     _check_torch(list(objects.values()))
     early = startup.end_setup(given.values(), lambda: register_in_advance(objects))

@@ -21,7 +21,7 @@ from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
 from holdfast.runtime.base import requirements
 from holdfast.runtime.base.compat import features, framework_tables, import_hooks
-from holdfast.runtime.base.compat.framework_tables import ACCELERATE, DATASETS, DEEPSPEED
+from holdfast.runtime.base.compat.framework_tables import ACCELERATE, DATASETS, DEEPSPEED, MEGATRON
 from holdfast.runtime.base.compat.library import INSTANCE, Library, Use, minor_version
 from holdfast.runtime.base.compat.torch_table import TORCH
 from holdfast.runtime.base.data.anchors.cursor import why_no_cursor
@@ -45,6 +45,7 @@ LIBRARIES = [
         DATASETS,
         TRL,
         DEEPSPEED,
+        MEGATRON,
         *dict.fromkeys(LIGHTNING_PACKAGES.values()),
     )
 ]
@@ -150,6 +151,12 @@ def start_deepspeed():
     engine_among({"engine": type("DeepSpeedEngine", (), {"__module__": DeepSpeedEngine.__module__})()})
 
 
+def start_megatron():
+    from megatron.core.transformer.module import MegatronModule
+
+    holdfast.protect(holdfast.Stage(torch.nn.Sequential(MegatronModule(None)), index=0, count=1))
+
+
 LIGHTNING = LIGHTNING_PACKAGES["lightning.pytorch"]
 STARTS = [
     (TORCH, features.RUN, lambda: run_command.parse([__file__])),
@@ -169,6 +176,7 @@ STARTS = [
     (LIGHTNING, features.FRAMEWORK_TRAINER, start_lightning),
     (LIGHTNING, features.FRAMEWORK_LOOP, start_fabric),
     (DEEPSPEED, features.FRAMEWORK_LOOP, start_deepspeed),
+    (MEGATRON, features.FRAMEWORK_LOOP, start_megatron),
 ]
 
 
@@ -276,6 +284,16 @@ def test_a_version_outside_the_tested_range_gets_one_warning_from_the_first_proc
     requirements.require(library, features.TRAINER)
     lines = capsys.readouterr().err.splitlines()
     assert [f"some_library {installed} is {warning} than" in line for line in lines] == [True] * bool(warning)
+
+
+@pytest.mark.parametrize(("installed", "age"), [("0.15.3", "older"), ("0.99.0", "newer")])
+def test_an_untested_release_of_megatron_gets_one_warning(installed, age, monkeypatch, capsys):
+    monkeypatch.setattr(pytest.importorskip(MEGATRON.name), "__version__", installed)
+    with mock.patch("holdfast.runtime.protect.assembly._check_torch", side_effect=InterruptedError):
+        for _ in range(2):
+            with pytest.raises(InterruptedError):  # The next check is reached.
+                start_megatron()
+    assert capsys.readouterr().err.count(f"megatron.core {installed} is {age} than") == 1
 
 
 def test_the_launcher_warns_about_a_newer_torch(monkeypatch, capfd):

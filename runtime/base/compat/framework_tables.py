@@ -108,3 +108,37 @@ DEEPSPEED: Final = Library(
         ),
     ),
 )
+
+
+def _of_megatron(owner: str, names: str, *, if_used: str = "") -> Use:
+    """Older releases lack some of these names, and work without them."""
+    return Use(_LOOP, f"megatron.core.{owner}", " ".join(f"{name}>=0.16" for name in names.split()), if_used=if_used)
+
+
+MEGATRON: Final = Library(
+    "megatron.core",
+    "0.16",
+    "0.21",
+    (
+        # Its classes are recognized by their names.
+        _of_megatron("transformer.module", "MegatronModule Float16Module"),
+        _of_megatron("distributed.data_parallel_base", "_BaseDataParallel"),
+        _of_megatron("optimizer", "MegatronOptimizer DistributedOptimizer"),
+        _of_megatron("optimizer_param_scheduler:OptimizerParamScheduler", "self.num_steps"),
+        _of_megatron("tensor_parallel.random", "get_cuda_rng_tracker"),
+        _of_megatron("models.gpt:GPTModel", "self.vp_stage", if_used="GPTModel"),
+        _of_megatron("distributed:DistributedDataParallel", "start_param_sync self.ddp_config"),
+        _of_megatron(
+            "distributed:DistributedDataParallelConfig",
+            "self.use_distributed_optimizer self.overlap_param_gather self.use_megatron_fsdp",
+        ),
+        _of_megatron("optimizer:OptimizerConfig", "self.optimizer_cpu_offload self.use_precision_aware_optimizer"),
+        _of_megatron("optimizer:ChainedOptimizer", "self.chained_optimizers"),
+        _of_megatron("optimizer:Float16OptimizerWithFloat16Params", "self.optimizer self.grad_scaler self.main_param"),
+        _of_megatron(
+            "optimizer:DistributedOptimizer",
+            "self.model_fp32_groups self.shard_fp32_groups self.model_param_gbuf_map self.gbuf_ranges",
+            if_used="DistributedOptimizer",
+        ),
+    ),
+)

@@ -9,7 +9,7 @@ The distributed optimizer divides a rank's slices further, into flat ranges. Not
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
@@ -139,6 +139,16 @@ def optimizers_in(objects: Sequence[Any]) -> list[Any]:
         if is_a(thing, "MegatronOptimizer", "megatron"):
             found += optimizers_in(thing.chained_optimizers) if hasattr(thing, "chained_optimizers") else [thing]
     return found
+
+
+def classes_in(objects: Iterable[Any]) -> set[str]:
+    """The names of Megatron Core's classes among the objects, their submodules and the members of their chains."""
+    if not hasattr(sys.modules.get("megatron.core"), "__version__"):  # Some forks have a package without one.
+        return set()
+    given = [thing.module if isinstance(thing, Stage) else thing for thing in objects]
+    modules = [module for thing in given if isinstance(thing, nn.Module) for module in thing.modules()]
+    kinds = set(map(type, (*given, *modules, *optimizers_in(given))))
+    return {base.__name__ for kind in kinds for base in kind.__mro__ if base.__module__.startswith("megatron.core.")}
 
 
 def parts_of(optimizer: Any, parameters: Sequence[tuple[nn.Parameter, LocalShard | None]]) -> Iterator[ParameterPart]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Any
+from typing import Any, Final
 
 from torch import nn
 
@@ -21,6 +21,9 @@ from .megatron_layout import is_model, optimizers_in, parts_of, sharded_paramete
 from .param_names import Named
 from .parameter_part import ParameterPart
 from .stages import PIPELINE
+
+_MICROBATCH_NUMBERS: Final = ("current_microbatch", "te_cuda_graph_current_microbatch")
+"""The attribute's name in Megatron 0.16 and in 0.21."""
 
 
 class MegatronState(MasteredState):
@@ -58,9 +61,9 @@ class MegatronState(MasteredState):
         return [chunk for chunk in self._chunks if self._wrappers and sharded_parameters(chunk)]
 
     def protection(self, protection: Protection) -> Protection:
-        """See ScriptState. A schedule sets each layer's `current_microbatch` before every forward pass."""
+        """See ScriptState. A schedule sets each layer's number of the microbatch before every forward pass."""
         protection = super().protection(protection)
-        overwritten = {(id(module), "current_microbatch") for module in self._named.modules}
+        overwritten = {(id(module), name) for module in self._named.modules for name in _MICROBATCH_NUMBERS}
         return replace(protection, attributes={*protection.attributes, *overwritten})
 
     def gather(self) -> None:

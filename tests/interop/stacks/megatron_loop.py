@@ -1,8 +1,9 @@
-"""Megatron Core's GPT with dropout, its schedules, DDP wrapper, optimizer and scheduler. Written for version 0.16.1.
+"""Megatron Core's GPT with dropout, its schedules, DDP wrapper, optimizer and scheduler. For versions 0.16 to 0.21.
 
 Megatron has no CPU mode, so this script redirects its uses of CUDA to the CPU.
 """
 
+import importlib.util
 import logging
 import multiprocessing
 from pathlib import Path
@@ -12,7 +13,6 @@ import torch.distributed as dist
 from common import VOCABULARY, arguments
 from loops import save_parts, seed_all
 from megatron.core import dist_checkpointing, parallel_state
-from megatron.core.dist_checkpointing.strategies import filesystem_async
 from megatron.core.distributed import DistributedDataParallel, DistributedDataParallelConfig, finalize_model_grads
 from megatron.core.models.gpt import GPTModel
 from megatron.core.models.gpt.gpt_layer_specs import get_gpt_layer_local_spec
@@ -24,6 +24,7 @@ from megatron.core.transformer import TransformerConfig
 from megatron.core.transformer.module import Float16Module
 
 LENGTH = 8
+WRITER = "megatron.core.dist_checkpointing.strategies.filesystem_async"
 
 
 def use_cpu():
@@ -39,6 +40,8 @@ def use_cpu():
     torch.Tensor.cuda = lambda one, *_, **__: one
     torch.cuda.current_device = lambda: "cpu"
     torch.cuda.synchronize = lambda: None
+    torch.cuda.current_stream = torch.cpu.current_stream
+    torch.cuda.is_current_stream_capturing = lambda: False
     torch.cuda.manual_seed = torch.default_generator.manual_seed
     torch.cuda.get_rng_state = random._get_cuda_rng_state = lambda **_: torch.get_rng_state()
     random._set_cuda_rng_state = lambda state, **_: torch.set_rng_state(state)
@@ -125,10 +128,12 @@ assert scheduler.num_steps > given.steps // 2
 if given.overlap:
     model.disable_forward_pre_hook()
 if given.save_own:
-    # Its own queue would spawn a process, which runs this script again.
-    filesystem_async._results_queue = multiprocessing.get_context("fork").Manager().Queue()
+    if importlib.util.find_spec(WRITER):
+        # The queue of version 0.16 would spawn a process, which runs this script again.
+        importlib.import_module(WRITER)._results_queue = multiprocessing.get_context("fork").Manager().Queue()
     own_folder.mkdir(exist_ok=True)
     dist.barrier()
-    dist_checkpointing.save(own_state(), str(own_folder))
+    # With torch 2.16, version 0.21 cannot unpickle a tensor. Its comparison of the ranks would send Adam's step.
+    dist_checkpointing.save(own_state(), str(own_folder), preprocess_common_before_consistancy_check=lambda _: {})
 save_parts(given, model)
 dist.destroy_process_group()
