@@ -49,7 +49,7 @@ def test_the_manual_states_the_tested_range_of_every_library():
     page = (ROOT / "docs" / "reference" / "compatibility.md").read_text().lower()
     ranges = {one.name: (one.oldest, one.newest) for one in LIBRARIES} | {"python": torch_table.PYTHON}
     for name, (oldest, newest) in ranges.items():
-        assert f"| {name} | {oldest} | {newest} |" in page
+        assert f"| {name.replace('.', ' ')} | {oldest} | {newest} |" in page
 
 
 def test_make_test_versions_installs_both_ends_of_every_range():

@@ -38,7 +38,7 @@ LOOP_VARIABLES: Final = (
 TRL: Final = Library(
     "trl",
     "0.18",
-    "1.20",
+    "1.21",
     (
         Use(_TRAINER, f"{_GRPO}:GRPOTrainer", "self._step self._buffered_inputs", if_imported=_GRPO),
         Use(_TRAINER, f"{_GRPO}:GRPOConfig", "steps_per_generation", if_imported=_GRPO),
