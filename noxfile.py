@@ -151,7 +151,7 @@ def interop(session: nox.Session) -> None:
     pip(session, "interop", "--no-build-isolation", DEEPSPEED)
     libraries = ("sentence-transformers==6.3.0", "torchdata==0.11.0", "diffusers==0.43.0", "torchao==0.18.0")
     pinned = ("transformers==5.27.1", "accelerate==1.16.0", "lightning==2.6.6", "peft==0.22.0")
-    pip(session, "interop", "trl==1.20.0", "datasets", "tyro", "tomli", "einops", *pinned, *libraries, *TRACKERS)
+    pip(session, "interop", "trl==1.21.0", "datasets", "tyro", "tomli", "einops", *pinned, *libraries, *TRACKERS)
     pip(session, "interop", "mlflow==3.19.0")  # for its server
     pip(session, "interop", "--no-deps", "torchtitan==0.2.2", MEGATRON)  # Later ones need a newer torch.
 
@@ -222,6 +222,7 @@ def versions(session: nox.Session) -> None:
         "tests/versions",
         *(f"tests/interop/test_{name}.py" for name in ("launch_commands", "recovery", "private_names")),
         *(f"tests/interop/test_{name}.py" for name in ("resume", "own_resume")),
+        "tests/interop/test_global_batch.py::test_only_fsdp2_that_did_not_accumulate_reduces_each_microbatch",
         *(f"tests/multiprocess/test_{name}.py" for name in ("platforms", *kept_ranks)),
         *(f"tests/unit/runtime/base/{name}.py" for name in ("rank/test_hang_probe", "state/test_dtensor")),
         "tests/unit/runtime/base/test_torch_compat.py",
@@ -229,6 +230,8 @@ def versions(session: nox.Session) -> None:
         "tests/unit/launcher/check",
     )
     pytest(session, end, "-n", "2", *BY_FILE, *files, **INTEROP)
+    if end != "middle":
+        pytest(session, end, "tests/interop/test_pipelines.py", "-k", "megatron", **INTEROP)
     owners(session, end)
 
 
