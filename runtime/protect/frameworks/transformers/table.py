@@ -38,7 +38,7 @@ LOOP_VARIABLES: Final = (
 TRL: Final = Library(
     "trl",
     "0.18",
-    "1.20",
+    "1.21",
     (
         Use(_TRAINER, f"{_GRPO}:GRPOTrainer", "self._step self._buffered_inputs", if_imported=_GRPO),
         Use(_TRAINER, f"{_GRPO}:GRPOConfig", "steps_per_generation", if_imported=_GRPO),
@@ -62,8 +62,8 @@ PATCHES: Final = (
     ),
     Patch(
         "runtime/protect/frameworks/transformers/global_batch.py",
-        "Trainer.get_train_dataloader",
-        "With --keep-global-batch, adapt the loader and the accumulation before the Trainer counts its steps.",
+        "Trainer.get_train_dataloader Accelerator.no_sync GradientState.plugin_kwargs",
+        "With --keep-global-batch, adapt the loader and the accumulation, and keep FSDP2's gradients sharded.",
         "interop/test_global_batch.py",
     ),
     Patch(
