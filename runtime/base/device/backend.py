@@ -279,6 +279,15 @@ def is_capturing() -> bool:
     return uses_gpu() and torch.cuda.is_available() and torch.cuda.is_current_stream_capturing()
 
 
+def is_capturing_on(device: torch.device) -> bool:
+    """Like is_capturing(), for this thread's stream on a device that need not be the current one."""
+    ask = getattr(torch.get_device_module(device), "is_current_stream_capturing", None)
+    if ask is None or not uses_gpu():
+        return False
+    with device_index(device.index):
+        return bool(ask())
+
+
 def uses_gpu() -> bool:
     """Whether this process has initialized its accelerator, after which a forked child cannot use it."""
     kind = accelerator_type()

@@ -20,6 +20,7 @@ import torch
 
 from holdfast.proto.lease import LeasePage, Phase, Word
 
+from ..device.backend import is_capturing_on
 from ..device.streams import current_stream, prepare_polling_thread
 
 EVENTS_MAX: Final = 1024
@@ -44,7 +45,7 @@ class DeviceProgress:
     def mark(self, phase: Phase) -> None:
         """Record an event after everything that the training thread has queued before it enters `phase`."""
         stream = current_stream(self._device)
-        if len(self._pending) < EVENTS_MAX and not stream.is_capturing():
+        if len(self._pending) < EVENTS_MAX and not is_capturing_on(self._device):
             self._stream = stream
             self._pending.append((stream.record_event(), self._page.get(Word.STEP), self._in_user_code))
         self._in_user_code = phase is Phase.USER
