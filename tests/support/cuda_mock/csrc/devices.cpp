@@ -151,6 +151,13 @@ cudaError_t cudaGetDriverEntryPointByVersion(const char* name, void** out, unsig
   return cudaSuccess;
 }
 
+#if CUDART_VERSION < 13000
+cudaError_t cudaGetDriverEntryPoint(const char* name, void** out, unsigned long long flags,
+                                    cudaDriverEntryPointQueryResult* status) {
+  return cudaGetDriverEntryPointByVersion(name, out, CUDART_VERSION, flags, status);
+}
+#endif
+
 int cuDeviceGet(int* out, int device) {
   *out = device;
   return cudaSuccess;
