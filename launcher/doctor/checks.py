@@ -80,13 +80,11 @@ def examine(peers: Peers, settings: Settings, folder: Path) -> Generator[Check]:
         yield verdicts.checkpoints(storage.try_location(peers, place, settings.timeout_s), place)
     else:
         yield Check("checkpoints", "skip", "no --checkpoint-dir was given")
-    has_gpus = any(host.get("devices") != ["CPU"] for host in devices.hosts)
-    no_trainer = no_jobs or (too_old.get(features.TRAINER_ON_GPUS, "") if has_gpus else "")
-    for api, name, why_not in (("trainer", "Trainer", no_trainer), ("protect", "protect()", no_jobs)):
-        if not why_not:
-            yield verdicts.recovery(name, jobs.try_recovery(peers, api, settings, folder))
+    for api, name in (("trainer", "Trainer"), ("protect", "protect()")):
+        if no_jobs:
+            yield Check(name, "skip", no_jobs)
         else:
-            yield Check(name, "skip", why_not)
+            yield verdicts.recovery(name, jobs.try_recovery(peers, api, settings, folder))
 
 
 def examine_with_others(options: Sequence[str], wait_s: float, settings: Settings, folder: Path) -> Generator[Check]:

@@ -16,7 +16,7 @@ from ..base.rank.config import Identity
 from ..base.rank.fault_injection import Injector
 from ..base.rank.heartbeat import Lease
 from ..base.rank.session import Seat, Session
-from .comm.backends import SOCKETS, backends_of, choose_transport
+from .comm.backends import SOCKETS, backends_of, choose_transport, why_through_host
 from .comm.communicator import Communicators
 from .comm.endpoint import Endpoint
 from .comm.group import Group
@@ -57,7 +57,7 @@ class TrainerSession(Session):
             self._communicators = Communicators(backends_of(name, identity.address), device)
             self.transport_note = f" over {name}"
         elif device.type != "cpu" and identity.transport == "auto" and identity.places > 1 and not identity.rank:
-            why = "the ranks seem to share GPUs (if not, pass --transport nccl)" if shared else "torch has no NCCL"
+            why = why_through_host(shared_device=shared)
             log.warning("tensors travel through host memory, which is slow, because %s", why)
 
     def goodbye(self, step: int, ledger: int = 0) -> None:

@@ -21,7 +21,6 @@ from .features import (
     RUN,
     SKIPPED_WEIGHTS,
     TRAINER,
-    TRAINER_ON_GPUS,
     TRAINER_WITH_GROUP,
     WRAPPERS,
 )
@@ -218,9 +217,7 @@ TORCH: Final = Library(
     "2.6",
     "2.16",
     (*_LAUNCHER, *_TENSORS_AND_MODULES, *_DATA, *_DATA_PARALLEL, *_INTERRUPTED_STEP, *_PROCESS_GROUPS),
-    tuple(
-        (feature, "2.9") for feature in (REBUILDABLE_GROUPS, TRAINER_ON_GPUS, TRAINER_WITH_GROUP, NCCL, GLOO, PLUGIN)
-    ),
+    tuple((feature, "2.9") for feature in (REBUILDABLE_GROUPS, TRAINER_WITH_GROUP, NCCL, GLOO, PLUGIN)),
 )
 PYTHON: Final = ("3.11", "3.14")
 """The oldest and the newest tested release of Python."""

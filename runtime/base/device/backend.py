@@ -225,7 +225,6 @@ def choose_device(name: str | None, local_rank: int) -> Device:
         if name not in (None, "cpu"):
             raise ConfigError(f"device is {name!r}, but this host has no GPU that torch can use")
         return CpuDevice()
-    TORCH.require(features.TRAINER_ON_GPUS)
     device = torch.device(kind, local_rank % available)
     torch.accelerator.set_device_index(device)
     return GpuDevice(device)
