@@ -593,6 +593,11 @@ def is_registered(group: Any) -> bool:
     return group in _c10d._world.pg_map
 
 
+def store_of(group: Any) -> Store:
+    """The store of a group, with the group's prefix. torch 2.6 has no ProcessGroup.get_group_store()."""
+    return _c10d._world.pg_map[group][1]
+
+
 def replace_store(group: Any, store: Store) -> None:
     """Set the store through which groups are created later, if this is the default group."""
     backend, _ = _c10d._world.pg_map[group]
