@@ -57,4 +57,4 @@ def test_make_test_versions_installs_both_ends_of_every_range():
         pins = "".join(path.read_text() for path in (ROOT / "tests" / "versions").glob(f"{end}.*"))
         for library in LIBRARIES:
             if library.name not in ("trl", "datasets", "torchtitan"):  # Only one release is tested.
-                assert re.search(rf"{library.name}(-cpu)?==?{getattr(library, end)}\.", pins), (end, library.name)
+                assert re.search(rf"{library.name}=={getattr(library, end)}\.", pins), (end, library.name)

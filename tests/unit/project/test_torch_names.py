@@ -1,0 +1,77 @@
+"""Every name of torch that device code uses exists in the oldest and the newest release, or its use is guarded.
+
+tests/versions/*.names has the names of each release. A new use of a name that only some have needs an entry in
+runtime/base/compat/guarded_names.py.
+"""
+
+import ast
+from pathlib import Path
+
+import pytest
+
+from holdfast.runtime.base.compat.guarded_names import GUARDED
+from holdfast.runtime.base.compat.library import minor_version
+from holdfast.runtime.base.compat.torch_table import TORCH
+
+from support import torch_stubs
+from support.torch_names import missing, references, used
+
+ROOT = Path(__file__).parents[3]
+RELEASES = {end: torch_stubs.recorded(end) for end in ("oldest", "middle", "newest")}
+OF_OTHER_CLASSES = {
+    ("runtime/base/torch_compat.py:intercept_process_groups", "set_timeout"),
+    ("runtime/base/torch_compat.py:replace_store", "group_name"),
+}
+"""Attributes that only share their names with members that a device class has gained or lost."""
+
+
+def lacking(uses, end):
+    return {(use.site, use.name) for use in missing(uses, RELEASES[end], RELEASES.values())}
+
+
+def guarded(end):
+    """The declared uses that this release does not reach, or reaches only if it has another name."""
+    version = minor_version(RELEASES[end].version)
+    first = dict(TORCH.later_features)
+    entries = (entry for entry in GUARDED if entry.tested or version < minor_version(first[entry.feature]))
+    return {(entry.site, name) for entry in entries for name in entry.names.split()}
+
+
+@pytest.mark.parametrize("end", RELEASES)
+def test_the_release_has_every_name_that_the_source_uses_without_a_guard(end):
+    unguarded = sorted(lacking(used(ROOT), end) - guarded(end) - OF_OTHER_CLASSES)
+    assert not unguarded, f"torch {RELEASES[end].version} lacks {unguarded}: see GUARDED and OF_OTHER_CLASSES"
+
+
+def test_every_exception_is_needed_and_every_declared_test_is_in_its_function():
+    needed = set().union(*(lacking(used(ROOT), end) for end in RELEASES))
+    assert (guarded("oldest") | OF_OTHER_CLASSES) - needed == set()
+    tests = {(use.site, use.name) for use in used(ROOT) if use.is_tested}
+    assert {(entry.site, entry.tested) for entry in GUARDED if entry.tested} - tests == set()
+
+
+@pytest.mark.parametrize("end", RELEASES)
+def test_the_names_are_those_of_the_release_that_make_test_versions_installs(end):
+    assert f"torch=={RELEASES[end].version}" in (torch_stubs.VERSIONS / f"{end}.txt").read_text().splitlines()
+
+
+@pytest.mark.parametrize(
+    ("end", "code", "names"),
+    [
+        ("oldest", "stream.is_capturing(); stream.query()", {"is_capturing"}),
+        ("middle", "stream.is_capturing()", {"is_capturing"}),
+        ("newest", "stream.is_capturing()", set()),
+        ("oldest", "hasattr(stream, 'is_capturing') and stream.is_capturing()", set()),
+        ("oldest", "torch.accelerator.device_index(0)", {"device_index"}),
+        ("oldest", "from torch.accelerator import empty_cache", {"empty_cache"}),
+        ("oldest", "module = torch.get_device_module(gpu); module.host_memory_stats()", {"host_memory_stats"}),
+        ("oldest", "torch.cuda.get_device_properties(0).pci_bus_id", {"pci_bus_id"}),
+        ("oldest", "backend.get_error()", {"get_error"}),
+        ("oldest", "import os; os.get_error()", set()),
+        ("newest", "backend._shutdown()", {"_shutdown"}),
+        ("newest", "import torch.distributed as dist; dist.no_such_name; dist.barrier()", {"no_such_name"}),
+    ],
+)
+def test_a_name_that_a_release_lacks_is_found(end, code, names):
+    uses = references("file.py", ast.parse(f"import torch\ndef function():\n    {code}"))
+    assert {name for _, name in lacking(uses, end)} == names
