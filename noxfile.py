@@ -36,6 +36,8 @@ MICROMAMBA = (
     "conda-forge",
 )
 ENDS = ("oldest", "middle", "newest")
+ACCELERATE_WITH_FSDP2 = "accelerate==1.6.0"
+"""The first release that has FSDP2. Only that job of the oldest end uses it."""
 INTEROP = {"HOLDFAST_INTEROP": "1"}
 PATIENT = {"external": True, "interrupt_timeout": 120}
 """After Ctrl-C, tests need time to end their jobs and servers."""
@@ -56,6 +58,7 @@ SMOKE_TESTS = (
 """The part of tests/interop that CI runs."""
 INTEROP_SMOKE = tuple(f"tests/interop/{test}" for test in SMOKE_TESTS)
 TITAN_SMOKE = "tests/titan/test_titan_resume.py"
+ON_EACH_RELEASE = ("tests/cuda/test_jobs_on_each_release.py", "tests/cuda/test_recorded_names.py")
 ON_TRANSFORMERS_4 = "tests/interop/test_own_resume.py"
 CI_TESTS = (*TESTS, "tests/gpu", *INTEROP_SMOKE, ON_TRANSFORMERS_4, TITAN_SMOKE)
 """Each of their files needs an entry in tests/costs.txt."""
@@ -202,20 +205,28 @@ def end_environment(session: nox.Session) -> None:
     end = session.name.removeprefix("environment-")
     conda, requirements = (Path("tests/versions", end + suffix) for suffix in (".conda", ".txt"))
     installed = VENV / end / ".torch"
-    if not installed.exists() or installed.stat().st_mtime < max(
-        path.stat().st_mtime for path in (conda, requirements)
-    ):
+    wanted = conda.read_text() + requirements.read_text()
+    if not installed.exists() or installed.read_text() != wanted:
         session.run(*MICROMAMBA, "-p", str(VENV / end), *conda.read_text().split(), external=True)
         pins = re.findall(r"^(?!#|deepspeed)\S+", requirements.read_text(), re.MULTILINE)
-        pip(session, end, "setuptools>=77", "pytest", "pytest-xdist", "hypothesis", *pins)
+        pip(session, end, "setuptools>=77", "pytest", "pytest-xdist", "hypothesis", "nvidia-ml-py", *pins)
         pip(session, end, "--no-build-isolation", "-r", str(requirements))
-        installed.touch()
+        if end == "oldest":
+            pip(session, end, "--no-deps", "--upgrade", "--target", str(VENV / end / "fsdp2"), ACCELERATE_WITH_FSDP2)
+        installed.write_text(wanted)
     with_holdfast(session, end)
 
 
+def devices(session: nox.Session) -> None:
+    """Run jobs with kills on the mock GPUs, and check the recorded names of torch, at one end of the range."""
+    end = session.name.rpartition("-")[2]
+    session.run("env", *on_mock_gpus(end), *PYTEST, *ON_EACH_RELEASE, *session.posargs, **PATIENT)
+
+
 def versions(session: nox.Session) -> None:
-    """Run the smoke jobs, and the tests that depend on private names, at one end of the supported range."""
+    """Run the jobs on mock GPUs and CPUs, and the tests that depend on private names, at one end of the range."""
     end = session.name.removeprefix("versions-")
+    devices(session)
     pytest(session, end, "-n", "2", *BY_FILE, "-m", "smoke", *files_with(r"mark\.smoke", "tests/multiprocess"))
     kept_ranks = () if end == "oldest" else ("keep_ranks", "rebuildable_groups")
     files = (
@@ -223,6 +234,7 @@ def versions(session: nox.Session) -> None:
         *(f"tests/interop/test_{name}.py" for name in ("launch_commands", "recovery", "private_names")),
         *(f"tests/interop/test_{name}.py" for name in ("resume", "own_resume")),
         *(f"tests/multiprocess/test_{name}.py" for name in ("platforms", *kept_ranks)),
+        "tests/multiprocess/test_protect_foreign.py::test_ranks_that_die_under_torchrun_leave_no_trace",
         *(f"tests/unit/runtime/base/{name}.py" for name in ("rank/test_hang_probe", "state/test_dtensor")),
         "tests/unit/runtime/base/test_torch_compat.py",
         "tests/unit/launcher/agent/test_torch_compat.py",
@@ -234,6 +246,7 @@ def versions(session: nox.Session) -> None:
 
 for _name in ENDS:
     nox.session(end_environment, name=f"environment-{_name}", python=False)
+    nox.session(devices, name=f"devices-{_name}", python=False, requires=[f"environment-{_name}"])
     nox.session(versions, name=f"versions-{_name}", python=False, requires=[f"environment-{_name}"])
 
 # ---- checks and tests -----------------------------------------------------------------------------------
@@ -471,7 +484,7 @@ def schedulers() -> list[str]:
 
 def newest_cuda() -> list[str]:
     formats = sorted(map(str, Path("tests/unit/ckpt/formats").glob("test_dcp*.py")))
-    return [python("newest"), *PYTEST, "tests/cuda", *formats]
+    return [python("newest"), *PYTEST, "tests/cuda/test_cuda_build.py", *formats]
 
 
 part("planted", (15, 60), lambda: [python(), "tests/planted.py", *sized("--sample 4")])

@@ -4,7 +4,8 @@
 
 torch's allocator, streams, events, generators, DDP, FSDP2 and NCCL backends are real. Kernels are the CPU's, and most
 run twice, so models must be tiny. There are no CUDA graphs, Triton, cuDNN, fused attention, expandable segments or IPC.
-A message that begins with `cuda_mock: no replacement` shows a gap in the mock. It needs x86-64 Linux and g++ 12.
+A message that begins with `cuda_mock: no replacement` shows a gap in the mock. It needs x86-64 Linux, g++ 12,
+and a build of torch from PyPI for CUDA 12 or 13.
 
 controls.py injects faults and reads counters. These variables, each after `CUDA_MOCK_`, describe the machine:
 

@@ -185,6 +185,8 @@ def main():
         {name: one.detach().cpu().clone() for name, one in state.items()}, arguments.out / f"rank-{rank}.safetensors"
     )
     observed = {"steps": counted, "contexts": cuda_contexts()}
+    if controls.IS_MOCKED:
+        observed["communicators"] = controls.communicators_created()
     (arguments.out / f"rank-{rank}.json").write_text(json.dumps(observed))
     if dist.is_initialized():
         dist.destroy_process_group()
