@@ -595,7 +595,8 @@ def is_registered(group: Any) -> bool:
 
 def store_of(group: Any) -> Store:
     """The store of a group, with the group's prefix. torch 2.6 has no ProcessGroup.get_group_store()."""
-    return _c10d._world.pg_map[group][1]
+    store: Store = _c10d._world.pg_map[group][1]
+    return store
 
 
 def replace_store(group: Any, store: Store) -> None:
