@@ -29,7 +29,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 import torch
-from torch.distributed import BuiltinCommHookType, HashStore, PrefixStore, Store, distributed_c10d
+from torch.distributed import BuiltinCommHookType, HashStore, PrefixStore, Store, TCPStore, distributed_c10d
 from torch.nn.parallel import DistributedDataParallel
 from torch.overrides import TorchFunctionMode
 from torch.utils.data import DataLoader, get_worker_info
@@ -597,6 +597,17 @@ def store_of(group: Any) -> Store:
     """The store of a group, with the group's prefix. torch 2.6 has no ProcessGroup.get_group_store()."""
     store: Store = _c10d._world.pg_map[group][1]
     return store
+
+
+def own_connection(store: Any) -> Store:
+    """A client of the same store, whose calls do not queue behind another thread's wait. Its prefix may differ."""
+    if hasattr(store, "clone"):
+        return cast(Store, store.clone())
+    while isinstance(store, PrefixStore):  # Old releases cannot clone a store. Only a TCPStore has a connection.
+        store = store.underlying_store
+    if isinstance(store, TCPStore):
+        return TCPStore(store.host, store.port, is_master=False, timeout=store.timeout)  # type: ignore[attr-defined]
+    return cast(Store, store)
 
 
 def replace_store(group: Any, store: Store) -> None:

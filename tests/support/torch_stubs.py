@@ -31,7 +31,7 @@ MODULES = (
 )
 DEVICE_CLASSES = re.compile(
     r"torch\._C\.(_?C(uda|UDA)\w+|Stream|Event|Generator|TensorBase|device)|torch\._tensor\.Tensor"
-    r"|torch\._C\._distributed_c10d\.(Backend|ProcessGroup|ProcessGroupNCCL\w*|Work)(\.\w+)?"
+    r"|torch\._C\._distributed_c10d\.(Backend|ProcessGroup(NCCL\w*)?|Work|\w*Store)(\.\w+)?"
     r"|torch\.(accelerator|amp|backends\.cuda|backends\.cudnn|cuda)\..+"
 )
 """The classes whose members are listed."""

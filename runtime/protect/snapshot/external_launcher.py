@@ -134,7 +134,7 @@ class ExternalLauncher:
         attempt = torch.tensor([secrets.randbits(62)], device=device)
         if grouped:
             dist.broadcast(attempt, 0)
-        self._store = PrefixStore(f"holdfast {attempt.item()}", store.clone())
+        self._store = PrefixStore(f"holdfast {attempt.item()}", torch_compat.own_connection(store))
         number = self._store.add(name, 1)
         self._store.set(f"{name} {number}", str(self._rank))
         if number == 1:
