@@ -243,7 +243,6 @@ def choose_device(name: str | None, local_rank: int) -> Device:
         if name not in (None, "cpu"):
             raise ConfigError(f"device is {name!r}, but this host has no GPU that torch can use")
         return CpuDevice()
-    TORCH.require(features.TRAINER_ON_GPUS)
     device = torch.device(kind, local_rank % available)
     torch.accelerator.set_device_index(device)
     return GpuDevice(device)
@@ -295,6 +294,15 @@ def generators(devices: Devices) -> dict[str, torch.Generator]:
 def is_capturing() -> bool:
     """Whether this thread's kernels are being recorded in a CUDA graph instead of run."""
     return uses_gpu() and torch.cuda.is_available() and torch.cuda.is_current_stream_capturing()
+
+
+def is_capturing_on(device: torch.device) -> bool:
+    """Like is_capturing(), for this thread's stream on a device that need not be the current one."""
+    ask = getattr(torch.get_device_module(device), "is_current_stream_capturing", None)
+    if ask is None or not uses_gpu():
+        return False
+    with device_index(device.index):
+        return bool(ask())
 
 
 def uses_gpu() -> bool:
