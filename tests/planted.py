@@ -172,7 +172,7 @@ scripts: code that runs before the loop takes effect twice
     if changed := self._state.changed(): ─▶ if changed := []:
 stop notices: a notice that arrives after the first poll is missed
     launcher/agent/preemption.py ─▶ multiprocess/test_elastic_hosts.py::test_hosts_with_a_stop_notice_hand_over_one_after_the_other_and_no_step_is_lost
-    self.start(loop) ─▶ pass
+    self.start(loop, signals) ─▶ pass
 growth: a host that reaches the rendezvous file late does not join the running job
     launcher/cli/run.py ─▶ multiprocess/test_elastic_hosts.py::test_a_trainer_grows_from_one_host_to_three_loses_the_first_and_matches_one_rank
     if isinstance(met, Bootstrap): ─▶ if isinstance(met, Bootstrap) and arguments.spare:

@@ -26,6 +26,12 @@ class Guarded:
 GUARDED: Final = (
     Guarded("runtime/base/device/backend.py:_gpu_numerics", "fp32_precision", tested="conv"),
     Guarded("runtime/base/device/backend.py:numa_node", "pci_device_id pci_domain_id", tested="pci_bus_id"),
+    Guarded("runtime/base/rank/collective_marks.py:_unhook", "unregister_post_hook", tested="unregister_pre_hook"),
+    Guarded(
+        "runtime/base/rank/collective_marks.py:follow_groups",
+        "group_name register_post_hook",
+        tested="register_pre_hook",
+    ),
     Guarded("runtime/base/torch_compat.py:keep_batches_coalesced", "supports_coalescing", REBUILDABLE_GROUPS),
     Guarded("runtime/protect/restart/groups/rebuildable.py:shutdown", "shutdown", REBUILDABLE_GROUPS),
     Guarded("runtime/protect/startup.py:end_setup", "empty_cache", REBUILDABLE_GROUPS),

@@ -74,8 +74,9 @@ class CollectiveMarks:
 
     def _unhook(self) -> None:
         for group in list(self._groups):
-            group.unregister_pre_hook(HOOK_ID)
-            group.unregister_post_hook(HOOK_ID)
+            if hasattr(group, "unregister_pre_hook"):
+                group.unregister_pre_hook(HOOK_ID)
+                group.unregister_post_hook(HOOK_ID)
 
 
 def _is_complete(event: torch.Event) -> bool:
