@@ -31,7 +31,8 @@ holdfast run --nnodes "${HOSTS:-3}" --rdzv-file "$run/rendezvous" --lost-host wa
 agent=$!
 
 # With proctrack/cgroup only this shell gets Slurm's SIGTERM. A signal also ends `wait`, so wait again.
-trap 'kill -TERM $agent 2>/dev/null' TERM USR1
+trap 'kill -TERM $agent 2>/dev/null' TERM
+trap 'kill -USR1 $agent 2>/dev/null' USR1
 while kill -0 $agent 2>/dev/null; do wait $agent; done
 wait $agent
 code=$?

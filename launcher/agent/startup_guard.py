@@ -161,8 +161,8 @@ class StartupGuard:
     def _run(self) -> None:
         while not self._ended.wait(POLL_S):
             waiting, watched = self._waiting, self._watched
-            if waiting is not None and time.monotonic() > waiting[0]:
-                self._error = self._blame(waiting[1])
+            if waiting is not None and (reason := self._why_unanswered(*waiting)):
+                self._error = self._blame(reason)
                 return disconnect_from(self._options.endpoint)
             if watched is None or watched[0].ending:
                 continue
@@ -178,6 +178,12 @@ class StartupGuard:
             if host.supervisor.managed and not host.site.leads and host.session.is_lost(0):
                 disconnect_from(self._options.endpoint)  # a managed job continues without the rendezvous
                 self._watched = None if host.session.cluster.members else self._watched
+
+    def _why_unanswered(self, deadline_s: float, message: str) -> str:
+        """Why the other hosts will not answer in the rendezvous, or an empty string while they may."""
+        if self._last is not None and self._last[0].session.last_beat.managed and not self._last[0].ending:
+            return "this host's ranks cannot restart, because those of another host have reached protect() or a Trainer"
+        return message if time.monotonic() > deadline_s else ""
 
     def _overdue(self, host: HostServices, deadlines: StartupDeadlines) -> str:
         supervisor = host.supervisor

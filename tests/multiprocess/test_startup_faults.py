@@ -199,6 +199,12 @@ def main():
             pathlib.Path("worked").touch()
         elif action == "raise":
             raise ValueError("a bug in the script")
+        elif action == "gate":
+            while not pathlib.Path("gate").exists():
+                time.sleep(0.05)
+        elif action == "loop":
+            import holdfast, torch
+            next(iter(holdfast.protect(torch.nn.Linear(1, 1)).steps(until=1)))
         elif action == "protect":
             import holdfast
             holdfast.protect()
@@ -281,6 +287,19 @@ def test_an_error_of_the_script_on_one_host_exits_with_1_on_all(
     start_early(job, form)
     assert job.wait([0, 1], DEADLINE_S) == [1, 1], job.output()
     assert "a bug in the script" in job.output()
+
+
+@pytest.mark.slow("two hosts start")
+def test_a_host_does_not_wait_to_restart_with_one_whose_rank_has_reached_protect(
+    job: LoopbackJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PLAN", "init gate loop/init raise")
+    start_early(job, "file", "--max-restarts", "2")
+    wait_for(lambda: "failed (exitcode: 1)" in job.output(1), DEADLINE_S, "the second host's failure")
+    (job.folder / "host0" / "gate").touch()
+    assert job.wait([1], DEADLINE_S) == [75], job.output()
+    (line,) = errors(job, 1)
+    assert "those of another host have reached protect()" in line
 
 
 @pytest.mark.long

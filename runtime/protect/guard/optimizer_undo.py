@@ -6,22 +6,27 @@ Only tensors with one element are copied. A copy of the others would double the 
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from contextlib import ExitStack
 from typing import Any
 
 import torch
 
 
-def restore_at_exit(optimizer: torch.optim.Optimizer, undo: ExitStack) -> None:
-    """Make `undo` restore the present groups, state and attributes of `optimizer`, and of the optimizers inside it."""
+def restore_at_exit(optimizer: torch.optim.Optimizer, protected: Iterable[Any], undo: ExitStack) -> None:
+    """Make `undo` restore the present groups, state and attributes of `optimizer`, and of the optimizers inside it.
+
+    A step() may also step a scheduler, whose count must stay consistent with the learning rate. So the schedulers
+    inside the optimizer and among the `protected` objects are restored too.
+    """
     seen: set[int] = set()
-    pending: list[Any] = [optimizer]
+    pending: list[Any] = [optimizer, *filter(_is_scheduler, protected)]
     while pending:
         value = pending.pop()
         if id(value) in seen:
             continue
         seen.add(id(value))
-        if isinstance(value, torch.optim.Optimizer):
+        if isinstance(value, torch.optim.Optimizer) or _is_scheduler(value):
             pending.append(vars(value))
         elif isinstance(value, dict):
             undo.callback(_restore_dict, value, dict(value))
@@ -31,6 +36,12 @@ def restore_at_exit(optimizer: torch.optim.Optimizer, undo: ExitStack) -> None:
             pending += value
         elif type(value) is torch.Tensor and value.numel() == 1:
             undo.callback(value.data.copy_, value.detach().clone())
+
+
+def _is_scheduler(value: Any) -> bool:
+    """Schedulers of other libraries share no base class with torch's, but have an optimizer and a step() too."""
+    has_optimizer = isinstance(getattr(value, "__dict__", {}).get("optimizer"), torch.optim.Optimizer)
+    return has_optimizer and hasattr(type(value), "step")
 
 
 def _restore_dict(current: dict[Any, Any], before: dict[Any, Any]) -> None:

@@ -104,7 +104,7 @@ class Skipper:
             self._hidden += [(one, one.grad) for one in parameters if one.grad is not None]
             for parameter in parameters:
                 parameter.grad = None
-            restore_at_exit(optimizer, undo)
+            restore_at_exit(optimizer, self._state.others.values(), undo)
 
     def _undo(self, *_: Any) -> None:
         if self._calls:

@@ -109,3 +109,25 @@ def test_a_skipped_step_leaves_no_trace_in_the_optimizer(kind, how):
         for uses_closure in (False, True):
             expected = train(kind, bad_step, "plain", uses_closure=uses_closure)
             assert train(kind, bad_step, how, uses_closure=uses_closure) == expected
+
+
+@pytest.mark.parametrize("found_in", ["optimizer", "protected objects"])
+def test_a_scheduler_that_the_skipped_call_has_stepped_keeps_its_milestone(found_in):
+    class StepsItsScheduler(torch.optim.SGD):
+        def step(self, closure=None):
+            scheduler.step()
+
+    model = torch.nn.Linear(3, 2)
+    optimizer = StepsItsScheduler(model.parameters(), lr=1.0)
+    scheduler = torch.optim.lr_scheduler.MultiStepLR(optimizer, [2], 0.5)
+    objects = {"model": model, "optimizer": optimizer}
+    (vars(optimizer) if found_in == "optimizer" else objects)["scheduler"] = scheduler
+    state = ScriptState(objects, rank=0, world_size=1, device=torch.device("cpu"))
+    skipper = Skipper(state, by_gradients=False)
+    skipper.skip([2])
+    seen = []
+    for step in (1, 2, 3):
+        optimizer.step()
+        state.step = step
+        seen.append((scheduler.last_epoch, optimizer.param_groups[0]["lr"]))
+    assert seen == [(1, 1.0), (1, 1.0), (2, 0.5)]
