@@ -58,15 +58,16 @@ class Api:
         if answer.status == http.client.NOT_FOUND and method != "POST":
             return None
         assert answer.status < http.client.BAD_REQUEST, f"{method} {path}: {text.decode()}"
-        return json.loads(text)
+        return text.decode() if answer.getheader("Content-Type", "").startswith("text/") else json.loads(text)
 
     def create(self, path: str, name: str, **fields: Any) -> None:
         """Create an object. An unknown field is an error."""
         self("POST", f"{path}?fieldValidation=Strict", {"metadata": {"name": name}, **fields})
 
     def is_ready(self) -> bool:
+        """The server answers requests before it is healthy, and the controllers exit if that takes ten seconds more."""
         with contextlib.suppress(OSError, AssertionError):
-            return self("GET", CORE) is not None
+            return self("GET", "/readyz") == "ok" and self("GET", CORE) is not None
         return False
 
 
