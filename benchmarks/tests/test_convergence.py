@@ -187,7 +187,7 @@ def test_an_executed_rollback_is_the_unbroken_run_replayed() -> None:
     ("method", "mode", "trace"),
     [
         ("checkfree", "neighbours", (Failure(4, 2), Failure(6, 4), Failure(6, 1))),
-        ("best", "neighbours", (Failure(4, 2), Failure(6, 4), Failure(6, 1))),
+        pytest.param("best", "neighbours", (Failure(4, 2), Failure(6, 4), Failure(6, 1)), marks=pytest.mark.long),
         ("checkfree+", "neighbours+", (Failure(4, 0), Failure(6, 1), Failure(7, 3), Failure(7, 5))),
     ],
 )
@@ -339,6 +339,7 @@ def test_the_campaigns_have_every_method_at_the_highest_rate_with_every_seed() -
         assert {job.seed for job in wanted if (job.suite, job.label, job.method) == ("all", label, name)} == {0, 1, 2}
 
 
+@pytest.mark.long
 def test_the_report_has_a_row_for_what_was_run_and_names_what_was_not(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

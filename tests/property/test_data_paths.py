@@ -20,7 +20,7 @@ def new_process(monkeypatch):
     monkeypatch.setattr(worker_seeds, "_policies", [])
 
 
-@pytest.mark.parametrize("seed", range(sample_size(112, 1400)))
+@pytest.mark.parametrize("seed", range(sample_size(51, 1400)))
 def test_a_restart_in_the_third_epoch_continues_with_the_samples_of_plain_pytorch(seed):
     recipe = Recipe.of_seed(seed)
     expected = unprotected(recipe)

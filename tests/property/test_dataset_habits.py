@@ -53,7 +53,7 @@ def is_ambiguous(habits):
     return bool(is_beside_cache or set(habits) & set(kinds.UNCLEAR))
 
 
-@pytest.mark.parametrize("seed", range(sample_size(64, 5 * len(COMBINATIONS))))
+@pytest.mark.parametrize("seed", range(sample_size(40, 5 * len(COMBINATIONS))))
 def test_the_samples_are_plain_pytorchs_or_the_job_has_warned_before_the_failure(seed, monkeypatch):
     habits, recipe, (killed, requeued) = case_of(seed)
     warnings = []

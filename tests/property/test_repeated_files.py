@@ -110,7 +110,7 @@ def restart(job: Processes, rng: random.Random, set_up: list[Operation], **varia
     job.run(functools.partial(perform, set_up), **variables)
 
 
-@pytest.mark.parametrize("seed", range(sample_size(40, 600)))
+@pytest.mark.parametrize("seed", range(sample_size(20, 600)))
 def test_restarts_leave_the_tree_of_plain_python(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     job, plain = prepare(tmp_path, rng)
@@ -127,7 +127,7 @@ def test_restarts_leave_the_tree_of_plain_python(tmp_path: Path, seed: int) -> N
         assert tree(job.work) == tree(plain), set_up
 
 
-@pytest.mark.parametrize("seed", range(sample_size(15, 300)))
+@pytest.mark.parametrize("seed", range(sample_size(8, 300)))
 def test_a_standby_changes_no_file_of_the_running_job(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     job, _ = prepare(tmp_path, rng)

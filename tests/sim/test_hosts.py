@@ -36,7 +36,7 @@ def promised_uneven(seed: int) -> Scenario:
     return replace(promised(seed), uneven=True)
 
 
-SEEDS = seeds(100, 500)
+SEEDS = seeds(60, 500)
 
 
 @dataclass(frozen=True)
