@@ -28,6 +28,7 @@ from holdfast.launcher.agent.rendezvous.file import FileRendezvous, Lobby
 from holdfast.launcher.agent.rendezvous.file_format import RendezvousFile, Round
 from holdfast.launcher.agent.rendezvous.identity import JobIdentity
 from holdfast.launcher.agent.rendezvous.secret import folder_secret
+from holdfast.launcher.agent.services.write_limit import StopSignals
 from holdfast.launcher.agent.telemetry.metrics import METRICS, exposition, serving
 from holdfast.launcher.cli import usage
 from holdfast.launcher.cli.arguments import job_options, parse_on_cluster
@@ -257,7 +258,8 @@ def test_only_a_script_with_state_to_save_is_stopped_before_the_time_limit(
     done: list[object] = []
     loop: Any = SimpleNamespace(later=lambda seconds, act: done.append("looks again"))
     monkeypatch.setattr("os.kill", lambda pid, number: done.append(number))
-    TimeLimit(time.time() + left_s, lambda: 20.0, has_state=lambda: has_state, is_ending=lambda: False)._poll(loop)
+    limit = TimeLimit(time.time() + left_s, lambda: 20.0, has_state=lambda: has_state, is_ending=lambda: False)
+    limit._poll(loop, StopSignals())
     assert done == [signal.SIGTERM if stops else "looks again"]
 
 
