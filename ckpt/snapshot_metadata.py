@@ -13,6 +13,8 @@ from typing import Any, Final, NotRequired, TypedDict
 
 MASTER: Final = "fp32"
 """The name of the state that holds a parameter's float32 master copy, as in the universal format."""
+BY_PATH: Final = ("devices", "dim_orders")
+"""The keys that describe tensors of the metadata. A path has the form "['extra']['NAME']"."""
 
 
 class PlanOrigin(TypedDict):
@@ -114,6 +116,8 @@ class SnapshotMetadata(TypedDict):
     """A JSON object with the checkpoint topics "generation_config" and "adapter" of such a model."""
     devices: NotRequired[dict[str, int | str]]
     """The device of each tensor in this metadata that was on an accelerator, by path (device/placement.py)."""
+    dim_orders: NotRequired[dict[str, list[int]]]
+    """The dims by falling stride of each tensor in "scalars" that was not contiguous, by path."""
 
     # Written only by a Trainer.
     scheduler: NotRequired[Any]

@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from typing import Any, TypeVar
 
-from holdfast.ckpt.snapshot_metadata import SnapshotMetadata
+from holdfast.ckpt.snapshot_metadata import BY_PATH, SnapshotMetadata
 from holdfast.ckpt.universal.model import Checkpoint
 from holdfast.ckpt.universal.model_names import MODEL_NAMES, unwrapped
 
@@ -72,7 +72,7 @@ def _moved_metadata(meta: SnapshotMetadata, places: _Places, layers: int) -> Any
     found: dict[str, Any] = {**meta, "origin": {**meta["origin"], "units": layers}}
     for topic in found.keys() & {"scalars", "extra", "nonfinite"}:
         found[topic] = _moved(found[topic], places)
-    if "devices" in found:  # These paths have the form "['extra']['NAME']".
-        devices = found["devices"].items()
-        found["devices"] = {"'".join(places(part)[0] for part in path.split("'")): at for path, at in devices}
+    for topic in found.keys() & BY_PATH:
+        listed = found[topic].items()
+        found[topic] = {"'".join(places(part)[0] for part in path.split("'")): value for path, value in listed}
     return found

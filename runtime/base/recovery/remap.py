@@ -189,6 +189,8 @@ def compose(owner: StateOwner, old: Old, read: Callable[[str, str], torch.Tensor
     meta["outside"] = sorted({name for slot in old.slots.values() for name in slot.get("outside", ())})
     if devices := {path: at for slot in (*old.slots.values(), nearest) for path, at in slot.get("devices", {}).items()}:
         meta["devices"] = devices
+    if orders := {path: order for slot in old.slots.values() for path, order in slot.get("dim_orders", {}).items()}:
+        meta["dim_orders"] = orders
     if (loop := own.get("loop")) is not None:  # loop memory belongs to the rank, whichever layers it has
         meta["loop"] = old.slots.get(loop["rank"], nearest).get("loop")
     counters = [slot["counters"] for slot in (*old.slots.values(), nearest) if "counters" in slot]

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import Any
 
-from holdfast.ckpt.snapshot_metadata import SnapshotMetadata
+from holdfast.ckpt.snapshot_metadata import BY_PATH, SnapshotMetadata
 from holdfast.ckpt.universal.model import Checkpoint
 from holdfast.ckpt.universal.model_names import unwrapped
 
@@ -43,6 +43,6 @@ def _renamed(meta: SnapshotMetadata, own: Callable[[str], str]) -> Any:
         found[topic] = {own(name): value for name, value in found[topic].items()}
     if "groups" in found:
         found["groups"] = [{**group, "names": [*map(own, group["names"])]} for group in found["groups"]]
-    if "devices" in found:  # These paths have the form "['extra']['NAME']".
-        found["devices"] = {"'".join(map(own, path.split("'"))): at for path, at in found["devices"].items()}
+    for topic in found.keys() & BY_PATH:
+        found[topic] = {"'".join(map(own, path.split("'"))): value for path, value in found[topic].items()}
     return found
