@@ -271,4 +271,4 @@ class HostShutdown:
 
     def _kill_untracked_ranks(self) -> None:
         if self._parts.supervisor is not None and not self._parts.supervisor.attached:
-            kill_leaders()  # a signal interrupted torch while it started the ranks, so it lost track of them
+            kill_leaders()  # torch failed while it started the ranks, so it lost track of them

@@ -125,6 +125,7 @@ class HoldfastAgent(LocalElasticAgent):
         supervisor.attached = False
         standbys = supervisor.spawner.first_standbys(spec.local_world_size) if self._host.site.python else []
         with (
+            self._local_run.signals.held(),  # torch passes a signal on only once it has started all ranks
             supervisor.lock,
             torch_compat.extra_environment(ours),
             _forked(standbys, supervisor.spawner.on_started),

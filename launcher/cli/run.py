@@ -450,7 +450,7 @@ def _signals(names: str, run: LocalRun) -> Iterator[None]:
         run.signals.record(number, time.monotonic())
         if number == signal.SIGINT or not (received or (run.host is not None and run.host.ending)):
             received = True
-            raise SignalException(f"got signal {number}", sigval=signal.Signals(number))
+            run.signals.interrupt(SignalException(f"got signal {number}", sigval=signal.Signals(number)))
 
     known = [name.strip() for name in names.split(",") if name.strip() in signal.Signals.__members__]
     before = {name: signal.signal(signal.Signals[name], stop) for name in known}

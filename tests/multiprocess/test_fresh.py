@@ -121,23 +121,40 @@ def test_an_agent_has_the_exit_code_of_its_job_although_the_teardown_of_the_inte
     assert (ended.returncode, ended.stdout) == (75, "tidied up\n"), ended.stderr
 
 
+SLOW_AGENT = """
+import sys
+from holdfast.launcher import cli
+from holdfast.launcher.agent import torch_compat
+
+def wrap_process_start(start, wrap=torch_compat.wrap_process_start):
+    return wrap(lambda *args, **kwargs: (start(*args, **kwargs), sys.stdin.read())[0])
+
+torch_compat.wrap_process_start = wrap_process_start
+cli.command()
+"""
+
+
 def test_a_job_under_nohup_outlives_its_terminal_and_still_handles_an_interrupt(tmp_path: Path) -> None:
-    """The job starts as it would in the background of a shell, with SIGINT ignored."""
+    """The job starts as it would in the background of a shell, with SIGINT ignored.
+
+    The signals arrive when the rank already runs, but torch has not yet recorded its process.
+    """
     (tmp_path / "wait.py").write_text(
         "import time\ntry: print('ready', flush=True); time.sleep(600)\n"
         "except KeyboardInterrupt: open('saved', 'w').write('x')"
     )
     under = ["/bin/sh", "-c", 'trap "" HUP INT; exec "$@"', "sh"]
-    command = [*under, *HOLDFAST, "--nproc-per-node", "1", "wait.py"]
+    command = [*under, sys.executable, "-c", SLOW_AGENT, "run", "--nproc-per-node", "1", "wait.py"]
     environment = {**os.environ, "XDG_RUNTIME_DIR": str(tmp_path), "PYTHONSAFEPATH": "1"}
     with subprocess.Popen(
-        command, cwd=tmp_path, env=environment, stdout=subprocess.PIPE, start_new_session=True
+        command, cwd=tmp_path, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True
     ) as job:
         assert job.stdout is not None
         try:
             assert job.stdout.readline() == b"ready\n"
             job.send_signal(signal.SIGHUP)
             job.send_signal(signal.SIGINT)
+            job.stdin.close()
             assert job.wait(jobs.DEADLINE_S) == 1
         finally:
             job.kill()

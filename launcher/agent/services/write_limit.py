@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import math
 import signal
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final
 
@@ -26,6 +27,8 @@ class StopSignals:
     def __init__(self) -> None:
         self.times_s: list[float] = []
         self._own = 0
+        self._is_held = False
+        self._interruption: BaseException | None = None
 
     def expect_own(self) -> None:
         """The agent is about to send itself SIGTERM for a notice."""
@@ -37,6 +40,24 @@ class StopSignals:
             self._own -= 1
         elif number != signal.SIGUSR1:
             self.times_s.append(now_s)
+
+    def interrupt(self, error: BaseException) -> None:
+        """Raise `error` in the main thread: now, or at the end of held(). A second one does not wait."""
+        if not self._is_held or self._interruption is not None:
+            self._interruption = None
+            raise error
+        self._interruption = error
+
+    @contextmanager
+    def held(self) -> Iterator[None]:
+        """Postpone an interruption until the end of the block."""
+        self._is_held = True
+        try:
+            yield
+        finally:
+            self._is_held = False
+            if self._interruption is not None:
+                self.interrupt(self._interruption)
 
 
 @dataclass(frozen=True, slots=True)
