@@ -7,12 +7,13 @@ import sys
 import sysconfig
 from pathlib import Path
 from types import ModuleType
-from typing import Final
+from typing import Any, Final
 
 _LOGGING: Final = "torchtitan.observability."
 """torchtitan is the program itself, but this part only logs. It counts the steps of each process on purpose."""
 _STANDARD_LIBRARY: Final = sysconfig.get_path("stdlib")
 """Read now, because is_installed() runs within imports, and the first call of sysconfig imports a module itself."""
+_NAMESPACE: Final = vars(ModuleType)["__dict__"]
 
 
 def is_own(name: object) -> bool:
@@ -39,12 +40,16 @@ def _is_own_module(name: str) -> bool:
 @functools.cache
 def _has_installers_record(package: str) -> bool:
     """`pip install --target` and build systems install packages outside site-packages."""
-    module = sys.modules.get(package)
-    folders = vars(module).get("__path__") if issubclass(type(module), ModuleType) else None
+    folders = module_value(package, "__path__")
     return type(folders) is list and any(any(Path(folder).parent.glob(f"{package}-*.dist-info")) for folder in folders)
 
 
-def module_value(name: str, attribute: str) -> object:
-    """An attribute of an imported module, or None. A lazy module is left alone, because a lookup would import it."""
+def module_variables(name: str) -> dict[str, Any]:
+    """The namespace of an imported module, or an empty one. Even vars() would make a lazy module import itself."""
     module = sys.modules.get(name)
-    return vars(module).get(attribute) if type(module) is ModuleType else None
+    return _NAMESPACE.__get__(module) or {} if issubclass(type(module), ModuleType) else {}
+
+
+def module_value(name: str, attribute: str) -> object:
+    """An entry of module_variables(), or None."""
+    return module_variables(name).get(attribute)

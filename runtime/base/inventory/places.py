@@ -27,7 +27,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from holdfast.proto.errors import HoldfastError
 from holdfast.proto.trace import UNREAD, VariableKind
 
-from ..compat.own_code import is_own
+from ..compat.own_code import is_own, module_variables
 from ..state.inspection import all_items, attributes_of, is_of, locals_of, script_frames
 from ..state.plain_data import ARRAYS, CONTAINERS, GENERATORS
 from .budget import ITEM_BYTES, Budget, ValueReader
@@ -346,9 +346,7 @@ def _scopes(*, libraries: bool, all_modules: bool) -> tuple[Scopes, Scopes]:
     spaces = {str(frame.f_globals.get("__name__")): frame.f_globals for frame in frames}
     # Only the program's modules are read, because a fork copies the page of every object that it touches.
     for name in filter(is_own, list(sys.modules)) if all_modules else ():
-        module = sys.modules.get(name)
-        if type(module) is types.ModuleType:
-            spaces[name] = vars(module)
+        spaces[name] = module_variables(name)
     names = sorted(filter(is_own, spaces.keys() - {"__main__", "__mp_main__"}))
     return near, [(f"module {name}", dict(spaces[name])) for name in names]
 

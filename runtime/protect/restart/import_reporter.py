@@ -6,6 +6,7 @@ import os
 import sys
 from typing import Final
 
+from ...base.compat.own_code import module_value
 from ...base.rank.session import Session
 
 FEW_MODULES: Final = 100
@@ -35,6 +36,6 @@ def imported(before: int) -> list[str]:
 
     The user's own modules are left out, because they may change before the next start.
     """
-    loaded = [(name, module) for name, module in list(sys.modules.copy().items())[before:] if name != ACTS_ON_IMPORT]
-    found = [name for name, module in loaded if "-packages" in (getattr(module, "__file__", None) or "")]
+    paths = {name: module_value(name, "__file__") for name in list(sys.modules)[before:] if name != ACTS_ON_IMPORT}
+    found = [name for name, path in paths.items() if type(path) is str and "-packages" in path]
     return found if len(found) > FEW_MODULES else []
