@@ -26,7 +26,7 @@ def is_due(step: int) -> bool:
 def _digests(state: ModelState, layer: int) -> dict[str, int]:
     """A batch norm keeps the statistics of its own replica, as under DDP."""
     places = buffer_places(state.modules[layer]).items()
-    own = {name: getattr(module, key) for name, (module, key) in places if not hasattr(module, "track_running_stats")}
+    own = {name: getattr(module, key) for name, (module, key) in places if "track_running_stats" not in vars(module)}
     return {name: digest(buffer.detach().cpu()) for name, buffer in own.items()}
 
 

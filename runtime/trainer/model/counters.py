@@ -1,13 +1,15 @@
 """Sums a model's counters over the replicas, so that a router's bias is balanced by the tokens of the entire step.
 
 A counter is a buffer or tensor attribute that the traced forward pass adds to in place, and does not otherwise read.
-Invariant: what a run of the executor adds to a counter is the same on every rank, and in every layout.
+Another step may still read or reset it. Invariant: a forward pass sees the counter's real value, and the other ranks'
+increments are added only after the passes.
 
 A block that is recomputed in the backward pass adds twice.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final
@@ -17,9 +19,15 @@ import torch
 from holdfast.proto.log import terminal
 
 from ..parallel.collectives import InPass
+from .partial_forward import version
 from .traced_layout import ModelParts, join
 
 _ADDITIONS: Final = frozenset({"add_", "__iadd__", "index_add_", "scatter_add_"})
+_ROUNDED: Final = "the sum in %s is rounded, so it depends on the number of replicas: count in an integer buffer"
+_NOT_ONLY_COUNTED: Final = (
+    "a forward pass has changed %s other than by counting, so each replica keeps its own value, and results depend on "
+    "their number: reset it in the optimizer's register_step_post_hook()"
+)
 
 
 class Counters:
@@ -30,25 +38,33 @@ class Counters:
         self._candidates = {
             id(value): (path, key, value)
             for path, module in parts.modules.items()
-            if not hasattr(module, "track_running_stats")  # A batch norm counts for its own replica's statistics.
+            if "track_running_stats" not in vars(module)  # A batch norm counts for its own replica's statistics.
             for key, value in (vars(module) | module._buffers).items()
             if isinstance(value, torch.Tensor) and not (value.requires_grad or value.is_complex())
         }
-        self._added: dict[int, tuple[str, str]] = {}
+        self._additions: Counter[int] = Counter()  # the most in one traced forward pass
+        self._overwritten: set[str] = set()  # in this run
         self._has_warned = False
 
-    def operation(self, name: str, read: Sequence[torch.Tensor], *, train: bool) -> None:
-        """Record an operation of a trace. What only a validation adds to is no counter."""
-        for index, known in enumerate(map(id, read)):
-            if index or name not in _ADDITIONS:
-                self._candidates.pop(known, None)
-                self._added.pop(known, None)
-            elif train and known in self._candidates:
-                self._added[known] = self._candidates[known][:2]
+    def tracer(self, *, train: bool) -> Callable[[str, Sequence[torch.Tensor]], None]:
+        """Return a function that records the operations of one trace. What only a validation adds to is no counter."""
+        additions: Counter[int] = Counter()
+
+        def operation(name: str, read: Sequence[torch.Tensor]) -> None:
+            for index, known in enumerate(map(id, read)):
+                if index or name not in _ADDITIONS:
+                    self._candidates.pop(known, None)
+                    self._additions.pop(known, None)
+                elif train and known in self._candidates:
+                    additions[known] += 1
+                    self._additions[known] = max(self._additions[known], additions[known])
+
+        return operation
 
     def tensors(self) -> dict[str, torch.Tensor]:
         """The counters by name. The script may replace one when it resets it."""
-        return {join(path, key): getattr(self._parts.modules[path], key) for path, key in self._added.values()}
+        places = (self._candidates[known] for known in self._additions)
+        return {join(path, key): getattr(self._parts.modules[path], key) for path, key, _ in places}
 
     def saved(self) -> Callable[[], None]:
         """Return a function that takes back what is added from now on, as by the layers that a stage skips."""
@@ -61,37 +77,69 @@ class Counters:
         return restore
 
     @contextmanager
+    def watched(self) -> Iterator[None]:
+        """Wrap a forward pass, and note the counters that it replaces or modifies more often than it adds to them."""
+        before = [(counter, version(counter)) for counter in self.tensors().values()]
+        try:
+            yield
+        finally:
+            for (name, now), (old, writes), most in zip(
+                self.tensors().items(), before, self._additions.values(), strict=True
+            ):
+                if now is not old or version(now) > writes + most:
+                    self._overwritten.add(name)
+
+    @contextmanager
     def summed(self, running: InPass, *, train: bool, contributes: bool, has_replicas: bool) -> Iterator[None]:
-        """Wrap a run of the executor. A validation counts nothing. Collective. Raises Fenced or PeerLost.
+        """Wrap a run of the executor. A validation changes no state. Collective. Raises Fenced or PeerLost.
 
         Args:
             contributes: False on the members of a tensor-parallel group that repeat what the first one counts.
         """
-        counters = self.tensors()
-        restore = self.saved()
-        try:
-            for counter in counters.values():
-                counter.zero_()
+        self._overwritten.clear()
+        if not train:
+            restore = self.saved()
+            try:
+                yield
+            finally:
+                restore()
+        elif self._additions and len(running.group.ranks) > 1:
+            before = {name: _widened(counter) for name, counter in self.tensors().items()}
             yield
-            added = [counter.detach().to("cpu", torch.float64, copy=True).flatten() for counter in counters.values()]
-        finally:
-            restore()
-        if not (train and counters):
-            return
-        own = torch.cat(added) if contributes else torch.zeros(sum(map(len, added)), dtype=torch.float64)
-        with running.waiting():
-            totals = running.group.reduce(own, torch.add).split([len(values) for values in added])
-        for (name, counter), total in zip(counters.items(), totals, strict=True):
-            counter.add_(total.view(counter.shape).to(counter))
-            if has_replicas and _may_be_rounded(total, counter.dtype):
-                self._warn(running, name)
+            self._combine(running, before, contributes=contributes, has_replicas=has_replicas)
+        else:
+            yield
 
-    def _warn(self, running: InPass, name: str) -> None:
+    def _combine(
+        self, running: InPass, before: dict[str, torch.Tensor], *, contributes: bool, has_replicas: bool
+    ) -> None:
+        """Each counter's message has this rank's increments, and then whether the rank has done more than add."""
+        counters = self.tensors()
+        messages = []
+        for name, counter in counters.items():
+            now = _widened(counter) if counter.shape == before[name].shape else before[name]
+            added = (now - before[name]).where(now != before[name], 0).flatten()  # An infinity may stay.
+            has_fallen = not counter.is_floating_point() and bool((added < 0).any())  # as by a reset through .data
+            messages.append(torch.cat([added, added.new_tensor([has_fallen or name in self._overwritten])]))
+        own = torch.cat(messages) if contributes else torch.zeros(sum(map(len, messages)), dtype=torch.float64)
+        with running.waiting():
+            totals = running.group.reduce(own, torch.add).split([len(message) for message in messages])
+        for (name, counter), total in zip(counters.items(), totals, strict=True):
+            if has_replicas and total[-1]:
+                self._warn(running, _NOT_ONLY_COUNTED, name)
+            elif counter.shape == before[name].shape:
+                counter.copy_(result := before[name] + total[:-1].view(counter.shape))
+                if has_replicas and _may_be_rounded(result, counter.dtype):
+                    self._warn(running, _ROUNDED, name)
+
+    def _warn(self, running: InPass, message: str, name: str) -> None:
         if not self._has_warned and running.group.rank == running.group.ranks[0]:
             self._has_warned = True
-            terminal.warning(
-                "the sum in %s is rounded, so it depends on the number of replicas: count in an integer buffer", name
-            )
+            terminal.warning(message, name)
+
+
+def _widened(counter: torch.Tensor) -> torch.Tensor:
+    return counter.detach().to("cpu", torch.float64, copy=True)
 
 
 def _may_be_rounded(total: torch.Tensor, dtype: torch.dtype) -> bool:

@@ -181,13 +181,14 @@ class SplitModel:
             prepared = self._objective.prepare(sample, self._device)
         flow = self.routed if self.sliced is None else self.sliced.dataflow
         results: list[Scored] = []
+        count = self.counters.tracer(train=train)
 
         def forward() -> Scored:
             results.append(prepared())
             return results[0]
 
         def watch(name: str, read: list[torch.Tensor], made: list[torch.Tensor]) -> str:
-            self.counters.operation(name, read, train=train)
+            count(name, read)
             if flow is not None:
                 flow.operation(name, read, made)
             return "" if self.sliced is None else self.sliced.dataflow.path

@@ -136,7 +136,8 @@ class StageForward(Recording):
             self.received = dict(zip(keys, inputs[1:], strict=True))
             self._views = SeparatedViews(handover, self.received)
         try:
-            result = self.follow(prepare())
+            with self._counters.watched():
+                result = self.follow(prepare())
         except (Fenced, PeerLost) as error:
             # An interrupted activation checkpoint may leave its saved-tensor hooks installed while its frame is alive.
             traceback.clear_frames(error.__traceback__)
