@@ -52,6 +52,7 @@ SMOKE_TESTS = (
     *(f"test_{name}.py" for name in ("trackers", "owners", "stream_anchors", "protect_deepspeed", "resume")),
     "test_deepspeed_layouts.py",
     "test_global_batch.py",
+    "test_healthy_job.py",
     "test_pipelines.py",
     "test_launch_commands.py::test_accelerates_default_configuration_gives_the_options_and_the_environment[fsdp]",
 )

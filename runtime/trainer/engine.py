@@ -26,6 +26,7 @@ from ..base.rank.config import Identity
 from ..base.rank.fault_injection import Injector
 from ..base.rank.heartbeat import Lease
 from ..base.repeat import launch
+from ..base.state.inspection import declared
 from ..base.state.owner import Entry, Region, Tensors
 from ..base.trace.unprotected import UnprotectedState
 from .comm.group import Group
@@ -158,7 +159,7 @@ class Engine:
         )
         self.ties, self._filled = self._builder.ties, filled
         self.outside = UnprotectedState(self.state.modules if self.model is None else {"the model": self.model.module})
-        adapted = hasattr(config.model, "peft_config")  # Its base weights are constant, and most of its state.
+        adapted = bool(declared(config.model, "peft_config"))  # Its base weights are constant, and most of its state.
         self.state.shard(self.plan, self.rank, proven=identity.incarnation > 0, stage=config.zero or 0, frozen=adapted)
         self.adjustments.watch(self.state)
         self.lossy = Lossy.of(self.state, identity.recovery, config.neighbours, lambda: self.step)

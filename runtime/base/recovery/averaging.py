@@ -13,6 +13,8 @@ from holdfast.ckpt.universal.model_names import unwrapped
 from holdfast.proto.recovery.kinds import Kind, component_of
 from holdfast.proto.recovery.neighbours import Copy, Recipe
 
+from ..state.inspection import is_of
+
 _NO_ROLE: Final = re.compile(r"^_|^training$|(^|_)(i|id|idx|index|num|number|depth|name|prefix|layer)$")
 """Attributes that are private, or that only number or name a block."""
 
@@ -30,7 +32,7 @@ def kind_of(block: nn.Module, tensors: Sequence[object], path: str, extras: Sequ
 
 def _settings(module: nn.Module) -> tuple[str, list[tuple[str, int | str]]]:
     """Return a module's class, flags, sizes and names of modes. Floats are left out: rates often grow with depth."""
-    plain = [(name, value) for name, value in vars(module).items() if isinstance(value, (int, str))]
+    plain = [(name, value) for name, value in vars(module).items() if is_of(value, (int, str))]
     return type(module).__name__, sorted(setting for setting in plain if not _NO_ROLE.search(setting[0]))
 
 

@@ -67,6 +67,17 @@ def attributes_of(value: Any) -> dict[str, Any]:
     return found
 
 
+def declared(value: Any, name: str, default: Any = None) -> Any:
+    """An attribute of an object that Holdfast was given, or `default` if the lookup fails in any way.
+
+    Only a torch module's `__getattr__()` is asked, because modules and their wrappers offer their parts through it.
+    """
+    try:
+        return getattr(value, name) if "_modules" in attributes_of(value) else object.__getattribute__(value, name)
+    except Exception:
+        return default
+
+
 def set_attribute(value: Any, name: str, item: Any) -> None:
     """Set one of attributes_of()."""
     kind: type = type(value)

@@ -8,15 +8,17 @@ from typing import Any, Final
 import torch
 from torch.optim import Optimizer
 
+from .inspection import declared, is_of
+
 WRAPPED: Final = "wrapped_"
 """Precedes the keys of an inner optimizer's state, once for each level. It is part of the checkpoint format."""
 
 
 def layers_of(optimizer: Any) -> list[Any]:
     """An optimizer and those that it wraps, outermost first: Accelerate's, Lookahead, PostLocalSGDOptimizer."""
-    inner = getattr(optimizer, "optimizer", None)
-    if not isinstance(inner, Optimizer):
-        held = (one for one in vars(optimizer).values() if isinstance(one, Optimizer) and one is not optimizer)
+    inner = declared(optimizer, "optimizer")
+    if not is_of(inner, Optimizer):
+        held = (one for one in vars(optimizer).values() if is_of(one, Optimizer) and one is not optimizer)
         inner = next((one for one in held if one.param_groups is optimizer.param_groups), None)
     return [optimizer] if inner is None else [optimizer, *layers_of(inner)]
 

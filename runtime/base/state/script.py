@@ -20,6 +20,7 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from holdfast.ckpt.scheduler_state import OF_GROUPS, PER_GROUP, position_of
 from holdfast.proto.errors import ConfigError
 
+from .inspection import declared
 from .owner import Entry
 
 SCHEDULER: Final = "the scheduler"
@@ -80,9 +81,9 @@ class InitialSettings:
         self._live = list(groups)
         self.groups = _copies(groups)
         found = {name: one.state_dict() for name, one in objects.items()}
-        held = {name: getattr(one, "scheduler", one) for name, one in objects.items()}
+        held = {name: declared(one, "scheduler", one) for name, one in objects.items()}
         timed = [name for name, state in found.items() if position_of(scheduler_part(state)) is not None]
-        self.schedulers = {name: held[name] for name in timed if hasattr(held[name], "step")}
+        self.schedulers = {name: held[name] for name in timed if declared(held[name], "step") is not None}
         self.states = {name: copy.deepcopy(scheduler_part(found[name])) for name in self.schedulers}
         self.values = {
             name: settings_in(self.states[name]) if name in self.states else numbers_in(state)

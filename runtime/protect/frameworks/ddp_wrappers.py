@@ -13,7 +13,7 @@ from typing import Any
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from ...base.state.inspection import living
+from ...base.state.inspection import declared, living
 
 
 def with_wrappers(models: Iterable[nn.Module], given: Iterable[Any]) -> list[nn.Module]:
@@ -30,4 +30,4 @@ def with_wrappers(models: Iterable[nn.Module], given: Iterable[Any]) -> list[nn.
 
 
 def _wrappers_of(model: nn.Module) -> list[DistributedDataParallel]:
-    return [wrapper for wrapper in living(DistributedDataParallel) if getattr(wrapper, "module", None) is model]
+    return [wrapper for wrapper in living(DistributedDataParallel) if declared(wrapper, "module") is model]

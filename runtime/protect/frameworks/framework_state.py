@@ -27,7 +27,7 @@ from ...base import torch_compat
 from ...base.inventory.coverage import Protection
 from ...base.state.digest import MIN_SAMPLES, sample
 from ...base.state.dtensor import local_of
-from ...base.state.inspection import CONTAINERS, attributes_of, few_items
+from ...base.state.inspection import CONTAINERS, attributes_of, few_items, is_of
 from ...base.state.plain_data import SCALARS
 from ..state.adapters import Implicit, bare, parameters_of, trained_bytes
 from ..state.deepspeed_layout import stored
@@ -125,7 +125,7 @@ class AuxiliaryState(Implicit):
         seen = {id(owner) for owner in owners.values()}
         direct = [pair for label, owner in owners.items() for pair in _attributes(label, owner)]
         for name, thing in (*direct, *self._objects.stateful.items()):
-            inner = bare(thing) if isinstance(thing, Optimizer) else getattr(thing, "__dict__", {}).get("scheduler")
+            inner = bare(thing) if is_of(thing, Optimizer) else attributes_of(thing).get("scheduler")
             ids = [id(thing)] if inner is None else [id(thing), id(inner)]
             if seen.isdisjoint(ids) and self._known.isdisjoint(ids):
                 seen.update(() if aliases else [id(thing)])

@@ -95,7 +95,7 @@ class PlainValue:
         return "object", kind_of(value)
 
     def _container(self, value: Any, place: str, depth: int) -> Any:
-        self._items += len(value)
+        self._items += next(kind for kind in CONTAINERS if is_of(value, kind)).__len__(value)
         if self._items > ATTRIBUTE_ITEMS_MAX or depth == _DEPTH_MAX:
             raise _TooLarge
         pairs = list(value.items() if type(value) is OrderedDict else all_items(value, kinds=CONTAINERS))

@@ -12,6 +12,8 @@ from typing import Any
 
 import torch
 
+from ...base.state.inspection import attributes_of, is_of
+
 
 def restore_at_exit(optimizer: torch.optim.Optimizer, protected: Iterable[Any], undo: ExitStack) -> None:
     """Make `undo` restore the present groups, state and attributes of `optimizer`, and of the optimizers inside it.
@@ -26,12 +28,12 @@ def restore_at_exit(optimizer: torch.optim.Optimizer, protected: Iterable[Any], 
         if id(value) in seen:
             continue
         seen.add(id(value))
-        if isinstance(value, torch.optim.Optimizer) or _is_scheduler(value):
+        if is_of(value, torch.optim.Optimizer) or _is_scheduler(value):
             pending.append(vars(value))
-        elif isinstance(value, dict):
+        elif is_of(value, dict):
             undo.callback(_restore_dict, value, dict(value))
             pending += value.values()
-        elif isinstance(value, list):
+        elif is_of(value, list):
             undo.callback(value.__setitem__, slice(None), list(value))
             pending += value
         elif type(value) is torch.Tensor and value.numel() == 1:
@@ -40,7 +42,7 @@ def restore_at_exit(optimizer: torch.optim.Optimizer, protected: Iterable[Any], 
 
 def _is_scheduler(value: Any) -> bool:
     """Schedulers of other libraries share no base class with torch's, but have an optimizer and a step() too."""
-    has_optimizer = isinstance(getattr(value, "__dict__", {}).get("optimizer"), torch.optim.Optimizer)
+    has_optimizer = is_of(attributes_of(value).get("optimizer"), torch.optim.Optimizer)
     return has_optimizer and hasattr(type(value), "step")
 
 

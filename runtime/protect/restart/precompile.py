@@ -10,10 +10,9 @@ compiled functions are left to torch's caches on disk.
 from __future__ import annotations
 
 import contextlib
-import copy
 import json
 import logging
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Final
 
@@ -26,6 +25,7 @@ from torch.utils import _pytree as pytree
 
 from ...base.device import rng
 from ...base.device.backend import device_of
+from ...base.state.trial_run import left_unchanged
 from ..state.value_guard import guard_of
 
 log = logging.getLogger(__name__)
@@ -91,7 +91,7 @@ def repeat_call(model: nn.Module, path: Path) -> None:
     """Run the recorded call and its backward pass. If that fails, the model is compiled in its first step instead."""
     if not path.exists():
         return
-    with _unchanged(model):
+    with left_unchanged(model.modules()), rng.preserved(device_of(model.parameters()).devices):
         try:
             _run_call(model, path)
         except Exception as error:  # the model's own code may raise anything
@@ -117,26 +117,3 @@ def _run_call(model: nn.Module, path: Path) -> None:
     outputs = [one for one in results if isinstance(one, torch.Tensor) and one.requires_grad]
     parameters = [one for one in model.parameters() if one.requires_grad]
     torch.autograd.grad(outputs, parameters, [torch.ones_like(one) for one in outputs], allow_unused=True)
-
-
-@contextlib.contextmanager
-def _unchanged(model: nn.Module) -> Iterator[None]:
-    """Restore the modules' attributes, the contents of their lists, dictionaries and tensors, and the generators."""
-    attributes = [(vars(module), dict(vars(module))) for module in model.modules()]
-    values = [value for _, found in attributes for value in found.values()]
-    containers = [(value, copy.copy(value)) for value in values if isinstance(value, (list, dict, set))]
-    loose = [value for value in values if isinstance(value, torch.Tensor)]
-    tensors = [(one, one.detach().clone()) for one in (*torch.nn.Module.buffers(model), *loose)]
-    try:
-        with rng.preserved(device_of(model.parameters()).devices):
-            yield
-    finally:
-        for container, content in (*attributes, *containers):
-            if isinstance(container, list):
-                container[:] = content
-            else:
-                container.clear()
-                container.update(content)
-        for tensor, before in tensors:
-            if not torch.equal(tensor, before):
-                tensor.data = before if tensor.shape != before.shape else tensor.data.copy_(before)

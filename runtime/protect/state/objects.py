@@ -17,6 +17,7 @@ from holdfast.ckpt.memory.history import Histories, RestoresHistories
 from holdfast.proto.errors import ConfigError
 
 from ...base.state.dtensor import is_sharded, local_of
+from ...base.state.inspection import declared, is_of
 from ...base.state.optimizer import is_partitioned, is_torchs
 from ...base.state.subclasses import is_wrapper
 from ...base.state.tensor_views import DTYPES
@@ -117,8 +118,8 @@ def labelled(objects: Iterable[Any]) -> dict[str, Any]:
 
 def _name_of(thing: Any) -> str:
     """The class name of the object inside any wrappers."""
-    while isinstance(inner := getattr(thing, "_orig_mod", getattr(thing, "module", None)), torch.nn.Module):
-        thing = inner
+    while inner := [one for name in ("_orig_mod", "module") if is_of(one := declared(thing, name), nn.Module)]:
+        thing = inner[0]
     return type(thing).__name__
 
 

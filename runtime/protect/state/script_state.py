@@ -43,6 +43,7 @@ from ...base.repeat.setup import remember
 from ...base.snapshot.mutation_check import Watch
 from ...base.state.dtensor import local_of, placement_of
 from ...base.state.extra_state import extra_state_of, load_extra_state
+from ...base.state.inspection import declared
 from ...base.state.optimizer import is_frozen, local_optimizer
 from ...base.state.owner import MODEL_STATES, Entry, Region, Tensors, needed
 from ...base.state.script import OPTIMIZER, InitialSettings, ScriptSetup
@@ -102,7 +103,11 @@ class ScriptState:
         self._devices = (device,) if isinstance(device, torch.device) else tuple(device)
         self.pipeline: Pipeline | None = objects.get(PIPELINE)
         self.objects = found = ScriptObjects({name: value for name, value in objects.items() if name != PIPELINE})
-        settable = {n: one for n, one in found.others.items() if not found.is_implicit(n) or hasattr(one, "scheduler")}
+        settable = {
+            n: one
+            for n, one in found.others.items()
+            if not found.is_implicit(n) or declared(one, "scheduler") is not None
+        }
         self._initial = InitialSettings(self.param_groups, settable)
         self._record = self._initial.record()
         self._changes = ParameterChanges()

@@ -9,10 +9,9 @@ Invariant: the two passes leave no trace in the data position, the generators, t
 from __future__ import annotations
 
 import logging
-from collections import defaultdict, deque
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from functools import partial
 from itertools import accumulate
 from typing import Any, Final
 
@@ -23,8 +22,7 @@ from holdfast.proto.lease import Phase
 
 from ...base.rank.fault_injection import Injector
 from ...base.rank.session import Session
-from ...base.state.plain_data import generator_state, is_generator, refill, set_generator_state
-from ...base.state.tensor_views import flat_bytes
+from ...base.state.trial_run import restorers
 from ..comm.group import allgather_json
 from ..engine import Engine
 from ..parameters.placeholders import is_absent
@@ -35,7 +33,6 @@ log = logging.getLogger(__name__)
 
 FROZEN_BYTES: Final = 256 << 20
 """Only this much of the frozen weights is copied, smallest first, because a large model would no longer fit."""
-DEPTH_MAX: Final = 4
 Digests = dict[int, str]
 
 
@@ -121,33 +118,4 @@ def _restorers(engine: Engine) -> Iterator[Callable[[], object]]:
     roots = [*engine.state.modules.values(), engine.config.model, engine.config.loss, engine.config.metrics]
     for module in {part for root in roots if isinstance(root, nn.Module) for part in root.modules()}:
         values.append(vars(module))
-    seen: set[int] = set()
-    for value in (*values, *(getattr(function, "__dict__", None) for function in roots[-2:])):
-        yield from _restorers_of(value, seen, DEPTH_MAX)
-
-
-def _restorers_of(value: Any, seen: set[int], depth: int) -> Iterator[Callable[[], object]]:
-    if id(value) in seen or not depth:
-        return
-    seen.add(id(value))
-    if isinstance(value, (dict, set, list, deque, tuple)):
-        yield partial(_refill, value, dict(value) if isinstance(value, dict) else list(value))
-        for item in value.values() if isinstance(value, dict) else value:
-            yield from _restorers_of(item, seen, depth - 1)
-    elif type(value) is torch.Tensor and value.layout == torch.strided and not (value.is_meta or value.is_quantized):
-        yield partial(_put_back, value.detach(), value.detach().to("cpu", copy=True))
-    elif is_generator(value):
-        yield partial(set_generator_state, value, generator_state(value, of_base=True), of_base=True)
-
-
-def _refill(container: Any, before: Any) -> None:
-    """Undo changes to a container. An unchanged one is not written to, because it may be immutable."""
-    now, then = ([*one, *(one.values() if isinstance(one, dict) else ())] for one in (container, before))
-    if [*map(id, now)] != [*map(id, then)]:
-        refill(container, before)
-
-
-def _put_back(tensor: torch.Tensor, before: torch.Tensor) -> None:
-    """Undo changes to a tensor. An unchanged one is not written to, because a snapshot may be reading it."""
-    if not flat_bytes(tensor.cpu().resolve_conj().contiguous()).equal(flat_bytes(before.resolve_conj().contiguous())):
-        tensor.copy_(before)
+    return restorers([*values, *(getattr(function, "__dict__", None) for function in roots[-2:])])

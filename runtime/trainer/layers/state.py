@@ -619,7 +619,7 @@ def _check_trainable(layer: int, module: nn.Module) -> None:
 
 def name_for_script(layer: int, module: nn.Module, name: str) -> str:
     """Return the name under which the optimizer function gets a parameter."""
-    return name if hasattr(module, "block_prefix") else f"{layer}.{name}"
+    return name if "block_prefix" in vars(module) else f"{layer}.{name}"
 
 
 def kind_of(module: nn.Module) -> str:
@@ -635,13 +635,13 @@ def name_in_block(layer: LayerSpec, name: str) -> str:
 
     The name of a tensor that belongs to the code between two blocks begins with OUTSIDE.
     """
-    prefix = getattr(layer, "block_prefix", "")
+    prefix = vars(layer).get("block_prefix", "")
     return unwrapped(name.removeprefix(prefix) if name.startswith(prefix) else OUTSIDE + name)
 
 
 def block_path(layer: LayerSpec) -> str:
     """Return the path of a layer's block in the script's model; empty if there is none."""
-    return str(getattr(layer, "block_prefix", "")).removesuffix(".")
+    return str(vars(layer).get("block_prefix", "")).removesuffix(".")
 
 
 def one_line(error: BaseException) -> str:

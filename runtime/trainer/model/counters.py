@@ -18,6 +18,7 @@ import torch
 
 from holdfast.proto.log import terminal
 
+from ...base.state.inspection import is_of
 from ..parallel.collectives import InPass
 from .partial_forward import version
 from .traced_layout import ModelParts, join
@@ -40,7 +41,7 @@ class Counters:
             for path, module in parts.modules.items()
             if "track_running_stats" not in vars(module)  # A batch norm counts for its own replica's statistics.
             for key, value in (vars(module) | module._buffers).items()
-            if isinstance(value, torch.Tensor) and not (value.requires_grad or value.is_complex())
+            if is_of(value, torch.Tensor) and not (value.requires_grad or value.is_complex())
         }
         self._additions: Counter[int] = Counter()  # the most in one traced forward pass
         self._overwritten: set[str] = set()  # in this run

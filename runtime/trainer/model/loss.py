@@ -15,6 +15,7 @@ from holdfast.proto.errors import ConfigError
 
 from ...base.data.microbatch import TARGETS
 from ...base.device.placement import upload
+from ...base.state.inspection import declared
 from .nested_tensors import replace_tensors
 
 
@@ -40,11 +41,11 @@ class Objective:
         any_keyword = any(parameter.kind is parameter.VAR_KEYWORD for parameter in taken.values())
         # A transformers model fills a key-value cache by default, which training never reads. With a cache, it also
         # lets packed documents attend to each other.
-        caches = getattr(getattr(model, "config", None), "use_cache", None) is True
+        caches = declared(declared(model, "config"), "use_cache") is True
         self._defaults = {"use_cache": False} if caches and (any_keyword or "use_cache" in taken) else {}
         configs = (vars(module).get("config") for module in model.modules())
-        caching = {id(config): config for config in configs if getattr(config, "use_cache", None) is True}
-        self._caching = [config for config in caching.values() if hasattr(config, "to_json_string")]
+        caching = {id(config): config for config in configs if declared(config, "use_cache") is True}
+        self._caching = [config for config in caching.values() if hasattr(type(config), "to_json_string")]
 
     def prepare(self, batch: tuple[Any, Any], device: torch.device) -> Callable[[], Scored]:
         """Return a function that runs a copy of `batch`: a model may modify its input, and a step may be repeated."""

@@ -20,9 +20,10 @@ from torch import nn
 from holdfast.ckpt.universal.model_names import unwrapped
 from holdfast.proto.errors import ConfigError
 
+from ...base.state.inspection import is_of
+from ...base.state.trial_run import left_unchanged
 from ..parameters.registered import buffer_places
 from .traced_layout import ModelParts, join
-from .tracing import left_unchanged
 
 log = logging.getLogger(__name__)
 
@@ -72,7 +73,7 @@ def _replace_tensors(parts: ModelParts) -> dict[tuple[str, str], torch.Tensor]:
         holders: list[dict[str, Any]] = [module._parameters, module._buffers, vars(module)]
         for held in holders:
             for key, value in held.items():
-                if isinstance(value, torch.Tensor):
+                if is_of(value, torch.Tensor):
                     blank = torch.empty(value.shape, dtype=value.dtype, device="meta")
                     blank = nn.Parameter(blank, value.requires_grad) if isinstance(value, nn.Parameter) else blank
                     held[key] = places[path, key] = made.setdefault(id(value), blank)

@@ -15,6 +15,8 @@ from torch import nn
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.inputs.values import parse_path
 
+from ...base.state.inspection import declared
+
 
 def copied_state(model: nn.Module) -> dict[str, Any]:
     """Return a CPU copy of the model's state_dict(). Tied weights remain one tensor."""
@@ -32,7 +34,7 @@ def copied_state(model: nn.Module) -> dict[str, Any]:
 def save_pretrained(model: nn.Module, path: str | os.PathLike[str], options: Mapping[str, Any]) -> None:
     """Write the model's files to a temporary folder in `path`, then rename them into place. Raises ConfigError."""
     target = parse_path(path, "save_pretrained")
-    save = getattr(model, "save_pretrained", None)
+    save = declared(model, "save_pretrained")
     if save is None and options:
         raise ConfigError(f"{type(model).__name__} has no save_pretrained() to accept {', '.join(options)}")
     try:

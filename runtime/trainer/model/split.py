@@ -316,7 +316,7 @@ def _describe(parts: ModelParts, saved: SavedNames) -> dict[str, Any]:
 def _check(model: nn.Module) -> None:
     if isinstance(model, (nn.parallel.DistributedDataParallel, nn.DataParallel)):
         raise ConfigError(f"pass the model without {type(model).__name__}: Trainer(replicas=N) replicates it")
-    if hasattr(model, "_orig_mod") or model._compiled_call_impl is not None:
+    if "_orig_mod" in model._modules or model._compiled_call_impl is not None:
         raise ConfigError("a model that is compiled as a whole cannot be split: compile each block instead")
     for path, module in model.named_modules():
         if isinstance(module, torch.jit.ScriptModule) and next(module.parameters(), None) is not None:

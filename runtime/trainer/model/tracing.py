@@ -5,10 +5,9 @@ No rank needs the real weights for this, and the model is left as it was found.
 
 from __future__ import annotations
 
-import copy
 import sys
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 from itertools import combinations
@@ -21,6 +20,7 @@ from torch.overrides import TorchFunctionMode
 from torch.utils.weak import WeakIdKeyDictionary
 
 from ...base.device import rng
+from ...base.state.trial_run import left_unchanged
 from ...base.torch_compat import checkpoint_region
 from .loss_terms import MeanEntropy, is_only_term
 from .nested_tensors import container_types, tensors_in
@@ -83,35 +83,6 @@ def _constant_weights(parts: ModelParts, device: torch.device) -> Iterator[None]
     finally:
         for parameter, data in before:
             parameter.data = data
-
-
-@contextmanager
-def left_unchanged(modules: Iterable[nn.Module]) -> Iterator[None]:
-    """Restore attributes, hooks and buffers: caches and statistics of constant weights must not reach training."""
-    modules = list(modules)
-    attributes = [dict(vars(module)) for module in modules]
-    mutable = [value for held in attributes for value in held.values() if isinstance(value, (dict, list, set))]
-    contents = [copy.copy(value) for value in mutable]
-    tensors = [value for held in attributes for value in held.values() if isinstance(value, torch.Tensor)]
-    tensors += [buffer for module in modules for buffer in module._buffers.values() if buffer is not None]
-    values = [(tensor, tensor.data, tensor.detach().clone()) for tensor in tensors if _is_plain(tensor)]
-    try:
-        yield
-    finally:
-        for module, held in zip(modules, attributes, strict=True):
-            vars(module).clear()
-            vars(module).update(held)
-        for container, content in zip(mutable, contents, strict=True):
-            container.clear()
-            container.extend(content) if isinstance(container, list) else container.update(content)
-        for tensor, data, value in values:
-            tensor.data = data if data.equal(value) else value
-            if tensor.grad_fn is not None and not tensor._base is not None:
-                tensor.detach_()
-
-
-def _is_plain(tensor: torch.Tensor) -> bool:
-    return tensor.layout is torch.strided and not (tensor.requires_grad or tensor.is_meta)
 
 
 class _InsideBlock(TorchFunctionMode):

@@ -18,6 +18,7 @@ from holdfast.ckpt.universal.model_names import WRAPPED, unwrapped
 from holdfast.proto.errors import ConfigError
 
 from ...base.device import rng
+from ...base.state.inspection import declared
 from ..parallel.zero1 import can_shard
 from ..parameters.placeholders import ABSENT, is_absent, set_data, stand_in
 from ..parameters.slicing import SLICING, Slicing, routed_slices, slicing_of
@@ -238,7 +239,7 @@ def _initialisers(parts: ModelParts, module: nn.Module) -> Iterable[Callable[[],
     """Yield `reset_parameters()`, as in FSDP, and then `_init_weights` of the nearest transformers model."""
     if WRAPPED & module._modules.keys():  # A wrapper forwards the methods of its module, which has its own turn.
         return
-    if callable(reset := getattr(module, "reset_parameters", None)):
+    if callable(reset := declared(module, "reset_parameters")):
         yield reset
     path = parts.paths[id(module)].split(".")
     for depth in reversed(range(len(path) + 1)):

@@ -12,6 +12,7 @@ from torch.utils import _pytree as pytree
 from holdfast.ckpt.memory.history import Histories
 
 from ....base.device import rng
+from ....base.state.inspection import is_of
 from ...state.adapters import Implicit
 from ...state.values import Packer, Unpacker
 from .packages import is_lightnings, package_of
@@ -71,9 +72,7 @@ class CheckpointHooks(Implicit):
             return 0
         owners = [self._trainer.lightning_module, *self._callbacks]
         plain = [one for owner in owners for name, one in vars(owner).items() if name not in _MODULE_ATTRIBUTES]
-        leaves = pytree.tree_leaves(
-            [list(one.parameters()) if isinstance(one, torch.nn.Module) else one for one in plain]
-        )
+        leaves = pytree.tree_leaves([list(one.parameters()) if is_of(one, torch.nn.Module) else one for one in plain])
         return (1 << 20) + sum(int(one.numel() * one.element_size()) for one in leaves if type(one) in _TENSORS)
 
     def _checkpoint(self) -> dict[str, Any]:

@@ -25,6 +25,7 @@ from ....base.experiment.program import job_ids
 from ....base.recovery.restorable import SavedProgress
 from ....base.repeat import launch
 from ....base.repeat.csv_logs import continue_csv_logs
+from ....base.state.inspection import is_of
 from ...data.epoch_loader import Epochs
 from ...refusal import refuse, refuse_unless_supported
 from ...snapshot.sequence import repeats_script
@@ -179,7 +180,7 @@ class _Integration(Integration):
             f"{label} {name}": value
             for label, callback in labelled(self._roster.known()).items()
             for name, value in vars(callback).items()
-            if isinstance(value, AveragedModel)
+            if is_of(value, AveragedModel)
         }
 
     def completed_steps(self) -> int:

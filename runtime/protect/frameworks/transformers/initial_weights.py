@@ -169,7 +169,7 @@ def _is_sharded_by_fsdp2(trainer: Any) -> bool:
     # Earlier releases of Accelerate tell parameters apart by their addresses, which are all 0 without values.
     if not ACCELERATE.at_least("1.16") or accelerator.state.fsdp_plugin.ignored_modules is not None:
         return False
-    if trainer.model_init is not None or any(hasattr(part, "hf_quantizer") for part in trainer.model.modules()):
+    if trainer.model_init is not None or any("hf_quantizer" in vars(part) for part in trainer.model.modules()):
         return False
     if getattr(accelerator.parallelism_config, "tp_enabled", False) or accelerator.mixed_precision == "fp8":
         return False

@@ -21,6 +21,7 @@ from holdfast.proto import env
 
 from ....base.compat.import_hooks import after_import
 from ....base.repeat import setup
+from ....base.state.inspection import declared
 from ...restart import deferred_load
 from ...snapshot.sequence import repeats_script
 from ...state.deepspeed_layout import stored
@@ -51,7 +52,7 @@ def can_skip() -> bool:
 
 def defer_later(model: nn.Module) -> None:
     """Have this rank's later processes defer the loading of the pretrained models in `model`."""
-    names = {str(getattr(part, "name_or_path", "")) for part in model.modules()}
+    names = {str(declared(part, "name_or_path", "")) for part in model.modules()}
     setup.remember(_SOURCES, sorted(names - {""}))
 
 

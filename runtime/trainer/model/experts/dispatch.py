@@ -21,6 +21,7 @@ from holdfast.proto.errors import ConfigError
 
 from ....base.device import rng
 from ....base.rank.layer_timer import LayerTimer
+from ....base.state.inspection import is_of
 from ....base.torch_compat import checkpoint_region
 from ...parallel.collectives import InPass
 from ...parallel.layer_walk import LayerWalk
@@ -133,9 +134,9 @@ class Dispatcher:
         found: set[tuple[Any, ...]] = set()
         for path, part in region.module.named_modules(prefix=region.path):
             for key, value in (vars(part) | part._buffers).items():
-                if isinstance(value, SCALARS):
+                if is_of(value, SCALARS):
                     found.add((f"{path}.{key}", value))
-                elif isinstance(value, torch.Tensor) and value not in self._counters:
+                elif is_of(value, torch.Tensor) and value not in self._counters:
                     found.add((f"{path}.{key}", id(value), version(value), value))
         return found
 

@@ -15,11 +15,13 @@ from torch.overrides import TorchFunctionMode
 from holdfast.proto.errors import is_device_error
 
 from ....base.device import rng
+from ....base.state.inspection import is_of
+from ....base.state.trial_run import left_unchanged
 from ...layers.state import is_out_of_memory, one_line
 from ...parallel.tensor_group import TensorGroup
 from ..nested_tensors import SCALARS, replace_tensors, tensors_in
 from ..partial_forward import operation_name
-from ..tracing import left_unchanged, uncompiled
+from ..tracing import uncompiled
 from .dataflow import Dataflow, Example
 from .forward import Forward, run_sliced
 from .plan import Region, parameters_in
@@ -144,7 +146,7 @@ class _Trial:
         for module in self._region.module.modules():
             found |= {(id(module), key): one._version for key, one in module.named_parameters(recurse=False)}
             for key, value in (vars(module) | module._buffers).items():
-                if isinstance(value, (torch.Tensor, *SCALARS)):
+                if is_of(value, (torch.Tensor, *SCALARS)):
                     found[id(module), key] = value.clone() if isinstance(value, torch.Tensor) else value
         return found
 

@@ -242,6 +242,47 @@ def test_a_balancing_bias_follows_the_tokens_of_the_entire_step(dtype, persisten
     assert warnings == []
 
 
+class Quantizer(nn.Linear):
+    def __init__(self, reset):
+        super().__init__(WIDTH, WIDTH)
+        self.register_buffer("uses", torch.full((1,), 100))
+        self.reset, self.is_due, self.seen = reset, False, []
+
+    def forward(self, x):
+        if self.is_due:
+            self.seen.append(int(self.uses))
+            self.reset(self.uses)
+        self.uses += len(x)
+        return super().forward(x)
+
+
+@pytest.mark.parametrize(
+    ("reset", "stages", "expected"),
+    [
+        (torch.Tensor.sum, 1, 112),
+        (torch.Tensor.zero_, 1, 2),
+        (lambda uses: uses.data.zero_(), 1, 2),
+        (lambda uses: uses.fill_(500), 1, 502),
+        (torch.Tensor.zero_, 2, 2),
+    ],
+)
+def test_a_forward_pass_sees_the_real_counts_and_a_reset_is_not_taken_for_an_increment(
+    reset, stages, expected, warnings
+):
+    model = nn.Sequential(Quantizer(reset), nn.Linear(WIDTH, WIDTH))
+    data = [(torch.ones(WIDTH), torch.ones(WIDTH))] * 16
+    job = job_of(2, model, expert_slices=None, microbatches=2, data=data, loss=nn.functional.mse_loss, stages=stages)
+    job.train(2)
+    layers = [engine.model.module[0] for engine in job.engines]
+    for layer in layers:
+        layer.is_due = True
+    job.train(3)
+    assert layers[0].seen[0] == 108
+    assert [int(layer.uses) for layer in layers] == [expected] * 2
+    is_unsummed = reset is not torch.Tensor.sum and stages == 1
+    assert ["0.uses other than by counting" in line for line in warnings] == [True] * is_unsummed
+
+
 def test_a_bias_from_counts_that_the_trace_has_not_seen_gets_a_warning(warnings):
     job = with_balancing(job_of(2, experts.make_model("deepseek_v3"), microbatches=2), range(2))
     for engine in job.engines:
