@@ -15,6 +15,7 @@ from holdfast.ckpt.universal.accounting import MISREAD, SAVED_NAMES
 from holdfast.ckpt.universal.model_names import unwrapped
 from holdfast.proto.errors import ConfigError
 
+from .inspection import declared
 from .saved_names import saved_names
 from .transformers_names import misread, pretrained_in
 
@@ -22,7 +23,7 @@ from .transformers_names import misread, pretrained_in
 def configs_of(model: nn.Module) -> dict[str, str]:
     """Return the keys "config" and "model_topics" of the snapshot metadata. The latter is omitted if it is empty."""
     base: Any = model.get_base_model() if hasattr(type(model), "get_base_model") else model  # type: ignore[operator]
-    is_transformers = hasattr(type(vars(base).get("config")), "to_json_string")
+    is_transformers = callable(declared(vars(base).get("config"), "to_json_string"))
     adapters = getattr(model, "peft_config", None) if is_transformers or base is not model else None
     config: dict[str, Any] = {}
     topics: dict[str, Any] = {}
@@ -42,7 +43,7 @@ def configs_of(model: nn.Module) -> dict[str, str]:
                 topics[MISREAD] = {"example": names[0]}
             if pretrained_in(model) is model and (saved := saved_names(model, named_tensors(model))):
                 topics[SAVED_NAMES] = saved
-    if hasattr(type(vars(base).get("generation_config")), "to_diff_dict"):
+    if declared(vars(base).get("generation_config"), "to_diff_dict"):
         settings = base.generation_config.to_diff_dict()
         topics["generation_config"] = {key: value for key, value in settings.items() if key != "compile_config"}
     found = {"config": json.dumps(config, default=_json_value) if config else ""}

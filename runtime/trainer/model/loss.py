@@ -45,7 +45,7 @@ class Objective:
         self._defaults = {"use_cache": False} if caches and (any_keyword or "use_cache" in taken) else {}
         configs = (vars(module).get("config") for module in model.modules())
         caching = {id(config): config for config in configs if declared(config, "use_cache") is True}
-        self._caching = [config for config in caching.values() if hasattr(type(config), "to_json_string")]
+        self._caching = [config for config in caching.values() if declared(config, "to_json_string")]
 
     def prepare(self, batch: tuple[Any, Any], device: torch.device) -> Callable[[], Scored]:
         """Return a function that runs a copy of `batch`: a model may modify its input, and a step may be repeated."""
