@@ -19,10 +19,13 @@ from holdfast.ckpt.memory.deadlines import allowance_s
 from holdfast.ckpt.universal.errors import CheckpointError
 from holdfast.proto import env
 from holdfast.proto.errors import TransientError
+from holdfast.proto.faults import parse_faults
 from holdfast.proto.ids import NO_STEP
+from holdfast.proto.lease import Word
 from holdfast.proto.log import job_log
 from holdfast.proto.messages.drill import DrillPhase
 from holdfast.proto.messages.rank import PlannedEnd
+from holdfast.runtime.base.experiment.ending import LaunchNotes
 from holdfast.runtime.base.repeat.files.rehearsed import RehearsedFiles
 
 from .. import job_registry
@@ -156,6 +159,7 @@ class HostShutdown:
         daemons, session, supervisor = parts.daemons, parts.session, parts.supervisor
         idle = self._site.index < 0 and supervisor is not None and not supervisor.has_ranks
         finished = supervisor is None or supervisor.status.finished
+        self._run.notes = LaunchNotes.read(daemons.local.directory)
         with contextlib.ExitStack() as stack:
             # The callbacks run in reverse order, and each runs even if an earlier one raised.
             stack.callback(self._close_recorder, finished)  # last, so that saving never waits for the report
@@ -185,8 +189,16 @@ class HostShutdown:
                 stack.callback(self._save_snapshot, finished=finished, idle=idle)
             if supervisor is not None:
                 stack.callback(supervisor.close)
+                stack.callback(self._report_unfired, supervisor)
             stack.callback(daemons.restore_directory)
             stack.callback(parts.loop.stop)
+
+    def _report_unfired(self, supervisor: Supervisor) -> None:
+        """Name the scripted faults that have not fired, so that a test of the recovery does not pass unnoticed."""
+        fired = {slot.rank: slot.page.lease.get(Word.FIRED_MASK) for slot in supervisor.watcher.slots.values()}
+        for index, fault in enumerate(parse_faults(self._run.options.faults)):
+            if fault.rank in fired and not fired[fault.rank] >> index & 1:
+                job_log.warning(f"warning: the fault {fault} has not fired: the rank has not reached that point")
 
     def _begin_grace(self) -> None:
         if self._parts.recorder is not None:

@@ -20,6 +20,7 @@ from holdfast.proto.trace import TraceRecord
 from holdfast.runtime.base.repeat.files.rehearsed import RehearsedFiles
 
 from ..options import MANAGED_BUDGET
+from .leftovers import Leftovers
 
 RUN_COMMAND: Final = (sys.executable, "-m", "holdfast.launcher.cli", "run")
 POLL_S: Final = 0.5
@@ -59,6 +60,7 @@ class TracedJob:
     program: Sequence[str]
     steps: int
     start_deadline_s: float
+    leftovers: Leftovers
     drills: bool = False
 
     def command(self, folder: Path, kills: Sequence[ScriptedFault]) -> list[str]:
@@ -80,7 +82,7 @@ class TracedJob:
             with started(self.command(folder, kills), log, environment) as process:
                 code = self._wait(process, traces)
         finally:  # The next run, and the real job, must neither refuse nor load what this one has saved.
-            RehearsedFiles({env.SETUP_RECORDS: str(folder)}).undo()
+            self.leftovers.undo(RehearsedFiles({env.SETUP_RECORDS: str(folder)}))
         files = sorted(traces.iterdir())
         trace = [TraceRecord.decode(line) for path in files for line in complete_lines(path)]
         events = [json.loads(line) for line in complete_lines(folder / "events.jsonl") if line.endswith("}\n")]

@@ -28,6 +28,7 @@ from holdfast.proto.log import job_log
 
 from ..check.compare import commits, compare_recovered, compare_unbroken, step_count
 from ..check.kills import KILLS_MAX, kills_after_events, plan_kills, steps_needed, unfired
+from ..check.leftovers import Leftovers
 from ..check.runs import ISOLATED, TracedJob, TracedRun
 from ..check.verdict import CheckVerdict, DrillResult
 from . import run
@@ -40,8 +41,8 @@ EXAMPLES: Final = """examples:
   holdfast check -- --nproc-per-node 2 train.py --config small.toml
   holdfast check --steps 120 --kills 8 --json -- --nproc-per-node 8 train.py
 
-The script runs three times, or four with nondeterministic kernels. Most of what its steps save is undone each time,
-but some files can stay: give it a scratch folder. Holdfast's checkpoints are neither read nor written.
+The script runs three times, or four with nondeterministic kernels. What its steps save is undone each time, and
+the check ends with a list of the files that remain. Holdfast's checkpoints are neither read nor written.
 
 exit codes:
   0   recovery reproduces the script; with nondeterministic kernels, all that is repeatable
@@ -226,9 +227,14 @@ def main(argv: Sequence[str]) -> int:
     if arguments.kills > KILLS_MAX:
         raise ConfigError(f"--kills must be at most {KILLS_MAX}, got {arguments.kills}")
     try:
-        job = TracedJob(*split_command(arguments.command), arguments.steps, arguments.start_deadline)
+        options, program = split_command(arguments.command)
         with _interruptible(), _folder(arguments.keep) as folder:
-            verdict = check(job, arguments.kills, folder)
+            leftovers = Leftovers(program, folder)
+            job = TracedJob(options, program, arguments.steps, arguments.start_deadline, leftovers)
+            try:
+                verdict = check(job, arguments.kills, folder)
+            finally:
+                leftovers.report()
     except KeyboardInterrupt:
         job_log.warning("interrupted: no result")
         return INTERRUPTED

@@ -249,6 +249,8 @@ def launch(arguments: argparse.Namespace, run: LocalRun, early: Sequence[int] = 
                 signal.raise_signal(number)
             _take_part(arguments, run)
         code, reason = after_finish(run.disk)
+        if not code and (refusal := run.notes.conclude(is_named=run.saving.is_named)):
+            raise ConfigError(refusal)
         if run.options.drill and run.local and not (run.host and run.host.protects):
             job_log.warning("warning: the drill did not run, because the script has protected nothing")
     except _expected_errors() as error:

@@ -117,7 +117,7 @@ class RankExited:
     step: int = 0  # the last step that it committed
     in_loop: bool = False  # whether it had state, and had not reported the end of its training loop
     raised: str = ""  # its uncaught exception, with the line of the script
-    from_outside: bool = False  # whether a signal, its device or an injected fault has ended it, and not its own code
+    from_outside: bool = False  # whether anything but its own code, such as a signal, may have ended it
     needs_second_try: bool = False  # whether its repeated setup must run again, without training's files
 
 

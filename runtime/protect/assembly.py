@@ -293,7 +293,7 @@ class _Assembly:
         self.retention.apply(decision)
 
     def create_loop(self, loop_class: Callable[..., ProtectedLoop]) -> ProtectedLoop:
-        self.experiment = ExperimentCheck(self.session, lambda: of_own_loop(self.state.optimizers, self.modules))
+        self.experiment = ExperimentCheck(self.session, lambda: of_own_loop(self.state.optimizers))
         self.experiment.has_settings(lambda: scheduler_settings(self.state.setup().settings))
         warnings = LoopWarnings(self.state, self.device, self.notify)
         if not self.session.identity.incarnation:
@@ -342,7 +342,6 @@ class _Assembly:
         self._check_ranks()
         self._announce_batch()
         self.experiment.restored(self.state.step)
-        setup.at_success(partial(self.experiment.idle, is_final=True))  # A loop that only commits may end unseen.
         if self.restorer.source == "disk" and identity.resume != self.launcher_resume:  # The launcher logs its own.
             self.notify(f"resuming from step {self.state.step} in {identity.checkpoints}")
         if self.tracer is not None:

@@ -168,7 +168,6 @@ class ProtectedLoop:
         if self.progress.epoch_generators is not None:
             rng.restore(self.progress.epoch_generators, self._device.devices)
         self._epoch_count = until
-        self.experiment.ends_at(until)
         self._rehearsal.epochs_begin()
         self._search.epochs_begin()
         self.other_loaders.loop_begins()
@@ -225,8 +224,6 @@ class ProtectedLoop:
         return None if self._epoch_length is None else self._epoch_length - self.batch - 1
 
     def _end_epoch(self, epoch: int) -> None:
-        if epoch + 1 >= self._epoch_count:
-            self.experiment.idle()  # The code after the epoch may save the model.
         self._session.send(EpochEnd(self._session.generation, self.step))
         if self._counter.is_first:
             self.notify(
@@ -309,7 +306,6 @@ class ProtectedLoop:
 
     def steps(self, until: int) -> Iterator[int]:
         """See Protected.steps()."""
-        self.experiment.ends_at(until)
         if self.step > until:  # The job is already in a later loop of the script, if there is one.
             self._explain_if_idle(f"the loop ends at step {until}")
             self._session.done()
@@ -359,7 +355,6 @@ class ProtectedLoop:
         self._counter.start()
 
     def _explain_if_idle(self, why: str) -> None:
-        self.experiment.idle()
         if self._counter.is_first and not self._has_explained:
             self._has_explained = True
             self._session.explain_idle_launch(self.step, why)

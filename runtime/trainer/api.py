@@ -371,7 +371,7 @@ class Trainer:
         self._worker.until = until if tracer is None else min(until, tracer.last_step)
         self._session.guarded(self._session.begin)
         self._session.leave = self._break_off
-        self._experiment = check_of(self._worker.engine, self._session, until)
+        self._experiment = check_of(self._worker.engine, self._session)
         self._session.guarded(self._join)
         self._experiment.restored(self.step)
         self._worker.engine.loop.begin()
@@ -399,7 +399,6 @@ class Trainer:
         if self._session.solo and engine.report is not None:
             worker.until = self.step  # the step at which the other ranks finished
         if self.step >= worker.last_step:
-            self._experiment.idle()
             self._session.explain_idle_launch(self.step, f"the loop ends at step {worker.last_step}")
         if (self.step == worker.last_step and engine.report is not None) or engine.loop.has(self.step):
             self._over = self.step
@@ -460,7 +459,6 @@ class Trainer:
             if not worker.engine.begun:
                 raise ConfigError(f"{caller}() was called before trainer.steps(): call it inside or after the loop")
             if self._closed and sys.exception() is None and self._may_end_early():
-                self._experiment.idle()
                 worker.early_end.leave(self.step)
             collected = Collected() if self._finished else worker.collect()
             if collected is None or not worker.gatherer.asks:
@@ -514,7 +512,6 @@ class Trainer:
 
     def _break_off(self) -> None:
         """Finish a loop that the script has left early."""
-        self._experiment.idle()
         self._worker.early_end.leave(self.step)
         if not self.step:
             self._worker.until = 0

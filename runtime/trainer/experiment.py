@@ -10,11 +10,10 @@ from ..base.rank.session import Session
 from .engine import Engine
 
 
-def check_of(engine: Engine, session: Session, until: int) -> ExperimentCheck:
+def check_of(engine: Engine, session: Session) -> ExperimentCheck:
     """Call before the first restore."""
     check = ExperimentCheck(session, lambda: _described(engine))
     check.reads(engine.config.data)
-    check.ends_at(until)
     return check
 
 
@@ -23,11 +22,11 @@ def _described(engine: Engine) -> dict[str, Any]:
     settings = scheduler_settings(engine.state.initial) | {
         "batch_size": config.microbatch_size * config.step_microbatches,
         "clip_norm": float(config.clip_norm or 0),
-        "shuffle": str(config.shuffle),
+        "shuffle": bool(config.shuffle),
+        "seed": int(config.seed),
     }
     return {
         "part": f"{engine.rank} {list(engine.state.modules)}",
         "optimizer": optimizer_settings(engine.state.initial.groups),
         "settings": settings,
-        "seed": int(config.seed),
     }

@@ -102,8 +102,8 @@ def test_the_last_stage_may_be_extended_but_gets_no_other_trainings_state(tmp_pa
     (tmp_path / "train.py").write_text(STAGES)
     for arguments, code, message in (
         ("0.2 5", 0, "step 5 saved"),
-        ("0.3 8", 0, "argument 1 (0.2 to 0.3)"),
-        ("0.3 8 skip", 2, "do not skip a finished one"),
+        ("0.3 8", 0, "changed since the checkpoint: the positional arguments"),
+        ("0.3 8 skip", 2, "the optimizer's lr (0.1 to 0.3)"),
         ("0.4 8", 2, "holds a finished training"),
         ("0.3 8", 0, "resuming from step 3"),
     ):

@@ -186,7 +186,7 @@ def expected(program, ending, change):
 def check(program, ending, change):
     ours = program.history(ending, change, holdfast=True)
     if (ending, change) == ("finished", "rate"):  # Another experiment must not get the finished model.
-        assert (ours.code, ours.steps, ours.weights) == (2, [], ""), ours.output
+        assert (ours.code, ours.steps) == (2, []), ours.output
         assert "holds a finished training that differs from this one in the optimizer's lr" in ours.output
         return
     oracle = expected(program, ending, change)

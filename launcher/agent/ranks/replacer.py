@@ -51,6 +51,7 @@ from .failure_detector import (
 )
 from .job_status import JobStatus
 from .process_table import ProcessTable
+from .second_try import NextTry
 from .spawner import Program, Spawner
 from .watcher import Slot, SlotState, Watcher, describe_end, exit_of
 
@@ -159,8 +160,8 @@ class Replacer:
         if verdict.health is Health.FINISHED and replaces and ends_early(slot.position, self._furthest):
             verdict = Verdict(Health.EXITED, EARLY_EXIT)
         in_setup = self.spawner.setup_failure(slot)
-        tries_again = verdict.health is not Health.FINISHED and self._needs_second_try(slot, failed=bool(in_setup))
-        verdict = self._report_exit(slot, verdict, now_ns, needs_second_try=tries_again)
+        next_try = self._next_try(slot, verdict, in_setup)
+        verdict = self._report_exit(slot, verdict, now_ns, next_try)
         slots = self.watcher.slots.values()
         self.best_step = max([self.best_step, *(other.live_step for other in slots if other.trainer == self._trainer)])
         if verdict.health is Health.FINISHED:
@@ -182,20 +183,27 @@ class Replacer:
             return
         # torch's watchdog rethrows a CUDA error in its own thread, which aborts the process without a Python exception.
         device_error |= verdict.reason == "SIGABRT" and slot.gpu is not None
+        if next_try is NextTry.AS_IT_IS and not device_error:
+            job_log.info(f"the setup of rank {slot.rank} failed, and is tried again")
+            self._vacate(slot)
+            return
         is_excused = slot.injected or slot.marks.failed_after_loss
         slot.deaths.append(Death(self.best_step, verdict.reason, is_excused, raised))
-        if in_setup and tries_again and not device_error:
+        if in_setup and next_try is NextTry.HIDING and not device_error:
             job_log.info(f"the setup of rank {slot.rank} failed: its second try will not see what training has saved")
             self._vacate(slot)
             return
         self._replace_or_give_up(slot, in_setup, device_error=device_error)
 
-    def _needs_second_try(self, slot: Slot, *, failed: bool) -> bool:
+    def _next_try(self, slot: Slot, verdict: Verdict, in_setup: str) -> NextTry:
         """A setup that has run alone is first repeated with all ranks, and a device's error is not about files."""
-        if self.spawner.training_since is None or self.spawner.alone or self._raised.blames_device(slot.rank):
-            return False
+        if verdict.health is Health.FINISHED or self._raised.blames_device(slot.rank):
+            return NextTry.ORDINARY
+        if self.spawner.training_since is None or self.spawner.alone:
+            return NextTry.ORDINARY
+        progress = self._trainer, max(self.best_step, slot.live_step)
         return self.spawner.second_tries.on_lost(
-            slot.local_rank, slot.incarnation, time.time(), failed=failed, has_joined=slot.hello
+            slot.local_rank, slot.incarnation, time.time(), failure=in_setup, has_joined=slot.hello, progress=progress
         )
 
     def _replace_or_give_up(self, slot: Slot, in_setup: str, *, device_error: bool) -> None:
@@ -260,17 +268,18 @@ class Replacer:
         left = [slot for slot in self.watcher.slots.values() if slot.state is SlotState.FINISHED and not slot.done]
         return "".join(f"; before that, {left_early(slot.rank, max(0, slot.live_step))}" for slot in left[:1])
 
-    def _report_exit(self, slot: Slot, verdict: Verdict, now_ns: int, *, needs_second_try: bool) -> Verdict:
+    def _report_exit(self, slot: Slot, verdict: Verdict, now_ns: int, next_try: NextTry) -> Verdict:
         if verdict.reason == "SIGKILL" and not slot.injected and self._oom.one_more():
             verdict = Verdict(verdict.health, OUT_OF_MEMORY)
             job_log.warning(f"rank {slot.rank} was {OUT_OF_MEMORY}")
         may_be_device = self._raised.blames_device(slot.rank) or verdict.reason in (DEVICE_GONE, GPU_HUNG)
         may_be_device |= verdict.reason == "SIGABRT" and slot.gpu is not None
+        may_be_transient = slot.injected or verdict.reason in FROM_OUTSIDE or next_try is NextTry.AS_IT_IS
         exited = replace(
             exit_of(slot, verdict, now_ns),
             raised=self._raised.describe(slot.rank) or self.spawner.setup_failure(slot),
-            from_outside=slot.injected or verdict.reason in FROM_OUTSIDE or may_be_device,
-            needs_second_try=needs_second_try,
+            from_outside=may_be_transient or may_be_device,
+            needs_second_try=next_try is NextTry.HIDING,
         )
         if verdict.proof:
             job_log.warning(describe_end(verdict, exited))

@@ -1,11 +1,28 @@
 """Decides which processes of a host repeat their setup without the paths that training has created. No I/O.
 
-    a repeated setup fails ──▶ second try, without them ──▶ if that fails too, later tries see them again
+    a repeated setup fails ──▶ it is tried as it is ──▶ second try, without them ──▶ later tries see them again
 
-The first failure does not count against --max-restarts, and a second try that is killed is repeated.
+Only the last kind counts against --max-restarts, and a second try that is killed is repeated.
 """
 
 from __future__ import annotations
+
+from collections import Counter
+from enum import Enum, auto
+from typing import Final
+
+PLAIN_FAILURES: Final = 4
+"""After this many failures at one step, a setup is taken to be unable to succeed with all files in sight."""
+REFUSALS: Final = 2
+"""The same for a setup that raises FileExistsError."""
+
+
+class NextTry(Enum):
+    """How a lost process is replaced."""
+
+    ORDINARY = auto()
+    AS_IT_IS = auto()
+    HIDING = auto()
 
 
 class SecondTries:
@@ -16,6 +33,7 @@ class SecondTries:
         self._of_all: float | None = None
         self._restart = 0  # the incarnation of the last restart of all ranks
         self._has_failed = False
+        self._failures = Counter[tuple[int, object]]()  # by local rank and progress
 
     def ordered_at(self, local_rank: int) -> float | None:
         """When the rank's current or starting process was ordered as a second try. None if it is not one."""
@@ -27,15 +45,24 @@ class SecondTries:
             self._restart = incarnation
             self._of_all = now if is_second_try else None
 
-    def on_lost(self, local_rank: int, incarnation: int, now: float, *, failed: bool, has_joined: bool) -> bool:
-        """Whether the next process must be a second try. `failed` means that this one's setup has raised or exited."""
+    def on_lost(
+        self, local_rank: int, incarnation: int, now: float, *, failure: str, has_joined: bool, progress: object
+    ) -> NextTry:
+        """Decide on the next process. `failure` is what this one's setup has raised or exited with, if anything.
+
+        `progress` changes whenever the job has trained further.
+        """
         was_second_try = self.ordered_at(local_rank) is not None and incarnation >= self._restart
         self._of_place.pop(local_rank, None)
         if has_joined:
             self._has_failed = False
-            return False
-        self._has_failed |= failed and was_second_try
-        if self._has_failed or not (failed or was_second_try):
-            return False
+            return NextTry.ORDINARY
+        self._has_failed |= bool(failure) and was_second_try
+        if self._has_failed or not (failure or was_second_try):
+            return NextTry.ORDINARY
+        self._failures[local_rank, progress] += 1
+        needed = REFUSALS if failure.startswith(FileExistsError.__name__) else PLAIN_FAILURES
+        if not was_second_try and self._failures[local_rank, progress] < needed:
+            return NextTry.AS_IT_IS
         self._of_place[local_rank] = now
-        return True
+        return NextTry.HIDING

@@ -1,20 +1,28 @@
-"""What identifies a training, and which differences show that a checkpoint belongs to another one. No I/O.
+"""What a training was started with, and how two such records differ. No I/O.
 
-Invariant: nothing counts as a difference that the same command can produce by itself, such as an unseeded split, a
-date, or a rate that is scaled by the number of ranks. Neither does a fact that only one fingerprint has.
+Invariants: the value of an argument is stored only as a digest, because it may be a secret. A setting that only one
+record has is no difference.
 """
 
 from __future__ import annotations
 
-import math
+import hashlib
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from typing import Any, Final
 
-from .options import POSITIONAL, Value, are_chosen_seeds, parsed, words_of
+from holdfast.proto.redaction import MASK
 
-_CHANCE_SIGMAS: Final = 8
-"""The sizes of two random splits differ by less than this many square roots of their size."""
+Value = float | int | str
+POSITIONAL: Final = "the positional arguments"
+_OPTION: Final = re.compile(r"--[A-Za-z][\w.-]*|-[A-Za-z]{1,3}")
+_ASSIGNMENT: Final = re.compile(r"([-+]*[A-Za-z][\w.-]*)=([^=].*)", re.DOTALL)
+_UNKNOWN: Final = "#"
+_OLD_WORDS: Final = 256
+_OLD_CHARACTERS: Final = 200
+"""Release 0.7.0 has stored the command line as text, cut to these lengths."""
+_NAMED_MAX: Final = 6
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -24,171 +32,98 @@ class Fingerprint:
     ranks: int = 0
     part: str = ""
     """Which rank this is, and which layers it has."""
-    arguments: Sequence[str] | None = None
-    """The script's, redacted."""
-    position: Mapping[str, Value] = field(default_factory=dict)
+    arguments: Mapping[str, str] | None = None
+    """The digest of each option's values."""
+    files: Mapping[str, str] = field(default_factory=dict)
+    """The digest of the configuration files that each option names."""
+    loops: Mapping[str, Value] = field(default_factory=dict)
     """The variables of the `for` loops around the training."""
     optimizer: Mapping[str, Sequence[float]] = field(default_factory=dict)
     """The values that each setting has in the parameter groups."""
     settings: Mapping[str, Value] = field(default_factory=dict)
-    """Those of the scheduler, the model and the trainer."""
-    options: Mapping[str, Value] = field(default_factory=dict)
-    """From the arguments and the configuration files. All trainings of a script share them, and the files."""
-    parsed: Mapping[str, Value] = field(default_factory=dict)
-    """argparse's values. The script may have changed them, so they show only that an argument repeats its default."""
-    files: Mapping[str, Sequence[str]] = field(default_factory=dict)
-    """Digests of the name and the content of each file that was there before the job. A data file has no name."""
-    seed: int | None = None
-    samples: int = 0
-    data: str = ""
-    limits: Sequence[int] = ()
-    """Where the training's loops end, in steps or epochs: the first few, and the current one."""
+    """Those of the scheduler, the loader and the trainer."""
 
     @staticmethod
     def of(stored: Mapping[str, Any]) -> Fingerprint:
-        """Read a stored one. That of an earlier release is empty, and differs from none."""
+        """Read a stored one. That of a release before 0.7.0 is empty, and differs from none."""
+        if "options" in stored:  # Release 0.7.0 has encoded the other fields differently.
+            arguments = _old_arguments(stored["arguments"])
+            stored = {name: stored[name] for name in ("ranks", "part", "optimizer")} | {"arguments": arguments}
         return Fingerprint(**{part.name: stored[part.name] for part in fields(Fingerprint) if part.name in stored})
 
 
-def other_position(saved: Fingerprint, ours: Fingerprint) -> list[str]:
-    """The loop variables that show another pass of a loop over trainings. A rate or a limit may change."""
+def _old_arguments(words: Sequence[str] | None) -> dict[str, str] | None:
+    if words is None or len(words) >= _OLD_WORDS:
+        return None
+    words = [word if len(word) < _OLD_CHARACTERS else word + MASK for word in words]
+    return argument_digests(words) | {name: _UNKNOWN for name, texts in parsed(words).items() if MASK in "".join(texts)}
+
+
+def parsed(words: Sequence[str]) -> dict[str, list[str]]:
+    """The values of a command line by option. It reads --name VALUE..., --name=VALUE, NAME=VALUE and bare values."""
+    found: dict[str, list[str]] = {}
+    option = POSITIONAL
+    for word in words:
+        is_value = option != POSITIONAL and not found[option] and not word.startswith("-")
+        if _OPTION.fullmatch(word):
+            option = word
+            found.setdefault(option, [])
+        elif not is_value and (assigned := _ASSIGNMENT.fullmatch(word)):
+            option = POSITIONAL
+            found.setdefault(assigned[1], []).append(assigned[2])
+        else:
+            found.setdefault(option, []).append(word)
+    return found
+
+
+def argument_digests(words: Sequence[str]) -> dict[str, str]:
+    """The `arguments` of a Fingerprint."""
+    return {name: digest(ascii([name, *values]).encode()) for name, values in parsed(words).items()}
+
+
+def digest(content: bytes) -> str:
+    """What a checkpoint stores in place of a text or a file, which may be confidential."""
+    return f"#{hashlib.sha256(content).hexdigest()[:8]}"
+
+
+def other_inputs(saved: Fingerprint, ours: Fingerprint) -> list[str]:
+    """The options and configuration files that differ."""
     names = []
-    for name in _unequal(saved.position, ours.position):
-        is_limit = saved.position[name] in saved.limits and ours.position[name] in ours.limits
-        if not is_limit and not isinstance(ours.position[name], float):
-            names.append(name)
-    return _phrases(names, saved.position, ours.position)
+    if (before := saved.arguments) is not None and (now := ours.arguments) is not None:
+        names = [name for name in now if before.get(name) not in (now[name], _UNKNOWN)]
+        names += [name for name in before if name not in now]
+    return names + [f"the file in {name}" for name in _unequal(saved.files, ours.files) if name not in names]
 
 
-def differences(saved: Fingerprint, ours: Fingerprint, *, with_options: bool = True) -> list[str]:
-    """What shows that `ours` would not have produced the state of `saved`. Empty if nothing does."""
-    found = _other_optimizer(saved, ours)
-    found += _phrases(_unequal(saved.position, ours.position), saved.position, ours.position)
-    found += _other_values(saved, ours, saved.settings, ours.settings)
-    found += _other_seed(saved, ours)
-    found += ["the data"] if _has_other_data(saved, ours) else []
-    return found + (_other_options(saved, ours) + _other_files(saved, ours) if with_options else [])
+def other_loops(saved: Fingerprint, ours: Fingerprint) -> list[str]:
+    """The loop variables that differ."""
+    return _other_values(saved.loops, ours.loops)
 
 
-def shortened(saved: Fingerprint, ours: Fingerprint, step: int) -> list[str]:
-    """Says so if `ours` ends well before the finished `saved`. A limit may follow from the size of a random split."""
-    if not (saved.limits and ours.limits) or saved.ranks != ours.ranks:
-        return []
-    before = saved.limits[-1]
-    now = ours.limits[-1]
-    is_shorter = 0 < now <= 0.8 * before and before <= step and saved.samples == ours.samples
-    return [f"the length ({before} to {now})"] if is_shorter else []
-
-
-def changes(saved: Fingerprint, ours: Fingerprint) -> list[str]:
-    """What a resume lists, whether or not it matters. recovery/settings.py lists the optimizer and the scheduler."""
+def differences(saved: Fingerprint, ours: Fingerprint) -> list[str]:
+    """All that differs. Settings are those of one rank, so they are compared only within one layout."""
     found = []
-    given = parsed(ours.arguments or ())
-    if saved.arguments is not None and ours.arguments is not None:
-        before = parsed(saved.arguments)
-        names = [name for name in before | given if before.get(name) != given.get(name) and "local" not in name]
-        found += _phrases(names, before, given)
-    in_files = [name for name in _unequal(saved.options, ours.options) if name not in given]
-    found += _phrases(in_files, saved.options, ours.options) + _other_files(saved, ours)
-    return found + (["the data"] if _has_other_digest(saved, ours) or _has_other_data(saved, ours) else [])
+    if (saved.ranks, saved.part) == (ours.ranks, ours.part):
+        for name in _unequal(saved.optimizer, ours.optimizer):
+            texts = ["/".join(map(str, record.optimizer[name])) for record in (saved, ours)]
+            found.append(f"the optimizer's {name} ({' to '.join(texts)})")
+        found += _other_values(saved.settings, ours.settings)
+    return found + other_inputs(saved, ours) + other_loops(saved, ours)
+
+
+def listed(phrases: Sequence[str]) -> str:
+    """The first few differences, for a message."""
+    more = len(phrases) - _NAMED_MAX
+    return ", ".join(phrases[:_NAMED_MAX]) + (f" and {more} more" if more > 0 else "")
 
 
 def _unequal(before: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:
     return [name for name in now if name in before and before[name] != now[name]]
 
 
-def _phrases(names: Sequence[str], before: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:
+def _other_values(before: Mapping[str, Value], now: Mapping[str, Value]) -> list[str]:
     found = []
-    for name in names:
-        texts = [str(values.get(name, "unset")) or "set" for values in (before, now)]
-        found.append(name if any(text.startswith("#") for text in texts) else f"{name} ({' to '.join(texts)})")
+    for name in _unequal(before, now):
+        is_digest = isinstance(before[name], str) or isinstance(now[name], str)
+        found.append(name if is_digest else f"{name} ({before[name]} to {now[name]})")
     return found
-
-
-def _is_same_layout(saved: Fingerprint, ours: Fingerprint) -> bool:
-    return (saved.ranks, saved.part) == (ours.ranks, ours.part)
-
-
-def _follows_ranks(before: float, now: float, saved: Fingerprint, ours: Fingerprint) -> bool:
-    ratio = ours.ranks / saved.ranks
-    return any(math.isclose(before * ratio**power, now, rel_tol=1e-4) for power in (0, 0.5, 1, -0.5, -1))
-
-
-def _other_optimizer(saved: Fingerprint, ours: Fingerprint) -> list[str]:
-    found = []
-    for name in _unequal(saved.optimizer, ours.optimizer):
-        before = saved.optimizer[name]
-        now = ours.optimizer[name]
-        is_explained = name != "lr" or any(_follows_ranks(old, new, saved, ours) for old in before for new in now)
-        if _is_same_layout(saved, ours) or not is_explained:
-            found.append(f"the optimizer's {name} ({'/'.join(map(str, before))} to {'/'.join(map(str, now))})")
-    return found
-
-
-def _other_values(
-    saved: Fingerprint, ours: Fingerprint, before: Mapping[str, Any], now: Mapping[str, Any]
-) -> list[str]:
-    """With another number of ranks, scripts derive other batch sizes, step counts and rates."""
-
-    def counts(old: Value, new: Value) -> bool:
-        if isinstance(old, str) or isinstance(new, str):
-            return True
-        if isinstance(old, int) and isinstance(new, int):
-            return _is_same_layout(saved, ours)
-        return not _follows_ranks(old, new, saved, ours)
-
-    return _phrases([name for name in _unequal(before, now) if counts(before[name], now[name])], before, now)
-
-
-def _other_options(saved: Fingerprint, ours: Fingerprint) -> list[str]:
-    """A bare word or integer may be an output or a job id."""
-    now = {
-        name: value
-        for name, value in ours.options.items()
-        if isinstance(value, float) or not name.startswith(POSITIONAL)
-    }
-    found = _other_values(saved, ours, saved.options, now)
-    if saved.arguments is None or ours.arguments is None or saved.ranks != ours.ranks:
-        return found
-    one_sided = sorted(parsed(saved.arguments).keys() ^ parsed(ours.arguments).keys())
-    both = {**saved.options, **ours.options}
-    added = [name for name in one_sided if name in both and not name.startswith(POSITIONAL)]
-    unchanged = {words_of(name) for name, _ in saved.parsed.items() & ours.parsed.items()}
-    unchanged -= set(map(words_of, _unequal(saved.parsed, ours.parsed)))
-    added = [name for name in added if words_of(name) not in unchanged]
-    return found + _phrases(added, saved.options, ours.options)
-
-
-def _other_seed(saved: Fingerprint, ours: Fingerprint) -> list[str]:
-    if saved.seed is None or ours.seed is None or saved.seed == ours.seed or not _is_same_layout(saved, ours):
-        return []
-    return [f"the seed ({saved.seed} to {ours.seed})"] if are_chosen_seeds(saved.seed, ours.seed) else []
-
-
-def _other_files(saved: Fingerprint, ours: Fingerprint) -> list[str]:
-    """A file that keeps its name may be an output, unless it is known to be data."""
-    found = []
-    for source in _unequal(saved.files, ours.files):
-        old_name, old_content = saved.files[source]
-        name, content = ours.files[source]
-        if content != old_content and (not name or name != old_name):
-            found.append(f"the content of {source}")
-    return found
-
-
-def _has_other_digest(saved: Fingerprint, ours: Fingerprint) -> bool:
-    return bool(saved.data and ours.data) and saved.data != ours.data and _is_same_layout(saved, ours)
-
-
-def has_other_content(saved: Fingerprint, ours: Fingerprint) -> bool:
-    """Whether the samples differ although the script has set the same seed."""
-    return ours.seed is not None and saved.seed == ours.seed and _has_other_digest(saved, ours)
-
-
-def _has_other_data(saved: Fingerprint, ours: Fingerprint) -> bool:
-    """A script may draw its data before it sets a seed, so other content counts only together with a cause."""
-    smaller, larger = sorted((saved.samples, ours.samples))
-    if smaller and larger - smaller > _CHANCE_SIGMAS * math.sqrt(smaller) and _is_same_layout(saved, ours):
-        return True
-    has_cause = bool(_unequal(saved.options, ours.options) or _unequal(saved.files, ours.files))
-    return has_cause and has_other_content(saved, ours)

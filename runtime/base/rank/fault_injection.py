@@ -79,13 +79,6 @@ class Injector:
             if fault.kind not in CORRUPTIONS and self._claim(index, point, step, microbatch):
                 self._fire(fault.kind)
 
-    def missed(self, step: int) -> list[ScriptedFault]:
-        """This rank's faults for `step` that have not fired."""
-        if not self._faults:
-            return []
-        due = [(index, fault) for index, fault in self._faults if fault.step == step >= 0]
-        return [fault for index, fault in due if not self._page.get(Word.FIRED_MASK) >> index & 1]
-
     @property
     def may_corrupt(self) -> bool:
         """Whether corruption() can return anything, so that callers can avoid looking for a tensor."""

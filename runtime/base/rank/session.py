@@ -504,18 +504,13 @@ class Session:
         except ConfigError as error:
             self.refuse(error)
 
-    def refuse(self, error: ConfigError, *, fails_runs: bool = True) -> NoReturn:
-        """Under an agent, report the error in one line and exit with code 2. Otherwise raise it.
-
-        wandb learns of the exit code only through sys.exit(), which is avoided unless `fails_runs`.
-        """
+    def refuse(self, error: ConfigError) -> NoReturn:
+        """Under an agent, report the error in one line and exit with code 2. Otherwise raise it."""
         if self._member is None:
             raise error
         self.notify_agent(config_error=str(error), is_transient=isinstance(error, TransientError))
         sys.stdout.flush()
-        if fails_runs:
-            sys.exit(2)
-        raise SystemExit(2)
+        sys.exit(2)
 
     def fail(self, reason: str) -> NoReturn:
         """End a job that a restart would not help, with code 1. Without an agent, raise JobFailed."""
@@ -589,7 +584,7 @@ class Session:
     def explain_idle_launch(self, step: int, why: str) -> None:
         """Say why a loop has ended without a step, if it has started from the checkpoint of an earlier launch."""
         if launch.is_new() and not self.identity.rank and not self.identity.incarnation and not self.has_successor():
-            terminal.warning(f"no step was trained: the checkpoint is at step {step}, and {why}")
+            terminal.warning(f"in this loop, no step was trained: the checkpoint is at step {step}, and {why}")
 
     # ---- connections to other ranks, which only a Trainer's session has -------------------------------
 

@@ -17,12 +17,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from importlib.machinery import PathFinder
 from pathlib import Path
-from types import ModuleType
 from typing import Final
 
 from ..compat.import_hooks import observe_imports
 from ..compat.own_code import is_installed, is_own, module_value
 from .files.times import is_since
+from .patches import namespace_of
 
 SCRIPT: Final = "__main__"
 """The name of the script's own file, which stays the script if it is renamed."""
@@ -98,7 +98,7 @@ def own_paths() -> dict[str, str]:
     """The absolute path of each imported source file of the program."""
     paths = {}
     for name in list(sys.modules):
-        if is_own(name) and not name.startswith(_GENERATED) and isinstance(path := module_value(name, "__file__"), str):
+        if is_own(name) and not name.startswith(_GENERATED) and type(path := module_value(name, "__file__")) is str:
             paths[name] = _absolute(path)
     folder = os.path.dirname(_script())
     return {name: path for name, path in paths.items() if name == SCRIPT or is_source(os.path.relpath(path, folder))}
@@ -151,15 +151,11 @@ def libraries() -> dict[str, str]:
     """The version of Python and of each imported library that has one."""
     found = {"Python": sys.version.split()[0]}
     for name in list(sys.modules):
-        if "." in name or name in sys.stdlib_module_names or is_own(name):
+        if type(name) is not str or "." in name or name in sys.stdlib_module_names or is_own(name):
             continue
-        module = sys.modules.get(name)
-        is_module = issubclass(type(module), ModuleType)
-        version = (
-            object.__getattribute__(module, "__dict__").get("__version__") if is_module else None
-        )  # It may be lazy.
-        if version := str(version) if isinstance(version, str) else _distributions().get(name.lower()):
-            found[name] = version
+        version = namespace_of(name).get("__version__")
+        if text := str.__str__(version) if issubclass(type(version), str) else _distributions().get(name.lower()):
+            found[name] = text
     return found
 
 

@@ -198,16 +198,6 @@ def has_begun(folder: str, trainer: int) -> bool:
     return _has_checkpoints(str(folder_of(folder, trainer)))
 
 
-def stored_training(folder: str, trainer: int) -> Mapping[str, Any]:
-    """The fingerprint in the newest checkpoint of the script's training with this number. Empty if there is none."""
-    from holdfast.ckpt.saver.step_selection import committed_steps, folder_of
-
-    with contextlib.suppress(HoldfastError, OSError):
-        for path in committed_steps(folder_of(folder, trainer), 1).values():
-            return _record_in(str(path)).training
-    return {}
-
-
 def _has_checkpoints(folder: str) -> bool:
     from holdfast.ckpt.saver.step_selection import committed_steps
 

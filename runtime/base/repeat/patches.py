@@ -25,8 +25,13 @@ def search_in_advance() -> None:
 
 def _namespaces() -> Iterator[tuple[str, dict[str, Any]]]:
     for name in set(sys.modules) - _unrelated - {"posix", "_io"}:  # The import system uses those two.
-        if issubclass(type(module := sys.modules.get(name)), ModuleType):
-            yield name, object.__getattribute__(module, "__dict__")  # vars() would load a lazy module.
+        yield name, namespace_of(name)
+
+
+def namespace_of(name: str) -> dict[str, Any]:
+    """The variables of an imported module, or none. vars() and getattr() would load a lazy module."""
+    module = sys.modules.get(name)
+    return vars(ModuleType)["__dict__"].__get__(module) if issubclass(type(module), ModuleType) else {}
 
 
 def replace_everywhere(replacements: Mapping[Any, Any]) -> dict[object, ExitStack]:

@@ -13,7 +13,6 @@ from __future__ import annotations
 import functools
 import inspect
 import os
-import sys
 import weakref
 from collections.abc import Callable
 from typing import Any
@@ -24,6 +23,7 @@ from ..compat.import_hooks import Hook
 from . import launch
 from .choices import Choices
 from .output_folders import OutputFolders
+from .patches import namespace_of
 
 
 class Trackers:
@@ -60,9 +60,9 @@ class Trackers:
         """Write what the trackers have buffered (any thread). wandb can do that only by closing its run."""
         for writer in list(self._writers):
             writer.flush()
-        if flush_mlflow := getattr(sys.modules.get("mlflow"), "flush_async_logging", None):
+        if flush_mlflow := namespace_of("mlflow").get("flush_async_logging"):
             flush_mlflow()
-        if closes and (run := getattr(sys.modules.get("wandb"), "run", None)) is not None:
+        if closes and (run := namespace_of("wandb").get("run")) is not None:
             run.finish(exit_code=1)  # The script has not ended. A process that continues the run reopens it.
 
     def _starting(self, tracker: str) -> launch.Run | None:

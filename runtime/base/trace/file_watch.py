@@ -11,7 +11,6 @@ import functools
 import math
 import os
 import stat
-import sys
 import weakref
 from collections.abc import Callable, Container, Iterable
 from typing import IO, Any, Final
@@ -30,6 +29,7 @@ from ..repeat.files.ownership import is_below, resolved
 from ..repeat.files.rehearsed import RehearsedFiles
 from ..repeat.files.set_aside import entries_below
 from ..repeat.files.times import file_time, is_since
+from ..repeat.patches import namespace_of
 
 SAVERS: Final = (
     *("torch.distributed.checkpoint", "transformers", "accelerate", "peft", "trl", "diffusers", "deepspeed", "timm"),
@@ -91,8 +91,8 @@ class FileWatch:
         }
         handlers = {operation: functools.partial(self._observed, observe) for operation, observe in observers.items()}
         self._policy.handle(open=self._open_stream, **handlers)
-        if (tokenizers := sys.modules.get("tokenizers")) is not None:
-            self._watch_tokenizers(tokenizers.Tokenizer)
+        if (tokenizer := namespace_of("tokenizers.tokenizers").get("Tokenizer")) is not None:
+            self._watch_tokenizers(tokenizer)
 
     def _watch_tokenizers(self, kind: Any) -> None:
         original = kind.save

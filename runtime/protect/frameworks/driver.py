@@ -106,7 +106,6 @@ class Driver:
         run.cover(*self._readers)
         run.experiment.reads(parts.loader)
         run.experiment.has_settings(lambda: parts.settings)
-        run.experiment.ends_at(parts.limit)
         if restarts_because:
             run.keeper.refuse(restarts_because)
         if self._settings.announces and run.is_first_process:

@@ -53,8 +53,6 @@ class Parts:
     """Why a step cannot run with other samples in place of a batch that fails; empty if it can."""
     settings: Mapping[str, Any] = field(default_factory=dict)
     """The numbers and strings that tell this experiment from another, apart from those of the optimizer."""
-    limit: int = 0
-    """The number of steps or epochs that the script has asked for, or 0."""
 
 
 @dataclass(frozen=True, slots=True)

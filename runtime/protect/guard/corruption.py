@@ -12,7 +12,6 @@ from typing import Any
 import torch
 
 from holdfast.proto.faults import FaultKind
-from holdfast.proto.log import terminal
 
 from ...base.rank.fault_injection import corrupt
 from ...base.rank.session import Session
@@ -29,11 +28,6 @@ class Corruptions:
         if self._injector.may_corrupt:
             for number, layer in enumerate(self._layers):
                 layer.register_forward_hook(partial(self._after_forward, number))
-
-    def warn_if_missed(self) -> None:
-        """Say that a fault of an earlier step has not fired, so that a test of the recovery does not pass unnoticed."""
-        for fault in self._injector.missed(self._state.step - 1):
-            terminal.warning(f"the fault {fault} has not fired: a protected script has the points `user` and `commit`")
 
     def before_update(self) -> None:
         """Corrupt a gradient that has been reduced over the ranks."""

@@ -185,7 +185,6 @@ class Guard:
         Returns whether an optimizer has applied an update. Does not return in a bad state.
         """
         self._halt_if_found()
-        self._corruptions.warn_if_missed()
         self.omission.check_loop()
         self.omission.batch_ends()
         step = self._state.step + 1

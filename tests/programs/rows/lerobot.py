@@ -46,6 +46,7 @@ PROGRAM = Program(
     kill_step=17,
     true_warnings=(
         ".* second try",
+        ".* failed, and is tried again",
         r".* (loses|lacks) (train_(metrics|tracker.metrics) in train\(\)(, )?)+(which.*)?$",
     ),
 )

@@ -77,7 +77,9 @@ class FileGuard:
         self._renewals = self._protection.renewals
         if repetition.second_try_at is not None and repetition.training_since:
             own_folders = (*self._protection.own_folders, *repetition.busy_folders)
-            self._view.outputs = TrainingOutputs(repetition.training_since, repetition.second_try_at, own_folders)
+            self._view.outputs = TrainingOutputs(
+                repetition.training_since, repetition.second_try_at, own_folders, aside
+            )
             self._protection.show_view()
         self._policy.handle(
             remove=self._remove,

@@ -39,7 +39,10 @@ class PrivateView:
         """Stop hiding what training has created."""
         if self.outputs is not None and self.outputs.hidden and os.environ.get("LOCAL_RANK", "0") == "0":
             names = listed(sorted(self.outputs.hidden))
-            terminal.info(f"the setup's second try has passed without the paths that are new since its first: {names}")
+            terminal.warning(
+                f"the setup's second try has passed without the paths that are new since its first: {names}. In case "
+                f"the script replaces them, copies are in {self.outputs.aside.replaced}"
+            )
         self.outputs = None
 
     def note_folder(self, path: str) -> None:

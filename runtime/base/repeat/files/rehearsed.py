@@ -126,6 +126,13 @@ class RehearsedFiles:
                     entries = [(other, earlier) for other, earlier in entries if other != process]
         return [entry for _, entry in entries]
 
+    def paths(self) -> dict[str, bool]:
+        """Each path that undo() will touch, and whether it did not exist before the steps."""
+        with contextlib.suppress(OSError):
+            entries = [entry for entry in reversed(self._entries()) if entry[1] != _MODIFIED]
+            return {entry[0]: entry[1] == _ABSENT for entry in entries}
+        return {}
+
     def has_changed(self, path: str) -> bool:
         """Whether the drill's steps have changed this resolved path, and that has not been undone yet."""
         with contextlib.suppress(OSError):

@@ -3,7 +3,7 @@
     RUN_DIR/.holdfast-set-aside-ID/files/data/out/log    the file /data/out/log
     RUN_DIR/.holdfast-set-aside-ID/notes/                what else put_back() must do: see Note
     RUN_DIR/.holdfast-set-aside-ID/mount-N               a link to such a folder on another file system
-    RUN_DIR/replaced/data/out/pid.TIME                   a version that has lost its path for good
+    RUN_DIR/replaced/data/out/pid.TIME                   a version that has lost its path for good, or may lose it
 
 The folders are the only record, so any rank or agent can put back what a killed process has set aside. The commit point
 is the hard link, which fails if another rank was first. A file has at least one name at all times, and keeps its inode.
@@ -60,14 +60,14 @@ class SetAside:
         self.folder = Path(real_path(environment.get(env.RUN_DIR) or self._private, self._private), name)
         self._probes = StorageQueue(flushes_at_exit=False)
         self._used_here = Path(self._private, "set-aside.used")
-        self._replaced = self.folder.with_name("replaced")
+        self.replaced = self.folder.with_name("replaced")
 
     @contextlib.contextmanager
-    def locked(self, *, all_hosts: bool = False) -> Iterator[None]:
+    def locked(self, *, all_hosts: bool = False, name: str = "set-aside") -> Iterator[None]:
         """Exclude the other ranks of this host, or also those that share the run's folder, if that supports locks."""
         shared = [self.folder.with_name(".setup.lock")] if all_hosts else []
         with contextlib.ExitStack() as stack:
-            for path in (Path(self._private, "set-aside.lock"), *shared):
+            for path in (Path(self._private, f"{name}.lock"), *shared):
                 with contextlib.suppress(OSError):
                     descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
                     stack.callback(os.close, descriptor)
@@ -209,7 +209,7 @@ class SetAside:
 
     def retain(self, file: str | Path, path: str) -> None:
         """Move a version that cannot have its path to the run's folder, unless it equals the one that has."""
-        with _reported(f"cannot move {file} to {self._replaced}"):
+        with _reported(f"cannot move {file} to {self.replaced}"):
             if str(file) != path and _are_equal(file, path):
                 os.unlink(file)
                 return
@@ -217,9 +217,21 @@ class SetAside:
             shutil.move(file, target)
             terminal.info(f"the repeated setup has left two versions of {path}; the one not in use is {target}")
 
+    def keep_copy(self, path: str) -> None:
+        """Copy this version of a file to the run's folder, unless it is there. Raises OSError."""
+        target = self._retained(f"{path}.{os.lstat(path).st_mtime_ns}")
+        partial = target.with_name(f".partial-{os.urandom(8).hex()}")
+        with self.locked(name="copy"):
+            if os.path.lexists(target):
+                return
+            try:
+                os.rename(shutil.copy2(path, partial, follow_symlinks=False), target)
+            finally:
+                partial.unlink(missing_ok=True)
+
     def _retained(self, path: str) -> Path:
-        self._replaced.mkdir(mode=0o700, exist_ok=True)
-        target = Path(f"{self._replaced}{path}")
+        self.replaced.mkdir(mode=0o700, exist_ok=True)
+        target = Path(f"{self.replaced}{path}")
         target.parent.mkdir(parents=True, exist_ok=True)
         return target
 

@@ -4,6 +4,9 @@ They are recognized by their times, so a healthy job records nothing, and all ho
 is not cached: a path appears on all ranks as soon as one rank's setup writes it. Call this only while the file
 functions are not intercepted.
 
+Invariant: a path is hidden only once its files have been copied. A script that has not seen them may replace them at
+any later time and by any means, and a hard link would not withstand a write in place.
+
 A path that another program has created since training began is hidden too. So are changed files on a file system
 without birth times, such as NFS 3.
 """
@@ -17,17 +20,18 @@ from collections.abc import Collection
 
 from ...compat.own_code import is_installed
 from .ownership import is_below, is_lock
-from .set_aside import PREFIX
+from .set_aside import PREFIX, SetAside, files_below
 from .times import birth_time, is_since
 
 
 class TrainingOutputs:
     """What was created from `since` on, and has not changed from `until` on, except below `own_folders`."""
 
-    def __init__(self, since: float, until: float, own_folders: Collection[str]) -> None:
+    def __init__(self, since: float, until: float, own_folders: Collection[str], aside: SetAside) -> None:
         self._since = since
         self._until = until
-        self._exempt = ("/proc", "/sys", *own_folders)
+        self._exempt = ("/proc", "/sys", str(aside.replaced), *own_folders)
+        self.aside = aside
         self._needed = [os.path.realpath(folder) for folder in (".", *sys.path)]
         self.recreated: set[str] = set()
         """The folders that this setup has created again."""
@@ -37,12 +41,15 @@ class TrainingOutputs:
     def hides(self, path: str) -> bool:
         """Whether the setup must not see this resolved path."""
         try:
-            is_output = self._is_output(path)
+            if not self._is_output(path):
+                return False
+            for file in files_below(path) if path not in self.hidden else ():
+                if not is_below(file, self._exempt) and (os.path.isfile(file) or os.path.islink(file)):
+                    self.aside.keep_copy(file)
         except OSError:
             return False
-        if is_output:
-            self.hidden.add(path)
-        return is_output
+        self.hidden.add(path)
+        return True
 
     def _is_output(self, path: str) -> bool:
         if path in self.recreated or PREFIX in path or is_below(path, self._exempt):

@@ -20,11 +20,11 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.global_batch import GlobalBatch
 
 from ....base.compat import features
-from ....base.experiment.options import defining, flattened
-from ....base.experiment.program import job_ids
+from ....base.experiment.objects import numbers_in
 from ....base.recovery.restorable import SavedProgress
 from ....base.repeat import launch
 from ....base.repeat.csv_logs import continue_csv_logs
+from ....base.state.inspection import attributes_of
 from ...data.epoch_loader import Epochs
 from ...refusal import refuse, refuse_unless_supported
 from ...snapshot.sequence import repeats_script
@@ -156,16 +156,15 @@ class _Integration(Integration):
             global_batch=self._global_batch,
             keeps_batches_because="training_step() reads its own batches" if reads_itself else "",
             settings=self._settings(),
-            limit=trainer.max_steps if trainer.max_steps > 0 else trainer.max_epochs or 0,
         )
 
     def _settings(self) -> dict[str, Any]:
-        """A number with many digits was probably computed from the data, which may be a random split."""
+        """The numbers among the hyperparameters."""
         trainer = self._trainer
         found = {"gradient_clip_val": float(trainer.gradient_clip_val or 0)}
         for owner in (trainer.lightning_module, trainer.datamodule):
-            found |= flattened(getattr(owner, "hparams", None))
-        return {name: value for name, value in defining(found, job_ids()).items() if len(str(value)) < 10}
+            found |= numbers_in(attributes_of(owner).get("_hparams"))
+        return found
 
     def _owners(self) -> dict[str, Any]:
         """The objects to search for state. capture() and _averages() cover Lightning's own callbacks."""

@@ -32,9 +32,9 @@ from holdfast.proto import env
 from ....base.compat import features
 from ....base.compat.framework_tables import ACCELERATE
 from ....base.device import rng
-from ....base.experiment.options import defining, stable
 from ....base.recovery.restorable import SavedProgress
 from ....base.repeat import launch
+from ....base.state.inspection import all_items, attributes_of
 from ...data.accelerate_loaders import follow, is_prepared
 from ...data.epoch_loader import Epochs
 from ...refusal import refuse, refuse_unless_supported
@@ -65,11 +65,11 @@ _REUSES_BATCHES: Final = "later steps train on the completions that the trainer 
 
 
 def _settings_of(trainer: Trainer) -> dict[str, Any]:
-    values = {name: stable(getattr(trainer.args, name, None)) for name in _SETTINGS}
-    adapters = getattr(trainer.model, "peft_config", None)
-    for adapter in adapters.values() if isinstance(adapters, dict) else ():
-        values |= defining({name: getattr(adapter, name, None) for name in ("lora_alpha", "lora_dropout")})
-    return {name: value for name, value in values.items() if value is not None}
+    values = {name: value for name, value in attributes_of(trainer.args).items() if name in _SETTINGS}
+    for model in (trainer.model, attributes_of(trainer.model).get("_modules", {}).get("base_model")):
+        for _, adapter in all_items(attributes_of(model).get("peft_config")):
+            values |= {name: attributes_of(adapter).get(name) for name in ("lora_alpha", "lora_dropout")}
+    return values
 
 
 def checked_options(trainer: Trainer, options: dict[str, Any]) -> dict[str, Any]:
@@ -235,7 +235,6 @@ class _Integration(Integration, TrainerCallback, RestoresHistories):  # type: ig
             global_batch=self._kept.batch,
             keeps_batches_because=_REUSES_BATCHES if has_rollouts(trainer) else "",
             settings=_settings_of(trainer),
-            limit=trainer.state.max_steps,
         )
 
     def _owners(self) -> dict[str, Any]:

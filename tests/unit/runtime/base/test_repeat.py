@@ -371,6 +371,22 @@ def test_a_second_try_may_take_the_hidden_names_and_loses_no_file(mode):
     assert (tree(Path("saved")), tree(Path("out"))) == before
 
 
+def test_a_hidden_file_has_a_copy_that_no_later_write_reaches():
+    with running_setup(train_and_save(), second_try=True):
+        assert not any(map(os.path.exists, ("saved", "out/best")))
+        subprocess.run("echo worse > out/best", shell=True, check=True)
+    os.truncate("saved/step-5/model", 0)
+    shutil.rmtree("saved")
+    copies = [path for path in Path("private/replaced").rglob("*") if path.is_file()]
+    assert {path.stem: path.read_text() for path in copies} == {"best": "best", "model": "weights"}
+
+
+def test_a_file_that_cannot_be_copied_is_not_hidden():
+    Path("private/replaced").touch()
+    with running_setup(train_and_save(), second_try=True):
+        assert Path("out/best").read_text() == "best"
+
+
 def test_a_second_try_sees_what_another_rank_writes_meanwhile():
     with running_setup(train_and_save(), second_try=True):
         assert not os.path.exists("saved")
