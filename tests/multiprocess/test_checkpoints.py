@@ -92,7 +92,7 @@ def test_training_writes_complete_checkpoints_and_reports_them(saved: Saved) -> 
     assert committed(saved.folder) == ["step-00000010", "step-00000020", "step-00000030"]
     assert (saved.folder / "latest").read_text() == "step-00000030\n"
     assert all(verified(saved.folder / name) for name in committed(saved.folder))
-    assert [path for path in saved.folder.iterdir() if path.name.startswith(".")] == []
+    assert [path.name for path in saved.folder.iterdir() if path.name.startswith(".")] == [".finished.json"]
     manifest = json.loads(Path(saved.at(10), "MANIFEST.json").read_bytes())
     assert manifest["aliases"] == {"7.weight": "0.embed.weight"}
     assert len(manifest["groups"]) == 2
@@ -299,7 +299,7 @@ def test_a_saver_killed_in_the_middle_of_a_write_costs_that_checkpoint_only(
     assert "the saver ended (SIGKILL); restarting it" in ended.err
     assert len(run.events("rank_started")) == 2, "no rank was touched"
     assert len(run.events("checkpoint_written")) >= 2, (name, ended.events)
-    assert [path.name for path in run.folder.iterdir() if path.name.startswith(".")] == []
+    assert [path.name for path in run.folder.iterdir() if path.name.startswith(".")] == [".finished.json"]
     assert committed(run.folder)[-1] == "step-00000040"
     assert all(verified(run.folder / name) for name in committed(run.folder))
 

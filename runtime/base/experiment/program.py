@@ -46,7 +46,7 @@ def _is_configuration(path: str) -> bool:
 
 def loop_variables() -> dict[str, Any]:
     """The first variable of each `for` loop that the script is in, such as a fold's number."""
-    found = {}
+    found: dict[str, Any] = {}
     for frame in _own_frames():
         found |= {name: locals_of(frame).get(name) for name, body in _loops(frame.f_code) if frame.f_lasti in body}
     return found
