@@ -93,17 +93,17 @@ def train(rate, steps):
 
 if "skip" not in sys.argv:
     train(0.1, 3).end()
-train(float(sys.argv[1]), int(sys.argv[2]))
+train(float(sys.argv[1]), int(sys.argv[2])).end()
 """
 
 
 @pytest.mark.long
-def test_the_last_stage_may_be_extended_but_gets_no_other_trainings_state(tmp_path):
+def test_the_last_stage_may_be_extended_but_a_finished_job_gives_no_state_to_another(tmp_path):
     (tmp_path / "train.py").write_text(STAGES)
     for arguments, code, message in (
         ("0.2 5", 0, "step 5 saved"),
         ("0.3 8", 0, "changed since the checkpoint: the positional arguments"),
-        ("0.3 8 skip", 2, "the optimizer's lr (0.1 to 0.3)"),
+        ("0.3 3 skip", 2, "the optimizer's lr (0.1 to 0.3)"),
         ("0.4 8", 2, "holds a finished training"),
         ("0.3 8", 0, "resuming from step 3"),
     ):
