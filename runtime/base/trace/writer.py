@@ -25,8 +25,10 @@ from holdfast.ckpt.memory.history import expanded
 from holdfast.proto import env
 from holdfast.proto.trace import GENERATORS_NAME, MEMORY_NAME, TraceRecord
 
+from ..data.anchors.trainer_stream import is_anchored
 from ..inventory.coverage import Protection
 from ..inventory.digests import combined, simple_digest, tensor_digest
+from ..recovery.restaged import REBUILDS
 from ..repeat.files.rehearsed import RehearsedFiles
 from ..snapshot.writer import Snapshots
 from ..state.inspection import all_items, instances_in
@@ -50,9 +52,15 @@ BOOKKEEPING: Final = frozenset(
         "metrics",
         "by_hand",
         "lossy",
+        "devices",
+        "nonfinite",
     }
 )
 """Topics of the metadata that describe the job or its recoveries, and may change at a restart."""
+_OWN_OBJECTS: Final = ("skipped updates", "skipped steps", REBUILDS)
+"""Records that protect() stores like the script's objects."""
+_POSITION: Final = ("epoch", "taken", "samples", "own", "generators", "stream")
+"""The parts of a data position that are the user's. The others describe how a new process returns to it."""
 _LABELS: Final = {"groups": "param_groups", "scalars": "optimizer state", "data": "data position"}
 
 
@@ -168,8 +176,20 @@ def split_metadata(metadata: Mapping[str, Any]) -> tuple[dict[str, Any], dict[st
         run = objects.pop("run")
         topics |= {MEMORY_NAME: run["memory"], "data": run["data"]}
         logged = {"trainer": objects.pop("trainer")} if "trainer" in objects else {}
+    if isinstance(position := topics.get("data"), Mapping):
+        topics["data"] = _users_position(position)
+    objects = {name: value for name, value in objects.items() if name not in _OWN_OBJECTS}
     state = {_LABELS.get(name, name): value for name, value in topics.items()}
     return state | {f"{name}.state_dict()": value for name, value in objects.items()}, logged
+
+
+def _users_position(position: Mapping[str, Any]) -> dict[str, Any]:
+    parts = {name: position[name] for name in _POSITION if name in position}
+    if "taken" in parts:
+        parts.pop("samples", None)  # In protect(), this is a log of random draws.
+    if is_anchored(parts.get("stream")):
+        del parts["stream"]
+    return parts
 
 
 def leaf_digests(values: Mapping[str, Any]) -> dict[str, str]:

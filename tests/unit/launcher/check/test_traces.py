@@ -272,6 +272,10 @@ def test_bookkeeping_is_left_out_and_the_items_of_a_list_share_a_name():
     state, logged = map(leaf_digests, split_metadata(metadata))
     assert state.keys() == {"memory.log[*].loss", "memory.log[*].time", "data position", "Scaler.state_dict().scale"}
     assert logged.keys() == {"trainer.log"}
+    run["data"] = {"epoch": 1, "taken": 3, "path": {"now": {"dataset.cache": b"#0"}}, "samples": {"newest": 2}}
+    metadata["user"]["--recovery"] = {"rebuilt": {"0": 4}}
+    names = leaf_digests(split_metadata(metadata)[0]).keys() - state.keys()
+    assert names == {"data position.epoch", "data position.taken"}
 
 
 @pytest.fixture
