@@ -1,6 +1,6 @@
 """Generated datasets give plain PyTorch's samples without a failure, after a kill, and in a launch with other inputs.
 
-Where a cache cannot be told from progress, the samples may differ, but only if the job has warned before the failure.
+Beside shared memory that changes, the samples may differ, but only if the job has warned before the failure.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from support.data_paths import Recipe
 from support.variants import sample_size
 
 pytestmark = [pytest.mark.job, pytest.mark.filterwarnings("ignore:This DataLoader will create")]
-HABITS = (*kinds.CLEAR, *kinds.CACHES, *kinds.UNCLEAR, kinds.Declared)
+HABITS = (*kinds.CLEAR, *kinds.CACHES, kinds.SharedLevel, kinds.Declared)
 LOOPS = (
     *({"loop": "script"}, {"loop": "framework", "ahead": 1}, {"loop": "script over a wrapper"}) * 3,
     {"workers": 2},
@@ -46,11 +46,10 @@ def case_of(seed):
     return habits, recipe, (killed, killed + draw.choice([1, 4, 13]))
 
 
-def is_ambiguous(habits):
-    if kinds.Declared in habits:
-        return False
-    is_beside_cache = set(habits) & set(kinds.CACHES) and set(habits) & set(kinds.LIKE_A_CACHES_BOOKKEEPING)
-    return bool(is_beside_cache or set(habits) & set(kinds.UNCLEAR))
+def is_ambiguous(habits, recipe, *, has_other_inputs):
+    """Only a process without workers has a consistent copy of shared memory, and that copy has its launch's data."""
+    has_shared_cache = set(habits) & {kinds.SharedCache, kinds.SharedArrayWithMask}
+    return kinds.SharedLevel in habits or bool(has_shared_cache and (recipe.workers or has_other_inputs))
 
 
 @pytest.mark.parametrize("seed", range(sample_size(40, 5 * len(COMBINATIONS))))
@@ -58,14 +57,14 @@ def test_the_samples_are_plain_pytorchs_or_the_job_has_warned_before_the_failure
     habits, recipe, (killed, requeued) = case_of(seed)
     warnings = []
     monkeypatch.setattr(worker_seeds, "_policies", [])
-    monkeypatch.setattr(path_state, "terminal", SimpleNamespace(warning=warnings.append))
+    monkeypatch.setattr(path_state, "terminal", SimpleNamespace(warning=warnings.append, info=print))
 
     def launch(recipe, expected, start, ends, *, is_recovery):
         monkeypatch.setattr(path_reads, "is_recovery", lambda: is_recovery)
         process = Process(recipe, start, keeps=lambda process: len(process.samples) == ends).run()
         first = start["step"] if start else 0
         if process.samples[first:] != expected[first:]:
-            assert is_ambiguous(habits), recipe
+            assert is_ambiguous(habits, recipe, has_other_inputs=ends is None), recipe
             asked = start["data"]["path"]["asked"]
             assert any(title in warning for title in asked for warning in warnings), recipe
         return process.snapshots
@@ -75,5 +74,5 @@ def test_the_samples_are_plain_pytorchs_or_the_job_has_warned_before_the_failure
     (snapshot,) = launch(recipe, expected, snapshot, requeued, is_recovery=True)
     corrected = replace(recipe, dataset=partial(kinds.dataset_with, habits, 2))
     launch(corrected, unprotected(corrected), snapshot, None, is_recovery=False)
-    if kinds.Declared in habits or set(habits) <= set(kinds.CLEAR) or habits == (kinds.Memo,):
+    if set(habits) <= {*kinds.CLEAR, kinds.Memo, kinds.SwitchedSlots, kinds.Declared}:
         assert warnings == [], recipe

@@ -251,10 +251,8 @@ class Declared:
 
 CLEAR = (
     *(Cursor, Augmentation, Visits, Vocabulary, LazyLoad, LazyLoadWithFlag, LazyDraw, Staging, Switch),
-    *(SharedSettings, ShuffledRows, ConstantSharedMemory),
+    *(SharedSettings, ShuffledRows, ConstantSharedMemory, SeenSet),
 )
 """Any combination of these is exact, without a warning."""
 CACHES = (Memo, SwitchedSlots, SharedCache, SharedArrayWithMask)
-LIKE_A_CACHES_BOOKKEEPING = (Cursor, Visits, Vocabulary, Switch)
-UNCLEAR = (SeenSet, SharedLevel)
 UNDECLARED = (SharedSettings, ShuffledRows, SharedLevel)

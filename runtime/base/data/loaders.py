@@ -2,18 +2,29 @@
 
 from __future__ import annotations
 
+import inspect
+from enum import Enum
 from functools import partial
 from types import MethodType, ModuleType
 from typing import Any, Final
 
 from torch.utils.data import DataLoader, IterableDataset
 
-from ..state.inspection import CONTAINERS, all_items, attributes_of
+from ..inventory.parts import has_method, is_plain
+from ..state.inspection import CONTAINERS, all_items, attributes_of, is_of
 from .rebatching import Redealt, RestOfEpoch
 
 END: Final = object()
 ITEMS_MAX: Final = 64
 WRAPPERS_MAX: Final = 4
+
+
+def offered(thing: Any, name: str, default: Any = None) -> Any:
+    """An optional part of the interface of loaders, such as `sampler`, which a wrapper may forward. Never raises."""
+    try:
+        return getattr(thing, name, default)
+    except Exception:  # The script itself may never ask for it.
+        return default
 
 
 def is_map_style(loader: Any) -> bool:
@@ -23,14 +34,14 @@ def is_map_style(loader: Any) -> bool:
 
 def items_of(loader: Any) -> Any:
     """The source of a loader's or sampler's items: its batch sampler, else its sampler, else None."""
-    batches = getattr(loader, "batch_sampler", None)
-    return getattr(loader, "sampler", None) if batches is None else batches
+    batches = offered(loader, "batch_sampler")
+    return offered(loader, "sampler") if batches is None else batches
 
 
 def nested(loader: Any) -> list[Any]:
     """A loader or sampler, followed by the chain of samplers that it reads from."""
-    found = []
-    while loader is not None:
+    found: list[Any] = []
+    while loader is not None and len(found) < ITEMS_MAX:  # A proxy may answer to every name.
         found.append(loader)
         loader = items_of(loader)
     return found
@@ -45,7 +56,7 @@ def of_torch(sampler: Any) -> bool:
 
 def layers(loader: Any) -> list[Any]:
     """`loader` and the wrappers inside it, down to their single DataLoader. Just `loader` if there is no such chain."""
-    is_accelerates = "base_dataloader" in getattr(loader, "__dict__", {})  # It claims to be a DataLoader.
+    is_accelerates = "base_dataloader" in attributes_of(loader)  # It claims to be a DataLoader.
     if type(loader) in (list, tuple, range) or (isinstance(loader, DataLoader) and not is_accelerates):
         return [loader]
     seen, paths = {id(loader)}, [[loader]]
@@ -68,18 +79,23 @@ def iterables_in(loader: Any) -> list[Any]:
 
 
 def _may_wrap(thing: Any) -> bool:
-    return hasattr(type(thing), "__iter__") and not isinstance(thing, (str, bytes))
+    return has_method(thing, "__iter__") and not is_of(thing, (str, bytes))
 
 
 def parts_of(thing: Any) -> list[tuple[str, Any]]:
     """(".attribute" or "[key]", value) for each part. Does not call __getattr__, and skips large containers."""
     if type(thing) in CONTAINERS:
-        return [(f"[{key!r}]", value) for key, value in all_items(thing, ITEMS_MAX)]
-    if isinstance(thing, MethodType):
+        items = enumerate(all_items(thing, ITEMS_MAX))
+        return [(f"[{key!r}]" if _has_plain_repr(key) else f"[#{number}]", value) for number, (key, value) in items]
+    if type(thing) is MethodType:
         return [("", thing.__self__)]
     found = {"args": thing.args, "keywords": thing.keywords, "func": thing.func} if type(thing) is partial else {}
-    found |= {} if isinstance(thing, (type, ModuleType)) else attributes_of(thing)
+    found |= {} if is_of(thing, (type, ModuleType)) else attributes_of(thing)
     return [(f".{name}", value) for name, value in found.items()]
+
+
+def _has_plain_repr(key: Any) -> bool:
+    return is_plain(key) or is_of(key, Enum) or (type(key) is tuple and all(map(is_plain, key)))
 
 
 def length_of(loader: Any) -> int | None:
@@ -88,7 +104,7 @@ def length_of(loader: Any) -> int | None:
         return None  # After len(), torch warns if the dataset yields more than that estimate.
     try:
         return len(loader)
-    except (TypeError, NotImplementedError):
+    except Exception:  # The script itself may never ask for it.
         return None
 
 
@@ -117,10 +133,20 @@ def has_torchs_iterator(loader: Any) -> bool:
 
 def has_state(thing: Any) -> bool:
     """Whether it has state_dict() and load_state_dict()."""
-    return callable(getattr(thing, "state_dict", None)) and callable(getattr(thing, "load_state_dict", None))
+    return callable(offered(thing, "state_dict")) and callable(offered(thing, "load_state_dict"))
+
+
+def has_independent_rows(dataset: Any) -> bool:
+    """Whether the script has declared that neither the stream's functions nor its collator keep state."""
+    return inspect.getattr_static(dataset, "independent_rows", False) is True
+
+
+def has_set_epoch(thing: Any) -> bool:
+    """Whether it has set_epoch()."""
+    return callable(offered(thing, "set_epoch"))
 
 
 def set_epoch(thing: Any, epoch: int) -> None:
     """Call its set_epoch(), if it has one."""
-    if callable(method := getattr(thing, "set_epoch", None)):
-        method(epoch)
+    if has_set_epoch(thing):
+        thing.set_epoch(epoch)

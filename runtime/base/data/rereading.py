@@ -63,10 +63,7 @@ class RereadCost:
 
     def __init__(self, loader: Any) -> None:
         self._name = name_of(loader)
-        try:
-            self._length = _declared_length(loader)
-        except Exception:  # The script itself may never ask for it.
-            self._length = None
+        self._length = _declared_length(loader)
         self._timings: dict[str, _Timing] = {}
 
     def add(self, read_s: float, reason: str, *, bound: str = "about") -> None:

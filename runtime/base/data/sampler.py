@@ -23,7 +23,7 @@ from torch.utils.data import DataLoader, DistributedSampler, SequentialSampler
 from holdfast.proto.errors import ConfigError
 
 from ..device import rng
-from .loaders import items_of, nested, of_torch, set_epoch
+from .loaders import items_of, nested, of_torch, offered, set_epoch
 from .stream import Steps
 
 _SHUFFLE, _DRAWN = 0xDA7A, 0xD4A3
@@ -98,7 +98,7 @@ class Shuffler:
         """The user's generator, if there is one."""
         self._sampler: Any = None
         for one in nested(loader):
-            generator = getattr(one, "generator", one)
+            generator = offered(one, "generator", one)
             if isinstance(generator, torch.Generator) or (generator is None and of_torch(one)):
                 self._sampler, self.given = one, generator
         if self.given is not None:

@@ -1,21 +1,28 @@
-"""The state that a dataset, a sampler or a collator declares with state_dict() and load_state_dict()."""
+"""The state that a dataset, a sampler or a collator declares with state_dict() and load_state_dict().
+
+It adds what the object's attributes do not show. The position in the epoch belongs to the loop, but load_state_dict()
+may note that the object is to skip that far itself. A stored state therefore begins with a summary of each attribute,
+which shows the attributes that the object did not have when it was saved.
+"""
 
 from __future__ import annotations
 
 import copy
+import json
 from collections.abc import Mapping
 from typing import Any, Final
 
 from torch import nn
 
-from ...base.inventory.limits import STEP_COST_MAX
 from ...base.inventory.places import Contained
 from ..state.values import has_state
-from .introspection import SAMPLERS
 from .path_values import decode, encode
 
 DECLARED: Final = ".state_dict()"
 """Follows an object's path in the name of its declared state."""
+SMALL_BYTES: Final = 1 << 15
+"""A larger state is read between the epochs, and within one only if the object's attributes cannot be stored."""
+_SUMMARIES: Final = b"+"
 
 
 def declared_by(holder: Any) -> bytes | None:
@@ -23,6 +30,19 @@ def declared_by(holder: Any) -> bytes | None:
     with Contained():
         return encode(holder.state_dict())
     return None
+
+
+def with_summaries(summaries: Mapping[str, int | None], declared: bytes) -> bytes:
+    """The stored form of a result of declared_by()."""
+    return b"%s%s\n%s" % (_SUMMARIES, json.dumps(summaries, sort_keys=True).encode(), declared)
+
+
+def split_summaries(state: bytes) -> tuple[dict[str, int | None] | None, bytes]:
+    """The inverse of with_summaries(). A state of version 0.7.0 has none."""
+    if not state.startswith(_SUMMARIES):
+        return None, state
+    summaries, _, declared = state.removeprefix(_SUMMARIES).partition(b"\n")
+    return json.loads(summaries), declared
 
 
 def load_declared(holder: Any, state: bytes) -> None:
@@ -44,8 +64,6 @@ def declared_states(holders: Mapping[str, object]) -> dict[str, bytes]:
             continue
         if kind.state_dict is nn.Module.state_dict and kind.get_extra_state is nn.Module.get_extra_state:
             continue  # A transform has only inherited it.
-        state = declared_by(holder)
-        # The order of a large epoch would be encoded in each step, whereas the attribute that has it is not.
-        if state is not None and (len(state) <= STEP_COST_MAX or not path.startswith(SAMPLERS)):
+        if (state := declared_by(holder)) is not None:
             states[path] = state
     return states

@@ -14,7 +14,7 @@ from typing import Any, Final
 from holdfast.proto.log import terminal
 
 from ...base.data.generators import Generators, States, changed
-from ...base.data.loaders import iterables_in, name_of
+from ...base.data.loaders import iterables_in, name_of, offered
 from ...base.data.stream import END
 from .introspection import epoch_receivers, is_hidden_position
 from .rng_log import OPENING, STATES_MAX
@@ -31,7 +31,7 @@ def iterators_in(loader: object) -> list[object]:
 
 def epoch_numbers(loader: object) -> list[int | None]:
     """What each of the loader's parts has stored of its last set_epoch()."""
-    numbers = [getattr(receiver, "epoch", None) for receiver in epoch_receivers(loader)]
+    numbers = [offered(receiver, "epoch") for receiver in epoch_receivers(loader)]
     return [number if type(number) is int else None for number in numbers]
 
 
@@ -145,7 +145,7 @@ class EarlierEpochs:
 
     def _set_epochs(self, numbers: list[int | None]) -> None:
         for receiver, number in zip(epoch_receivers(self._loader), numbers, strict=False):
-            if number is not None and number != getattr(receiver, "epoch", None):
+            if number is not None and number != offered(receiver, "epoch"):
                 receiver.set_epoch(number)
 
     def _repeat(self, epoch: dict[str, Any]) -> None:

@@ -8,7 +8,6 @@ from __future__ import annotations
 import io
 import random
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -21,6 +20,7 @@ from holdfast.proto.errors import ConfigError
 from ...base.data.generators import of_process
 from ...base.data.hugging_face import loses_samples
 from ...base.data.loaders import (
+    has_set_epoch,
     has_state,
     has_torchs_iterator,
     is_map_style,
@@ -31,10 +31,12 @@ from ...base.data.loaders import (
     name_of,
     nested,
     of_torch,
+    offered,
     parts_of,
 )
 from ...base.data.stream import CPU
 from ...base.inventory.ownership import Program, packages_of
+from ...base.inventory.parts import has_method
 from ...base.inventory.walk import SCALARS, Place, Walk
 from ...base.state.inspection import CONTAINERS, attributes_of, is_of
 from ...base.state.plain_data import GENERATORS, is_generator
@@ -62,16 +64,16 @@ class DataDoubt:
 
 def epoch_receivers(loader: Any) -> list[Any]:
     """The wrappers, samplers and datasets that have set_epoch(), each once."""
-    found = [one for layer in layers(loader) for one in (*nested(layer), getattr(layer, "dataset", None))]
+    found = [one for layer in layers(loader) for one in (*nested(layer), offered(layer, "dataset"))]
     found += [_FabricEpoch(one) for one in layers(loader) if is_fabrics(one, "_FabricDataLoader")]
     # A wrapper such as DeepSpeed's creates its DataLoader only when it is read, but holds the sampler from the start.
-    found += [part for _, part in parts_of(loader) if isinstance(part, Sampler)]
-    return list({id(one): one for one in found if callable(getattr(one, "set_epoch", None))}.values())
+    found += [part for _, part in parts_of(loader) if is_of(part, Sampler)]
+    return list({id(one): one for one in found if has_set_epoch(one)}.values())
 
 
 def is_deepspeeds_own(loader: Any, sampler: Any) -> bool:
     """Whether this is the sampler of DeepSpeed's loader, which has the same order in every epoch."""
-    return type(loader).__module__.startswith("deepspeed.") and sampler is getattr(loader, "data_sampler", None)
+    return type(loader).__module__.startswith("deepspeed.") and sampler is offered(loader, "data_sampler")
 
 
 def is_fabrics(thing: Any, name: str) -> bool:
@@ -135,12 +137,12 @@ def has_history(loader: DataLoader[Any]) -> bool:
     samplers = wrapped_samplers(samplers[-1]) or samplers  # The wrapper has set_epoch(), whatever it wraps.
     if any(is_hidden_position(part) for sampler in samplers for part in attributes_of(sampler).values()):
         return not all(map(of_torch, samplers))
-    return not all(map(of_torch, samplers)) and not any(hasattr(one, "set_epoch") for one in samplers)
+    return not all(map(of_torch, samplers)) and not any(has_set_epoch(one) for one in samplers)
 
 
 def is_hidden_position(value: object) -> bool:
     """Whether it is an iterator, which advances without a change that could be seen or stored."""
-    return hasattr(type(value), "__next__") and not is_of(value, io.IOBase)
+    return has_method(value, "__next__") and not is_of(value, io.IOBase)
 
 
 def is_endless(loader: Any) -> bool:
@@ -218,13 +220,10 @@ def check(loader: Any) -> None:
     """Raise ConfigError if `loader` is empty or not iterable."""
     if not hasattr(loader, "__iter__") and not hasattr(loader, "__getitem__"):
         raise ConfigError(f"the loader must be a DataLoader or another iterable, got {name_of(loader)}")
-    if isinstance(getattr(loader, "dataset", None), IterableDataset):
+    if is_of(offered(loader, "dataset"), IterableDataset):
         return  # Its length is only an estimate, which torch would then check.
-    with suppress(TypeError, NotImplementedError):
-        if len(loader) == 0:
-            raise ConfigError(
-                f"the {name_of(loader)} yields no batches: it is empty, or drop_last discards its only batch"
-            )
+    if length_of(loader) == 0:
+        raise ConfigError(f"the {name_of(loader)} yields no batches: it is empty, or drop_last discards its only batch")
 
 
 def has_indices(loader: Any) -> bool:
@@ -237,7 +236,7 @@ def needs_stand_in(loader: Any) -> bool:
     if not is_map_style(loader) or not loader.persistent_workers or has_state(loader):
         return False
     # A stand-in calls the dataset's set_epoch() in the workers, which a subclass may do in its own way.
-    return is_plain_loader(loader) or (has_torchs_iterator(loader) and not hasattr(loader.dataset, "set_epoch"))
+    return is_plain_loader(loader) or (has_torchs_iterator(loader) and not has_set_epoch(loader.dataset))
 
 
 def unseen(loader: DataLoader[Any], wrappers: Sequence[Any] = (), *, has_path: bool = False) -> str:
@@ -261,7 +260,7 @@ def unseen(loader: DataLoader[Any], wrappers: Sequence[Any] = (), *, has_path: b
 
 def keeps_reading_generators(loader: Any) -> bool:
     """Whether only the reads of persistent workers advance the generators in its dataset and collator."""
-    return needs_stand_in(loader) and not hasattr(loader.dataset, "set_epoch")
+    return needs_stand_in(loader) and not has_set_epoch(loader.dataset)
 
 
 def reading_generators(dataset: Any, collator: Any) -> dict[str, Any]:
@@ -298,7 +297,7 @@ def keeper_of(loader: Any) -> Any:
     if loses_samples(loader):
         return None
     # Accelerate's loaders have both methods, which work if the loader that they wrap has them.
-    if has_state(getattr(loader, "base_dataloader", loader)):
+    if has_state(offered(loader, "base_dataloader", loader)):
         return loader
     streams = is_plain_loader(loader) and not is_map_style(loader) and loader.num_workers == 0
     return loader.dataset if streams and has_state(loader.dataset) else None
@@ -312,7 +311,7 @@ def unsure(loader: Any, keeper: Any) -> DataDoubt:
             "which is exact only if the loader yields the same batches each time",
             verifiable=True,
         )
-    if getattr(loader, "num_workers", None):
+    if offered(loader, "num_workers"):
         return DataDoubt(
             f"the state of a {name_of(loader)} does not include the random generators of its worker processes"
         )

@@ -23,7 +23,7 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.global_batch import cannot_keep
 
 from ...base.data.generators import Generators
-from ...base.data.loaders import is_map_style, layers, name_of
+from ...base.data.loaders import is_map_style, layers, name_of, offered
 from ...base.data.rebatching import RestOfEpoch
 from ...base.data.stream import CPU, END
 from ...base.data.workers import unchanged
@@ -347,28 +347,26 @@ class Batches:
         self._see_epochs()
 
     def _number_for(self, receiver: Any) -> int:
-        number = getattr(receiver, "epoch", None)
+        number = offered(receiver, "epoch")
         by_script = type(number) is int and number != self._left_at.get(id(receiver), 0)
         if not self.counted_by_script or not isinstance(number, int):
             return self.epoch
         if by_script or is_deepspeeds_own(self._original, receiver):
             return number
         is_plain = has_indices(self._original) and not self.is_unwrapped
-        if is_plain and number != self.epoch and getattr(receiver, "shuffle", True):
+        if is_plain and number != self.epoch and offered(receiver, "shuffle", True):
             differences.note(f"run.batches() calls set_epoch() of the {name_of(receiver)}, which the script does not")
         return self.epoch
 
     def _adopt_loaders_epoch(self) -> None:
         """A loader such as LitData's gives its dataset its own number, but not when it resumes from a state."""
-        number = getattr(self._original, "current_epoch", None)
+        number = offered(self._original, "current_epoch")
         if type(number) is int and self._announced is not None:
             pairs = zip(epoch_receivers(self._original), self._announced, strict=False)
-            self._announced = [
-                number if getattr(part, "current_epoch", None) == number else ours for part, ours in pairs
-            ]
+            self._announced = [number if offered(part, "current_epoch") == number else ours for part, ours in pairs]
 
     def _see_epochs(self) -> None:
-        self._left_at = {id(one): getattr(one, "epoch", None) for one in epoch_receivers(self._original)}
+        self._left_at = {id(one): offered(one, "epoch") for one in epoch_receivers(self._original)}
 
     def state_dict(self) -> dict[str, Any]:
         """The position after the last batch that was used."""

@@ -21,7 +21,7 @@ from torch.utils.data import DataLoader, get_worker_info
 
 from ...base.data.dataset import SampleReader, loading
 from ...base.data.generators import Generators, States, changed, of_process
-from ...base.data.loaders import items_of, length_of, name_of, of_torch, set_epoch
+from ...base.data.loaders import has_set_epoch, items_of, length_of, name_of, of_torch, offered, set_epoch
 from ...base.data.stream import CPU, END
 from ...base.device import rng
 from ...base.device.backend import pinned_as
@@ -93,7 +93,7 @@ class TaskReader(SampleReader):
             self.epoch = int(task.states.get(_EPOCH, self.epoch))
         before = generators.get() if self._states is None or task.states else self._states
         told = {}
-        if self.epoch != task.epoch and hasattr(self.dataset, "set_epoch"):
+        if self.epoch != task.epoch and has_set_epoch(self.dataset):
             set_epoch(self.dataset, task.epoch)  # A persistent worker has a copy of the dataset from its first epoch.
             told[_EPOCH] = b"%d" % task.epoch
         batch = self.path.read(read, task.indices)
@@ -122,7 +122,7 @@ class StandIn:
         self._peeked = getattr(loader, "_iterator", None)
         if self._peeked is not None:
             self.seed = self._peeked._base_seed
-        if loader.persistent_workers and hasattr(loader.dataset, "set_epoch"):
+        if loader.persistent_workers and has_set_epoch(loader.dataset):
             differences.note(f"set_epoch() of {name_of(loader.dataset)} is also called in the persistent workers")
 
     def reset(self, seed: int | None, states: dict[int, States]) -> None:
@@ -290,7 +290,7 @@ class Indexed:
 
     def _repeat_epochs(self, epochs: range) -> None:
         earlier = StandIn(self._loader, self._path)
-        told = [getattr(sampler, "epoch", None) for sampler in self._users]
+        told = [offered(sampler, "epoch") for sampler in self._users]
         for epoch in epochs:
             for sampler in self._users:
                 set_epoch(sampler, epoch)

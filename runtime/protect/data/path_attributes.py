@@ -1,23 +1,24 @@
 """Observes and sets the attributes of a loader's samplers, dataset and collator.
 
-An object with a state_dict() is represented by that. Of the others, each look compares the attributes' identities and
-stamps (path_values.py). Entire values are compared after the first read, between the epochs and at doubling intervals,
-except for large containers and tensors whose stamps have never changed.
+Each look compares the attributes' identities and stamps (path_values.py). Entire values are compared after the first
+read, between the epochs and at doubling intervals, except for large containers and tensors whose stamps have never
+changed. A cache is stored only beside another attribute that changes, because that one may describe it.
 
-Invariant: if one attribute of the samplers cannot be stored, none of theirs is restored, and likewise for the dataset
-and collator. A flag that says that a file is open must not come back without the file. Random generators and declared
-states always come back.
+Invariant: if one attribute of the samplers cannot be stored, none of theirs is restored. The same holds for the dataset
+and collator, and for each object with a state_dict(). A flag that says that a file is open must not come back without
+the file. Random generators and declared states always come back.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from types import FunctionType
 from typing import Any, Final
 
 import numpy as np
+import torch
 
 from holdfast.proto.trace import IN_LIBRARY
 
@@ -25,14 +26,24 @@ from ...base.data.generators import Generators, States, changed
 from ...base.data.loaders import name_of
 from ...base.inventory.limits import COST_MAX, EPOCH_CHANGES_MAX, STEP_COST_MAX
 from ...base.inventory.ownership import Program
+from ...base.inventory.parts import has_method
 from ...base.inventory.places import Contained
 from ...base.state.digest import hash_of
 from ...base.state.inspection import attributes_of, is_of, set_attribute
 from ...base.state.plain_data import is_generator
-from .declared_state import DECLARED, declared_by, declared_states, is_within, load_declared
+from .declared_state import (
+    DECLARED,
+    SMALL_BYTES,
+    declared_by,
+    declared_states,
+    is_within,
+    load_declared,
+    split_summaries,
+    with_summaries,
+)
 from .introspection import SAMPLERS, PathObjects, is_handle, is_hidden_position
-from .path_caches import Caches, Update
-from .path_changes import Change, changes_in, filled_with, has_switched
+from .path_caches import Caches, Read, Update
+from .path_changes import Change, changes_in, filled_with
 from .path_values import (
     ASSIGNED,
     IN_PLACE,
@@ -45,12 +56,11 @@ from .path_values import (
     stamp_of,
     value_of,
 )
-from .shared_values import Probe, probes_of
+from .shared_values import Probe, is_shared, probes_of
 
 LARGE: Final = b"*" + ASSIGNED
 """The state of an attribute into which a read has loaded more than COST_MAX."""
 _ABSENT: Final = object()
-_UNSET: Final = frozenset(b"[%s, []]\n" % text for text in (b"null", b"false", b"0")) | {b""}
 
 
 @dataclass(slots=True)
@@ -72,6 +82,20 @@ class _Attribute:
     large: object = None
     """The value whose state is LARGE."""
 
+    @property
+    def summary(self) -> int | None:
+        """The digest of a small value, or the length of a large one. 0 if it is absent, and None for an object."""
+        value: Any = self.value
+        if value is _ABSENT:
+            return 0
+        if self.digest is not None and cost_of(value) <= STEP_COST_MAX:
+            return self.digest
+        if type(value) in (np.ndarray, torch.Tensor):
+            return int(math.prod(value.shape))
+        if type(value) is range:
+            return hash(value)
+        return len(value) if type(value) in (dict, list, tuple) else None
+
 
 class PathAttributes:
     """The objects that make a loader's batches. Names are paths from the loader's parts."""
@@ -83,25 +107,27 @@ class PathAttributes:
         self._generators = Generators(objects.generators)
         self._first_generators = self._generators.get()
         self._declared = declared_states(objects.holders)
-        self._owners = {  # For each object, the one whose state_dict() stands for it.
+        self._owners = {  # For each object, the one whose state_dict() includes it.
             path: owner for path in objects.holders for owner in self._declared if is_within(f"{path}.", owner)
         }
-        self.now: States = {path + DECLARED: state for path, state in self._declared.items()}
+        self.now: States = {}
         """The states that are declared, and those of everything that has ever changed."""
         self.busy: set[str] = set()
         """These change in ways that their stamps do not show."""
         self.lost: dict[str, str] = {}
-        """Those that change and cannot be stored, with their titles. A handle or a cache has no title."""
+        """Those that change and cannot be stored, with their titles. A handle has no title."""
         self._attributes: dict[str, _Attribute] = {}
         self._probes: list[tuple[str, Probe, list[str]]] = []
         self._written: dict[str, bool] = {}  # The shared values that have changed, and whether each may be a cache.
+        self._unstored_caches: set[str] = set()  # These are too large, or hold objects.
+        self._in_worker = in_worker
         self._looks = 0
         for name, holder, key, value in self._current():
             attribute = self._attributes[name] = _Attribute(holder, key)
             is_array = type(value) is np.ndarray and not in_worker
             data = self._see(attribute, value, COST_MAX if is_array else STEP_COST_MAX)
             attribute.initial = data if data is not None and len(data) <= STEP_COST_MAX else None
-            if data is None and not self.is_declared(name):
+            if data is None:
                 with Contained():  # Its manager has ended, or its dtype cannot be sampled.
                     self._probes += [(name, probe, probe()) for probe in probes_of(value)]
         self._iterators = {
@@ -109,19 +135,21 @@ class PathAttributes:
             for name, attribute in self._attributes.items()
             if not name.startswith(SAMPLERS) and is_hidden_position(attribute.value)
         }
+        self._first_declared = {path + DECLARED: self._stored(path, state) for path, state in self._declared.items()}
 
     # ---- observing ------------------------------------------------------------------------------------
 
     def is_declared(self, name: str) -> bool:
-        """Whether a state_dict() stands for this attribute."""
+        """Whether this is an attribute of an object with a state_dict(), or of a part of one."""
         return name.rpartition(".")[0] in self._owners
+
+    def _group(self, name: str) -> str | bool:
+        return self._owners.get(name.rpartition(".")[0], name.startswith(SAMPLERS))
 
     def _current(self) -> Iterator[tuple[str, object, str, object]]:
         for path, holder in self.objects.holders.items():
-            is_observed = path not in self._owners or path.startswith(SAMPLERS)  # See _load().
             for key, value in attributes_of(holder).items():
-                if is_observed or is_generator(value):
-                    yield f"{path}.{key}", holder, key, value
+                yield f"{path}.{key}", holder, key, value
 
     def _see(self, attribute: _Attribute, value: object, cost_max: int) -> bytes | None:
         """Note the value, and return its bytes if it is plain data within that cost."""
@@ -135,15 +163,28 @@ class PathAttributes:
     def look(self, *, thoroughly: bool = False) -> None:
         """Find what has changed since the last look or read."""
         self._looks += 1
-        if updates := self.updates(thoroughly=thoroughly, is_due=self._looks.bit_count() == 1):
-            self.caches.note(updates, None)
+        updates = self.updates(thoroughly=thoroughly, is_due=self._looks.bit_count() == 1)
         for name, probe, first in self._probes:
             with Contained():
                 if name not in self._written and probe() != first:
                     self._written[name] = len(first) > 1
+        if updates:
+            self.note(updates, None)
+
+    def note(self, updates: dict[str, Update], read: Read | None) -> None:
+        """Classify the result of updates(), and store the caches that those attributes may describe."""
+        before = self.stored_caches()
+        self.caches.note(updates, read)
+        for name in self.stored_caches() - before:
+            self.current(name)
+
+    def current(self, name: str) -> bytes:
+        """The state of a cache, which looks may have passed over."""
+        self._compare(name, self._attributes[name], self._attributes[name].value, in_read=True)
+        return self.now.get(name, b"")
 
     def updates(self, *, thoroughly: bool = False, is_due: bool = False, in_read: bool = False) -> dict[str, Update]:
-        """Bring `now` up to date, and return what the caller must pass on to `caches`.
+        """Bring `now` up to date, and return what the caller must pass on to note().
 
         Args:
             thoroughly: Compare entire values.
@@ -152,13 +193,14 @@ class PathAttributes:
         """
         updates = {}
         absent = set(self._attributes)
+        left = self.caches.left - self.stored_caches()
         for name, holder, key, value in self._current():
             absent.discard(name)
             attribute = self._attributes.get(name) or self._attributes.setdefault(name, _Attribute(holder, key))
             stamp = attribute.stamp[0]
             if name in self.lost or (stamp is None and value is attribute.value):
                 continue
-            if name in self.caches.left and _is_passed_over(attribute, value, is_due=thoroughly or is_due):
+            if name in left and _is_passed_over(attribute, value, is_due=thoroughly or is_due):
                 attribute.stamp = stamp_of(value)
                 if attribute.stamp[0] != stamp:
                     updates[name] = Update(self.now[name], set())
@@ -170,22 +212,39 @@ class PathAttributes:
                 if not is_seen and not thoroughly:
                     self.busy.add(name)
         for name in absent:
-            if self._attributes[name].value is not _ABSENT and not self.is_declared(name):
+            if self._attributes[name].value is not _ABSENT:
                 self._see(self._attributes[name], _ABSENT, 0)
                 self.now[name] = b""
                 updates[name] = Update(b"", {Change.OVERWRITTEN})
-        self._ask_for_states()
-        return updates
-
-    def _ask_for_states(self) -> None:
         for name, state in self._generators.get().items():
             if name in self.now or state != self._first_generators[name]:
                 self.now[name] = state
-        for path in self._declared:
-            if (declared := declared_by(self.objects.holders[path])) is not None:
-                self.now[path + DECLARED] = declared
-            else:
+        return updates
+
+    def ask_for_states(self, *, thoroughly: bool = False) -> None:
+        """After a look, add the declared states to `now`, and the shared arrays that another attribute may describe."""
+        for name in self._written if self._keeps_caches() else ():
+            if self._can_copy(name, COST_MAX if thoroughly else STEP_COST_MAX):
+                array: Any = self._attributes[name].value
+                if data := encode(array.detach().clone() if is_of(array, torch.Tensor) else np.array(array)):
+                    self.now[name] = data + IN_PLACE
+        for path, last in self._declared.items():
+            is_needed = thoroughly or len(last) <= SMALL_BYTES
+            if not is_needed and not any(is_within(name, path) for name in set().union(*self._unrestored())):
+                continue
+            if (declared := declared_by(self.objects.holders[path])) is None:
                 self.lost[path + DECLARED] = self._title(path + DECLARED)
+            else:
+                self._declared[path] = declared
+                self.now[path + DECLARED] = self._stored(path, declared)
+
+    def _can_copy(self, name: str, limit: int) -> bool:
+        array: Any = self._attributes[name].value
+        return not self._in_worker and is_shared(array) and array.nbytes <= limit
+
+    def _stored(self, path: str, declared: bytes) -> bytes:
+        parts = {name: attribute.summary for name, attribute in self._attributes.items() if is_within(name, path)}
+        return with_summaries(parts, declared)
 
     def _compare(self, name: str, attribute: _Attribute, value: object, *, in_read: bool) -> Update | None:
         """Return None unless the attribute has a new state."""
@@ -207,9 +266,14 @@ class PathAttributes:
             self.now[name] = LARGE
             return Update(LARGE, {Change.DATA})
         if data is None or attribute.changes > EPOCH_CHANGES_MAX:
-            is_cache = in_read and may_be_cache and gains_data
+            if name in self.caches.left or (in_read and gains_data and not name.startswith(SAMPLERS)):
+                self._unstored_caches.add(name)
+                self.caches.note_cache(name)
+                self.now[name] = b""
+                return None
             is_lazy = was_unset and (is_handle(value) or (in_read and _is_plain_function(value)))
-            self._lose(name, is_quiet=is_cache or is_lazy)
+            self.lost[name] = "" if is_lazy else self._title(name)
+            self.caches.note_progress(name)
             return None
         changes = self._changes(name, value, gains_data=gains_data) if may_be_cache else {Change.OVERWRITTEN}
         if in_read and is_same_object and Change.OVERWRITTEN not in changes and not is_of(value, (dict, set)):
@@ -224,21 +288,12 @@ class PathAttributes:
             return {Change.DATA if gains_data else Change.OVERWRITTEN}
         return changes_in(value_of(first), value_of(before), value)
 
-    def _lose(self, name: str, *, is_quiet: bool) -> None:
-        if self.is_declared(name):
-            self.now.pop(name, None)
-            self._attributes[name].initial = None
-            self._attributes[name].digest = None
-            return
-        self.lost[name] = "" if is_quiet and name not in self.caches.unclear() else self._title(name)
-        self.caches.note_progress(name)
-
     def initial(self, name: str) -> bytes | None:
         """The first state. None if it was too large to keep a copy."""
         if name in self._first_generators:
             return self._first_generators[name]
         if name.endswith(DECLARED):
-            return self._declared.get(name.removesuffix(DECLARED))
+            return self._first_declared.get(name)
         attribute = self._attributes.get(name)
         if attribute is None:
             return b""
@@ -262,6 +317,7 @@ class PathAttributes:
         known = {(id(old.holder), old.key): (name, old) for name, old in earlier._attributes.items()}
         if self.objects.holders.get("dataset") is earlier.objects.holders.get("dataset"):
             self.caches = earlier.caches
+            self._unstored_caches = earlier._unstored_caches
         withheld = earlier.withheld()
         for name, attribute in self._attributes.items():
             old_name, old = known.get((id(attribute.holder), attribute.key), ("", None))
@@ -277,7 +333,7 @@ class PathAttributes:
                 if not name.startswith(SAMPLERS):
                     self._attributes[name] = old
                 if self.caches is not earlier.caches and (old_name in withheld or self.now[name] == LARGE):
-                    self.caches.left.add(name)
+                    self.caches.note_cache(name)
         self.now |= self._generators.get()
 
     # ---- what comes back ------------------------------------------------------------------------------
@@ -291,48 +347,60 @@ class PathAttributes:
         return {name for name, state in self.now.items() if not self._stands_alone(name, state)}
 
     def _stands_alone(self, name: str, state: bytes) -> bool:
-        return self.is_generator(name, state) or self.is_declared(name)
+        return self.is_generator(name, state) or name.endswith(DECLARED)
+
+    def _has_progress(self) -> bool:
+        return any(not name.startswith(SAMPLERS) for name in self._changed() & self.caches.progress)
+
+    def _keeps_caches(self) -> bool:
+        return bool(self.caches.left or self._written) and bool(self.caches.unclear() or self._has_progress())
+
+    def stored_caches(self) -> set[str]:
+        """The caches that come back. A mask does not come back without the shared memory that it may describe."""
+        if not self._keeps_caches():
+            return set()
+        lacks_memory = any(
+            is_array and not self._can_copy(name, STEP_COST_MAX) for name, is_array in self._written.items()
+        )
+        return self.caches.left - self._unstored_caches - (self.caches.unclear() if lacks_memory else set())
 
     def withheld(self) -> set[str]:
         """The attributes that have changed, and that a restart leaves alone."""
-        if not (self.lost or self.caches.left or self._written):
+        if not (self.lost or self.caches.left):
             return set()
-        groups = {name.startswith(SAMPLERS) for name in self.lost}
-        names = {name for name in self._changed() if name.startswith(SAMPLERS) in groups}
-        if self.caches.left or any(self._written.values()):
-            progress = {name for name in self._changed() - self.caches.refills.keys() if not name.startswith(SAMPLERS)}
-            names |= progress & self.caches.companions()
-            names |= set(filter(self._is_switch, progress - self.caches.left - names))
-        return names | self.caches.left | self.lost.keys()
+        groups = set(map(self._group, self.lost))
+        names = {name for name in self._changed() if self._group(name) in groups}
+        return names | (self.caches.left - self.stored_caches()) | self.lost.keys()
 
-    def _is_switch(self, name: str) -> bool:
-        value = self._attributes[name].value
-        if not is_of(value, (dict, bool, str, type(None))):
-            return value is _ABSENT
-        return has_switched(value_of(self.initial(name) or b""), value)
-
-    def unrestored(self, *, to_ask: bool = False) -> list[str]:
-        """The titles of the attributes that a restart leaves alone, although they may not be mere caches.
-
-        With `to_ask`, it omits those that cannot be stored and are a library's, about which the user can do nothing.
-        """
+    def _unrestored(self) -> tuple[set[str], set[str]]:
+        """The attributes that are withheld although they may not be mere caches, and those that cannot be stored."""
         if not (self.lost or self.caches.left or self._written or self._iterators):
-            return []
-        names = self.caches.unclear() | (self.withheld() - self.caches.left - self.lost.keys())
-        if any(not name.startswith(SAMPLERS) for name in self._changed() & self.caches.progress):
-            names |= self.caches.left  # The script may rely on a cache being full by then.
+            return set(), set()
+        names = self.withheld() - self.lost.keys()
+        if not self._has_progress():  # Otherwise the script may rely on a cache being full by then.
+            names -= self.caches.left - self.caches.unclear()
         sets_epochs = any(
-            hasattr(type(holder), "set_epoch")
+            has_method(holder, "set_epoch")
             for path, holder in self.objects.holders.items()
             if not path.startswith(SAMPLERS)
         )
         unstored = {name for name, is_array in self._written.items() if is_array or not sets_epochs}
-        unstored |= self._iterators | {name for name, title in self.lost.items() if title}
+        return names, unstored | self._iterators | {name for name, title in self.lost.items() if title}
+
+    def unrestored(self, *, to_ask: bool = False) -> list[str]:
+        """The titles of the attributes that a restart leaves alone, and for which no state_dict() is responsible.
+
+        With `to_ask`, it omits those that cannot be stored and are a library's, about which the user can do nothing.
+        """
+        declared = {name for name in self._attributes if self.is_declared(name)} if self._declared else set()
+        if self._keeps_caches():  # An attribute that is restored may describe shared memory.
+            declared -= self._written.keys()
+        names, unstored = (found - declared for found in self._unrestored())
         own = {name for name in unstored if Program().owns(self._holder_of(name))}
         if not to_ask:
             return self.titles(names | own) + [title + IN_LIBRARY for title in self.titles(unstored - own)]
         own = {name for name in own if not name.startswith(SAMPLERS)}  # Their earlier epochs are repeated instead.
-        reasons = set(self.lost) if names else set()
+        reasons = self.lost.keys() - declared if names else set()
         return self.titles(names | own | reasons)
 
     def _holder_of(self, name: str) -> Any:
@@ -357,35 +425,45 @@ class PathAttributes:
     def put(self, states: States) -> None:
         """Set the attributes, generators and declared states that `states` names."""
         self.look()
-        withheld = self.withheld()
-        groups = {name.startswith(SAMPLERS) for name in self.lost}
+        self._set_all({name: states[name] for name in states.keys() - self.caches.left})  # It decides about those.
+        self._set_all(states)
         for path in self._declared:
-            if path + DECLARED in states.keys() - withheld:
-                states = self._load(path, states)
+            if path + DECLARED in states.keys() - self.lost.keys():
+                self._load(path, states[path + DECLARED])
+                self._set_all(states)
+
+    def _set_all(self, states: States) -> None:
+        withheld = self.withheld()
+        groups = set(map(self._group, self.lost))
         for name, state in changed(self.now, states).items():
-            if name not in withheld and (name.startswith(SAMPLERS) not in groups or self._stands_alone(name, state)):
+            if name not in withheld and (self._group(name) not in groups or self._stands_alone(name, state)):
                 self._set(name, state)
 
-    def _load(self, path: str, states: States) -> States:
-        """Load an object's declared state, and return the states that remain to be set.
-
-        Many samplers only note what they are given, to skip that far in their next epoch. The loop has its own position
-        in the epoch, so such a note is taken back, and the sampler gets the attributes that it had.
-        """
-        name = path + DECLARED
-        before = dict(self.now)
-        if states[name] != before[name]:
-            load_declared(self.objects.holders[path], states[name])
-            self.look(thoroughly=True)
-        touched = {part for part in changed(before, self.now) if is_within(part, path)}
-        notes = {part: self.initial(part) for part in touched if path.startswith(SAMPLERS)}
-        unset = {part: state for part, state in notes.items() if state is not None and state[:-1] in _UNSET}
-        is_deferred = self.now[name] != states[name]
-        return unset | {
-            part: state
-            for part, state in states.items()
-            if is_deferred or part in touched or not is_within(part, path) or self.is_generator(part, state)
-        }
+    def _load(self, path: str, state: bytes) -> None:
+        """Load a declared state that the attributes have not brought back. Those that were right keep their values."""
+        holder = self.objects.holders[path]
+        summaries, declared = split_summaries(state)
+        self.now[path + DECLARED] = state
+        if declared_by(holder) == declared:
+            return
+        before = {name: (replace(old), self.now.get(name)) for name, old in self._attributes.items()}
+        load_declared(holder, declared)
+        self.look(thoroughly=True)
+        for name, attribute in self._attributes.items():
+            old, old_state = before.get(name, (_Attribute(attribute.holder, attribute.key), None))
+            if summaries is not None:
+                was_right = old.summary == summaries.get(name, 0)
+            else:
+                was_right = name.startswith(SAMPLERS) and any(old.value is unset for unset in (_ABSENT, None, False, 0))
+            if not is_within(name, path) or not was_right or old.summary in (None, attribute.summary):
+                continue
+            if old.value is not _ABSENT:
+                set_attribute(old.holder, old.key, old.value)
+                self._attributes[name] = old
+            if (earlier := old_state or self.initial(name)) is not None:
+                self._set(name, earlier)
+            else:
+                self.now.pop(name, None)
 
     def _set(self, name: str, state: bytes) -> None:
         holder = self._holder_of(name)
@@ -394,15 +472,9 @@ class PathAttributes:
             self._generators.put({name: state})
         elif holder is None or name.endswith(DECLARED):
             return
-        elif self.is_declared(name) and not name.startswith(SAMPLERS) and not is_generator_state(state):
-            _assign(_Attribute(holder, key, attributes_of(holder).get(key)), state)  # From before it was declared.
-            if name in self._attributes:
-                del self._attributes[name]
-                self.now.pop(name, None)
-            return
         else:
             _assign(self._attributes.setdefault(name, _Attribute(holder, key)), state)
-            if state != self.initial(name) and state not in self.caches.refills.get(name, ()):
+            if name not in self.caches.left and state not in (self.initial(name), *self.caches.refills.get(name, ())):
                 self.caches.note_progress(name)
         self.now[name] = state
 

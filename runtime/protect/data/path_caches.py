@@ -1,13 +1,10 @@
 """Decides which of the changing attributes of a dataset or a collator are caches. It touches none of them.
 
-    how an attribute changes                          what it is    after a restart
-    outside of reads, or an item changes again        progress      it is restored
-    a few reads fill it                               either        those reads are repeated, which is right for both
-    many reads fill it with integers, or append       progress      it is restored
-    many reads fill it otherwise                      a cache       it is left alone
-
-Invariant: nothing that may describe a cache is restored without it. That is a switch, or a value that has changed only
-while the cache was filling.
+how an attribute changes                          what it is    after a restart
+outside of reads, or an item changes again        progress      it is restored
+a few reads fill it                               either        those reads are repeated, which is right for both
+many reads fill it with integers, or append       progress      it is restored
+many reads fill it otherwise                      a cache       path_attributes.py decides
 """
 
 from __future__ import annotations
@@ -46,16 +43,24 @@ class Caches:
         self.refills: dict[str, dict[bytes, int]] = {}
         """For each state of an attribute, the index of the read that has produced it."""
         self.left: set[str] = set()
-        """The caches that a restart leaves alone."""
+        """The caches that repeated reads do not fill again."""
+        self.first_fills: dict[str, tuple[bytes, int]] = {}
+        """The first of the refills of each cache. Repeating that read shows whether the data has changed."""
         self.progress: set[str] = set()
         self._changes: defaultdict[str, set[Change]] = defaultdict(set)
-        self._beside: dict[str, set[str]] = {}  # What was filling at each change of an attribute.
 
     def note_progress(self, name: str) -> None:
         """This attribute is no cache."""
         self.progress.add(name)
         self.refills.pop(name, None)
         self.left.discard(name)
+
+    def note_cache(self, name: str) -> None:
+        """This attribute is a cache."""
+        self.progress.discard(name)
+        if refills := self.refills.pop(name, None):
+            self.first_fills[name] = next(iter(refills.items()))
+        self.left.add(name)
 
     def note(self, updates: Mapping[str, Update], read: Read | None) -> None:
         """Classify the attributes that one read has changed. `read` is None for changes between the reads."""
@@ -64,8 +69,6 @@ class Caches:
             if is_scripts or Change.OVERWRITTEN in update.changes:
                 self.note_progress(name)
         filling = updates.keys() - self.progress
-        for name in updates:
-            self._beside[name] = set() if read is None else self._beside.get(name, filling) & filling
         for name in filling:
             self._changes[name] |= updates[name].changes
             may_differ = name not in self.left if read is None else read.has_drawn
@@ -92,13 +95,8 @@ class Caches:
             if are_counts:
                 self.note_progress(name)
             else:
-                self.refills.pop(name, None)
-                self.left.add(name)
+                self.note_cache(name)
 
     def unclear(self) -> set[str]:
         """Those of the caches that may be progress instead."""
-        return {name for name in self.left if self._changes[name] != {Change.DATA}}
-
-    def companions(self) -> set[str]:
-        """The attributes that have changed only while a cache was filling, such as its size."""
-        return {name for name in self.progress if self._beside.get(name, set()) & self.left}
+        return {name for name in self.left if self._changes[name] - {Change.DATA}}

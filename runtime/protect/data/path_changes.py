@@ -77,13 +77,6 @@ def _change_in_array(first: Any, before: Any, after: Any) -> Change:
     return Change.COUNT if after.ndim <= 1 and "int" in str(after.dtype) else Change.MARK
 
 
-def has_switched(first: Any, now: Any) -> bool:
-    """Whether the value, or an item of this dictionary, has become another boolean or string, or None."""
-    if isinstance(first, dict) and isinstance(now, dict):
-        return any(has_switched(first.get(key), item) for key, item in now.items())
-    return (now is None or isinstance(now, (bool, str))) and not is_equal(first, now)
-
-
 def merged(first: Any, saved: Any, own: Any, *, in_place: bool) -> Any:
     """Return `own` with those leaves of `saved` that differ from `first`.
 

@@ -2,7 +2,8 @@
 
 What a few reads have filled, such as lazily loaded data, is stored as a reference to those reads. The next process
 repeats them, with the indices, random numbers and attributes that they had, and so loads its own files. A container
-is stored with its first value, so that a later launch takes over only the leaves that have changed.
+is stored with its first value, so that a later launch takes over only the leaves that have changed. A cache is
+stored with a reference to its first read, so that a later launch with other data fills it again instead.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ Fetch = Callable[[Any], Any]
 """Reads and collates the samples with these indices."""
 _READ: Final = "read "
 _FIRST: Final = "first "
+_CHECK: Final = "check "
 _REFILL: Final = b"#"
 """Begins a stored state that consists of the number of a read, and the digest of the value after it."""
 
@@ -58,11 +60,12 @@ class PathReads:
             drawn = changed(self._generators.get(), generators)
             own_drawn = any(attributes.is_generator(*item) for item in changed(before, attributes.now).items())
             read = Read(bool(drawn) or own_drawn, lambda: self._describe(indices, drawn, before))
-            attributes.caches.note(updates, read)
+            attributes.note(updates, read)
         return batch
 
     def _describe(self, indices: Any, generators: States, before: States) -> bytes | None:
-        states = self.stored({name: state for name, state in before.items() if not name.startswith(SAMPLERS)})
+        names = [name for name in before if not name.startswith(SAMPLERS) and not name.endswith(DECLARED)]
+        states = self.stored({name: before[name] for name in names})
         if sum(map(len, states.values())) > STEP_COST_MAX:
             return None
         return encode([indices, generators, states])
@@ -70,6 +73,7 @@ class PathReads:
     def _reference(self, state: bytes, number: int) -> bytes:
         if state not in self._digests:
             known = {state for states in self._attributes.caches.refills.values() for state in states}
+            known |= {state for state, _ in self._attributes.caches.first_fills.values()}
             self._digests = {old: digest for old, digest in self._digests.items() if old in known}
             self._digests[state] = hash_of([state[:-1]])
         return b"%s%d %d" % (_REFILL, number, self._digests[state])
@@ -87,8 +91,12 @@ class PathReads:
         """The reads and the first values that stored states depend on."""
         attributes = self._attributes
         caches = attributes.caches
-        count = max((max(numbers.values()) + 1 for numbers in caches.refills.values()), default=0)
-        sources = {f"{_READ}{number}": read for number, read in enumerate(caches.reads[:count])}
+        checks = {
+            name: caches.first_fills[name] for name in sorted(attributes.stored_caches() & caches.first_fills.keys())
+        }
+        numbers = [number for fills in (*caches.refills.values(), dict(checks.values())) for number in fills.values()]
+        sources = {f"{_READ}{number}": read for number, read in enumerate(caches.reads[: max(numbers, default=-1) + 1])}
+        sources |= {_CHECK + name: self._reference(*fill) for name, fill in checks.items()}
         for name in sorted(attributes.now.keys() - caches.refills.keys() - attributes.withheld()):
             first = attributes.initial(name)
             if first and is_container_state(first) and not name.endswith(DECLARED):
@@ -102,7 +110,10 @@ class PathReads:
             for name, numbers in self._attributes.caches.refills.items()
             for state, number in numbers.items()
         }
-        wanted = {item for states in stored for item in states.items() if self._is_reference(*item)} - filled.keys()
+        checks = {key.removeprefix(_CHECK): state for key, state in sources.items() if key.startswith(_CHECK)}
+        checks = {name: state for name, state in checks.items() if name not in self._attributes.caches.left}
+        wanted = {item for states in (*stored, checks) for item in states.items() if self._is_reference(*item)}
+        wanted -= filled.keys()
         after: list[States] = []
 
         def converted(states: States) -> States:
@@ -126,7 +137,21 @@ class PathReads:
         for name, reference in wanted:
             if self._reference(after[_number_in(reference)].get(name, b""), _number_in(reference)) != reference:
                 self.differing.add(name)
-        return [converted(states) for states in stored]
+        if is_recovery():
+            self.differing -= checks.keys()
+        for name in checks:
+            self._attributes.caches.note_cache(name)
+        results = [converted(states) for states in stored]
+        if outdated := checks.keys() & self.differing:
+            self._read_all()
+        refilled = {name: self._attributes.current(name) for name in outdated}
+        return [states | refilled for states in results]
+
+    def _read_all(self) -> None:
+        """Fill the caches from this launch's data, because a restored attribute may say that they are full."""
+        with self._all_generators.preserved(), Contained():
+            for index in range(len(self._attributes.objects.holders["dataset"])):  # type: ignore[arg-type]
+                self.read(self._fetch, [index])
 
     def _is_reference(self, name: str, state: bytes) -> bool:
         return (

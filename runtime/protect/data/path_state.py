@@ -72,6 +72,7 @@ class PathState:
     def _get(self, *, thoroughly: bool = False) -> States:
         self._convert()
         self._attributes.look(thoroughly=thoroughly)
+        self._attributes.ask_for_states(thoroughly=thoroughly)
         return dict(self._attributes.now)
 
     def read(self, fetch: Fetch, indices: Any, *, has_looked: bool = False) -> Any:
@@ -109,6 +110,7 @@ class PathState:
     def of_worker(self) -> States:
         """The stored states after a read. The loop's process adds them to the earlier ones of this worker."""
         attributes = self._attributes
+        attributes.ask_for_states()
         notes = {
             "withheld": sorted(attributes.withheld()),
             "unrestored": attributes.unrestored(),
@@ -229,7 +231,8 @@ class PathState:
     @property
     def loses_samplers(self) -> bool:
         """Whether the samplers have changed in a way that only repeating their earlier epochs brings back."""
-        return self._left_samplers or any(name.startswith(SAMPLERS) for name in self._attributes.lost)
+        lost = [name for name in self._attributes.lost if not self._attributes.is_declared(name)]
+        return self._left_samplers or any(name.startswith(SAMPLERS) for name in lost)
 
     def state_dict(self) -> dict[str, Any]:
         """The attributes as they are now, and the records."""
@@ -281,6 +284,7 @@ class PathState:
         attributes.lost |= {name: title for name, title in state["lost"].items() if not attributes.is_declared(name)}
         self._asked.update(state.get("asked", ()))
         if not fits:
+            now = {name: state for name, state in now.items() if state != attributes.initial(name)}
             names = [name for name in changed(attributes.now, now) if not name.endswith(".epoch")]  # The loop sets it.
             self._left_samplers = any(name.startswith(SAMPLERS) for name in names)
             return attributes.titles(names)

@@ -18,7 +18,6 @@ import numpy as np
 import torch
 
 from holdfast.ckpt.memory import metadata
-from holdfast.proto.errors import ConfigError
 
 from ...base.data.generators import Generators
 from ...base.inventory.parts import is_plain
@@ -108,7 +107,7 @@ def encode(value: object) -> bytes | None:
         return b"%d\n" % kind + Generators({"": value}).get()[""]
     try:
         data = to_bytes(_SortingPacker().pack(value), torch.is_tensor)
-    except (ConfigError, RuntimeError):  # It contains itself, or another thread is changing it.
+    except Exception:  # It contains itself or an object of any kind, or another thread is changing it.
         return None
     return None if _OBJECT_TAGS.search(data, endpos=data.index(b"\n")) else data
 

@@ -17,7 +17,7 @@ from typing import Any, Final
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
 from ...base import torch_compat
-from ...base.data.loaders import items_of, layers, length_of, name_of, nested, of_torch
+from ...base.data.loaders import items_of, layers, length_of, name_of, nested, of_torch, offered
 from ...base.data.rebatching import Redealt, RestOfEpoch, batches_left, rest_of_shard
 from ...base.data.stream import END
 from .introspection import is_accelerates
@@ -148,14 +148,14 @@ def with_order_only(position: dict[str, Any]) -> dict[str, Any]:
 
 
 def _number(things: list[Any], name: str) -> int:
-    return next((value for one in things if type(value := getattr(one, name, None)) is int), 0)
+    return next((value for one in things if type(value := offered(one, name)) is int), 0)
 
 
 def _order_of(samplers: list[Any]) -> str:
     if not samplers:
         return ""
     sampler = samplers[-1]
-    shown = {key: value for key in ("shuffle", "seed") if isinstance(value := getattr(sampler, key, None), int)}
+    shown = {key: value for key in ("shuffle", "seed") if isinstance(value := offered(sampler, key), int)}
     if not shown.get("shuffle", True) or name_of(sampler) == "SequentialSampler":
         return "sequential"
     return f"{name_of(sampler)}({', '.join(f'{key}={value}' for key, value in shown.items())})"

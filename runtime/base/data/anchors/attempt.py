@@ -14,6 +14,7 @@ import torch
 
 from ...inventory.walk import SCALARS, reachable
 from ...state.digest import digest
+from ...state.inspection import is_of
 from ...state.plain_data import is_generator
 from ..generators import Generators
 from ..loaders import ITEMS_MAX
@@ -27,9 +28,7 @@ _SCALARS: Final = (bool, int, float, str, bytes, np.generic)
 
 def batch_digest(batch: Any) -> int:
     """digest(), combined with that of the values in objects such as a dataclass, of which it sees only the type."""
-    hidden = [
-        value for value in _reachable(*_objects_in(batch)) if isinstance(value, (*_SCALARS, np.ndarray, torch.Tensor))
-    ]
+    hidden = [value for value in _reachable(*_objects_in(batch)) if is_of(value, (*_SCALARS, np.ndarray, torch.Tensor))]
     return digest([batch, hidden] if hidden else batch)
 
 
@@ -47,17 +46,17 @@ def _reachable(*roots: Any) -> Iterator[Any]:
     objects = 0
     for value in reachable(roots, _parts):
         yield value
-        objects += not isinstance(value, SCALARS)
+        objects += not is_of(value, SCALARS)
         if objects == OBJECTS_MAX:
             return
 
 
 def _parts(value: Any) -> list[Any]:
-    if isinstance(value, dict):
+    if is_of(value, dict):
         return list(islice(dict.values(value), OBJECTS_MAX))
     if type(value) in (list, tuple, deque):
         return list(islice(value, ITEMS_MAX))
-    if isinstance(value, (type, ModuleType, torch.Tensor)) or is_opaque(value):
+    if is_of(value, (type, ModuleType, torch.Tensor)) or is_opaque(value):
         return []
     parts = []
     for name in ("__dict__", *getattr(type(value), "__slots__", ())):  # Stored digests depend on this order.

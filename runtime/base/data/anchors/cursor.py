@@ -16,7 +16,7 @@ from typing import Any
 from ...compat.features import STREAMS
 from ...compat.framework_tables import DATASETS
 from ..hugging_face import forget_loaded_state, streams_in
-from ..loaders import has_state, name_of
+from ..loaders import has_set_epoch, has_state, name_of
 from .functions import state_of
 from .stages import Bypass, Input, Watch, stages_in, stays_in_first_files, why_no_position
 
@@ -130,7 +130,7 @@ class Cursor:
     @property
     def counts_own_epochs(self) -> bool:
         """Whether only the dataset's last pass can have prepared its next. Valid before a process's first read."""
-        is_set = hasattr(self._inner, "set_epoch") or any(stream.dataset.epoch for stream in self._streams)
+        is_set = has_set_epoch(self._inner) or any(stream.dataset.epoch for stream in self._streams)
         return self.is_users and not is_set
 
     def function_state(self, collate: Any) -> list[Any]:

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import io
 import random
+import traceback
 from collections import defaultdict
 from functools import partial
+from itertools import chain, repeat
 
 import numpy as np
 import pytest
 import torch
-from torch.utils.data import DataLoader
+from torch.utils.data import ConcatDataset, DataLoader, Subset
 from torch.utils.data._utils import fetch
 
 from holdfast.ckpt.memory import metadata
@@ -21,6 +24,7 @@ from holdfast.runtime.protect.data.loader import END, Batches
 
 from support import dataset_habits as habits
 from support.data_paths import Cursor, Graph, Reshuffling, Rows
+from support.variants import long_except
 
 
 def restarted(make, change, batch_size=1):
@@ -244,10 +248,162 @@ def test_a_new_loader_in_each_epoch_keeps_caches_and_settings_apart_from_progres
     assert next(again) == [expected[1]]
 
 
-def test_an_object_with_a_state_dict_gets_back_nothing_else():
+def test_an_object_with_a_state_dict_gets_back_its_other_attributes_too():
     make = partial(habits.dataset_with, [habits.Declared], 1)
-    dataset, doubt = restarted(make, lambda dataset: setattr(dataset, "is_connected", True))
-    assert (dataset.hidden(), hasattr(dataset, "is_connected"), doubt) == ([3], False, "")
+    dataset, doubt = restarted(make, lambda dataset: setattr(dataset, "augments", True))
+    assert (dataset.hidden(), dataset.augments, doubt) == ([3], True, "")
+
+
+class Skipping(Rows):
+    """load_state_dict() makes it begin after the samples that it has served. `way` is how it skips them."""
+
+    def __init__(self, way, *, hides=False, opens=False):
+        self.way = way
+        self.opens = opens
+        self.rows = list(range(20_000 if way == "slice" else 40))
+        self.start = self.served = 0
+        self.file = None
+        total = [0]
+        self.total = lambda: total if hides else [0]
+
+    def __getitem__(self, index):
+        if self.opens and self.file is None:
+            self.file = io.BytesIO()
+        self.served += 1
+        self.total()[0] += index
+        return self.rows[self.start + getattr(self, "skipped", 0) + index], self.served, self.total()[0]
+
+    def state_dict(self):
+        return {"served": self.served, "total": self.total()[0]}
+
+    def load_state_dict(self, state):
+        self.served = state["served"]
+        self.total()[0] = state["total"]
+        if self.way == "slice":
+            self.rows = self.rows[self.served :]
+        elif self.way == "delete":
+            del self.rows[: self.served]
+        else:
+            setattr(self, self.way, self.served)
+
+
+def assert_resumes(make, steps=15, change=lambda dataset: None):
+    """Restart twice. `change` is applied to the dataset before the eleventh batch."""
+
+    def read(loader, batches, numbers):
+        for number in numbers:
+            if number == 10:
+                change(loader.dataset)
+            yield next(batches)
+
+    torch.manual_seed(0)
+    plain = make()
+    expected = list(read(plain, chain.from_iterable(repeat(plain)), range(3 * steps)))
+    torch.manual_seed(0)
+    state = None
+    for first in range(0, 3 * steps, steps):
+        batches = Batches(loader := make())
+        if state is not None:
+            batches.load_state_dict(state)
+        assert list(read(loader, batches, range(first, first + steps))) == expected[first : first + steps]
+        state = batches.state_dict()
+        batches.close()
+
+
+@pytest.mark.parametrize("way", ["start", "skipped", "slice", "delete"])
+@pytest.mark.parametrize("options", [{}, {"hides": True}, {"opens": True}])
+@pytest.mark.parametrize("workers", long_except([0, 2], 0))
+def test_a_dataset_that_resumes_by_itself_is_not_moved_on_twice(way, options, workers):
+    def make():
+        dataset = ConcatDataset([Subset(Skipping(way, **options), range(9))])
+        return DataLoader(dataset, shuffle=True, collate_fn=list, num_workers=workers)
+
+    assert_resumes(make)
+
+
+def test_a_state_dict_restores_an_order_that_each_process_draws_for_itself():
+    class Unseeded(Cursor):
+        def __init__(self):
+            super().__init__()
+            self.order = random.SystemRandom().sample(range(10**6), 20_000)
+
+        def __getitem__(self, index):
+            return super().__getitem__(index), self.order[index]
+
+        def state_dict(self):
+            calls.append(self)
+            return {"order": self.order, "reads": self.reads}
+
+        def load_state_dict(self, state):
+            vars(self).update(state)
+
+    calls = []
+    batches = Batches(DataLoader(Unseeded(), collate_fn=list))
+    next(batches)
+    calls.clear()
+    for _ in range(5):
+        next(batches)
+        state = batches.state_dict()
+    assert calls == [], "a large state is not read in a step"
+    again = Batches(DataLoader(Unseeded(), collate_fn=list))
+    again.load_state_dict(state)
+    assert next(again) == next(batches)
+
+
+def test_a_state_dict_is_not_called_in_a_step_without_a_snapshot(monkeypatch):
+    batches = Batches(DataLoader(Skipping("start")))
+    next(batches)
+    calls = []
+    monkeypatch.setattr(Skipping, "state_dict", lambda dataset: calls.append(dataset) or {})
+    for _ in range(5):
+        next(batches)
+    assert calls == []
+
+
+@pytest.mark.parametrize("decode", [float, Graph, partial(np.full, 100_000)], ids=["small", "objects", "large"])
+def test_a_switch_comes_back_beside_a_cache(decode):
+    class Images(Rows):
+        def __init__(self):
+            self.decoded = {}
+            self.augments = True
+
+        def __getitem__(self, index):
+            self.decoded.setdefault(index, decode(index))
+            return index, self.augments
+
+    assert_resumes(
+        lambda: DataLoader(Images(), collate_fn=list), change=lambda dataset: setattr(dataset, "augments", False)
+    )
+
+
+def test_looking_at_a_loader_runs_no_code_of_its_parts_and_survives_properties_that_raise():
+    def refuse(*_):
+        raise KeyError
+
+    def record(*_):
+        calls.append(traceback.format_stack(limit=4))
+        raise KeyError
+
+    class Touchy:
+        __class__ = __dict__ = property(record)
+        __getattr__ = __eq__ = __len__ = __repr__ = __iter__ = __bool__ = record
+        __hash__ = object.__hash__
+
+    class Order(Reshuffling):
+        __getattr__ = refuse
+        epoch = seed = batch_size = property(refuse)
+
+    def make():
+        order = Order()
+        order.client = Touchy()
+        dataset = Cursor()
+        dataset.parts = {Touchy(): Touchy(), "list": [Touchy()]}
+        dataset.client = Touchy()
+        return DataLoader(dataset, sampler=order, collate_fn=list)
+
+    calls = []
+    assert_resumes(make, change=lambda dataset: setattr(dataset, "level", 2))
+    assert calls == []
 
 
 def test_a_state_dict_that_fails_does_not_reach_the_script():
