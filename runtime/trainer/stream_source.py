@@ -70,7 +70,7 @@ class StreamSource:
             remedy = _BY_INDEX
         else:
             reason = self._stream.why_prepared
-            remedy = f"do that work in a last map() that is not batched, or in the collate_fn; or {_BY_INDEX}"
+            remedy = f"do that work in a last map() or the collate_fn (see docs/guides/trainer.md); or {_BY_INDEX}"
         if reason:
             self._has_reported = True
             terminal.info(

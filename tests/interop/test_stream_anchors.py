@@ -22,6 +22,7 @@ from holdfast.ckpt.memory import metadata as blob
 from holdfast.proto import env
 from holdfast.proto.log import terminal
 from holdfast.runtime.base.data.anchors import reader
+from holdfast.runtime.base.data.anchors.preparation import is_unprepared
 from holdfast.runtime.base.data.anchors.trainer_stream import AnchoredStream
 from holdfast.runtime.base.data.loaders import END
 from holdfast.runtime.base.data.rereading import FEW_FILES, RereadCost
@@ -569,6 +570,11 @@ def test_a_trainer_repeats_the_random_numbers_and_the_history_of_a_stream(stages
     assert [resumed.read(step) for step in (5, 6, 7)] == expected
 
 
+def independent(data: Any) -> Any:
+    data.independent_rows = True
+    return data
+
+
 def tokenized(log: Path, files: int = 4) -> Any:
     def tokenize(row: dict[str, Any]) -> dict[str, Any]:
         with log.open("a") as file:
@@ -587,7 +593,7 @@ def microbatches_of(source: Any, step: int, wanted: Any) -> list[Any]:
 @pytest.mark.parametrize(("workers", "files"), [(0, 4), (2, 4), (2, 1)])
 def test_four_replicas_together_tokenize_little_more_than_one(workers: int, files: int, tmp_path: Path) -> None:
     def loader(log: str) -> Any:
-        return DataLoader(tokenized(tmp_path / log, files), 2, num_workers=workers)
+        return DataLoader(independent(tokenized(tmp_path / log, files)), 2, num_workers=workers)
 
     expected = [batch["input"].tolist() for batch in loader("plain")]
     for replica in range(4):
@@ -611,8 +617,19 @@ def numbered(data: Any) -> Any:
     return data.map(lambda row: {"x": next(numbers)})
 
 
+def labelled(data: Any) -> Any:
+    labels = (number * number for number in count())
+    return data.map(lambda row: {"x": next(labels)})
+
+
 @pytest.mark.parametrize(
-    ("stages", "reason"), [(augmented, "draw"), (numbered, "a variable that changes"), (packed, "batched")]
+    ("stages", "reason"),
+    [
+        (lambda data: independent(augmented(data)), "draw"),
+        (numbered, "independent_rows"),
+        (labelled, "independent_rows"),
+        (lambda data: independent(packed(data)), "batched"),
+    ],
 )
 def test_functions_that_must_see_every_row_run_on_every_rank_with_one_message(
     stages: Any, reason: str, monkeypatch: pytest.MonkeyPatch
@@ -625,6 +642,35 @@ def test_functions_that_must_see_every_row_run_on_every_rank_with_one_message(
         source.begin(step)
         assert source.position.read(step) == plain.read(step)
     assert [reason in message and "map-style" in message for message in messages] == [True]
+
+
+def test_a_job_resumes_without_the_declaration_that_it_had(tmp_path: Path, capfd: Any) -> None:
+    def source(declare: Any) -> Any:
+        loader = DataLoader(declare(tokenized(tmp_path / "log")), 2)
+        return make_source(loader, microbatch_size=2, microbatches=8, seed=0)
+
+    first = source(independent)
+    expected = [microbatches_of(first, step, range(8)) for step in range(1, 6)]
+    resumed = source(lambda data: data)
+    resumed.position.load_state(3, stored(first.position.state(3)))
+    resumed.position.catch_up()
+    assert not resumed.position.differs(3)
+    assert [microbatches_of(resumed, step, range(8)) for step in (4, 5)] == expected[3:]
+    assert not any(map(is_unprepared, resumed.position.read(5)))
+    assert OTHER_BATCHES not in capfd.readouterr().err
+
+
+@pytest.mark.parametrize("stages", [numbered, labelled])
+def test_a_function_with_an_iterator_resumes_with_the_rows_of_a_plain_loop(stages: Any) -> None:
+    expected = list(stages(shuffled(tables())))
+    first, resumed = (Batches(stages(shuffled(tables()))) for _ in range(2))
+    assert [next(first) for _ in range(9)] == expected[:9]
+    resumed.load_state_dict(stored(first.state_dict()))
+    assert [next(resumed) for _ in range(9)] == expected[9:18]
+    unbroken, restarted = (steps_of(stages(shuffled(tables()))) for _ in range(2))
+    unbroken.read(5)
+    restarted.load_state(4, stored(unbroken.state(4)))
+    assert restarted.read(5) + restarted.read(6) == expected[12:18]
 
 
 def test_a_position_of_an_earlier_release_continues_with_the_same_microbatches(tmp_path: Path) -> None:

@@ -273,6 +273,8 @@ class Steps:
         self._resuming = True
         self._iterator, self._epoch, self._newest, self._begun = None, state["epoch"], step, True
         self._read, self._expected, self._lost = {}, state["next"], False
+        if isinstance(self._stream, AnchoredStream) and not self._stream.can_compare(state["stream"]):
+            self._expected = []
         self._kept_bytes = 0
         self._state_bytes = 0
 

@@ -17,13 +17,15 @@ from typing import Any, Final
 import numpy as np
 import torch
 
-from ...inventory.parts import parts_of
+from ...inventory.parts import has_method, parts_of
 from ...inventory.walk import reachable
 from ...state.digest import digest
+from ...state.inspection import is_of
 from ...state.plain_data import GENERATORS
 from ..generators import Generators, of_process
 
 OBJECTS_MAX: Final = 1000
+_LOOKS: Final = itertools.count()
 _LIBRARIES: Final = ("datasets", "holdfast", "logging", "numpy", "pathlib", "torch", "tqdm", "transformers", "trl")
 """The globals of these packages' functions are not searched."""
 _OPAQUE: Final = (
@@ -50,9 +52,9 @@ def state_of(functions: Iterable[Any], without: Any) -> list[Any]:
     summary = []
     objects = 0
     for value in reachable(functions, parts):
-        if value is None or isinstance(value, (int, str, bytes)):
+        if value is None or is_of(value, (int, str, bytes)):
             summary.append(value)
-        elif isinstance(value, (float, np.generic, itertools.count)):
+        elif is_of(value, (float, np.generic)):
             summary.append(repr(value))
         elif (objects := objects + 1) == OBJECTS_MAX:
             break
@@ -60,21 +62,23 @@ def state_of(functions: Iterable[Any], without: Any) -> list[Any]:
 
 
 def _contents(value: Any) -> Iterator[Any]:
-    if isinstance(value, random.SystemRandom):
+    if is_of(value, random.SystemRandom):
         return
-    if isinstance(value, GENERATORS):
+    if is_of(value, GENERATORS):
         yield from Generators({"": value}).get().values()
-    elif isinstance(value, (np.ndarray, torch.Tensor)):
-        if (isinstance(value, np.ndarray) or value.device.type == "cpu") and value.nbytes <= 1 << 16:
+    elif has_method(value, "__next__"):
+        yield next(_LOOKS)  # Its position cannot be read, so no two summaries are equal.
+    elif is_of(value, (np.ndarray, torch.Tensor)):
+        if (is_of(value, np.ndarray) or value.device.type == "cpu") and value.nbytes <= 1 << 16:
             yield digest(value)
-    elif isinstance(value, (dict, list, tuple, set, deque, bytearray)):
+    elif is_of(value, (dict, list, tuple, set, deque, bytearray)):
         yield len(value)
-        yield from itertools.islice(value.values() if isinstance(value, dict) else value, 64)
-    elif isinstance(value, FunctionType):
+        yield from itertools.islice(value.values() if is_of(value, dict) else value, 64)
+    elif is_of(value, FunctionType):
         yield from parts_of(value).values()
         if not _is_librarys(value):
             yield from (value.__globals__.get(name) for name in _global_names(value.__code__))
-    elif isinstance(value, type):
+    elif is_of(value, type):
         if not _is_librarys(value):
             yield from (part for name, part in vars(value).items() if name == "__call__" or not name.startswith("__"))
     elif not is_opaque(value):
@@ -94,4 +98,4 @@ def _is_librarys(definition: Any) -> bool:
 @lru_cache(maxsize=OBJECTS_MAX)
 def _global_names(code: CodeType) -> list[str]:
     names = [instruction.argval for instruction in dis.get_instructions(code) if instruction.opname == "LOAD_GLOBAL"]
-    return names + [name for inner in code.co_consts if isinstance(inner, CodeType) for name in _global_names(inner)]
+    return names + [name for inner in code.co_consts if is_of(inner, CodeType) for name in _global_names(inner)]

@@ -4,7 +4,7 @@
     its readers    the last map() calls ▸ the format ▸ the collator
 
 Every rank still reads all rows, so a stream's position does not depend on the layout. Invariant: a reader skips the
-preparation only after EAGER_BATCHES have shown that it neither draws random numbers nor keeps state.
+preparation only if the script has declared the rows independent, and EAGER_BATCHES have drawn no random numbers.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from torch.utils.data import default_collate, default_convert
 from ...device import rng
 from ...state.digest import digest
 from ..hugging_face import streams_in
-from ..loaders import name_of
+from ..loaders import has_independent_rows, name_of
 from ..workers import unchanged
 from .stages import stages_in
 
 EAGER_BATCHES: Final = 2
-"""Functions load what they need during the first batch, so only the second shows whether they keep state."""
+UNDECLARED: Final = "the stream does not have `independent_rows = True`"
 NOT_LAST: Final = "it has a map() that is batched, takes indices or comes before another kind of stage"
 _PLAIN: Final = (type(None), bool, int, float, str, bytes, np.generic, np.ndarray, torch.Tensor)
 
@@ -99,6 +99,7 @@ class Preparation:
         self.is_partial = any(name_of(stage) == "MappedExamplesIterable" for stage in stages_in(last)[self.depth :])
         """Whether every rank still runs some map()."""
         self.saves_work = bool(self.depth) or collate not in (default_collate, default_convert, unchanged)
+        self.is_declared = has_independent_rows(stream)
         self._wanted = torch.zeros(microbatches, dtype=torch.bool)
         # For each worker: the number of a batch, its index among all microbatches, and the distance to its next.
         self._forecast = torch.tensor([(0, worker, workers) for worker in range(workers)], dtype=torch.int64)

@@ -29,7 +29,7 @@ from ...inventory.limits import MARK_ARRAY_BYTES
 from ...state.value_bytes import from_bytes, to_bytes
 from ..generators import Generators, States, changed, of_process
 from ..hugging_face import forget_loaded_state
-from ..loaders import END, has_state
+from ..loaders import END, has_independent_rows, has_state
 from .attempt import Attributes, batch_digest
 from .cursor import Cursor, why_no_cursor
 from .preparation import EAGER_BATCHES, Preparation, is_plain, is_unprepared
@@ -45,10 +45,6 @@ _DRAWS: Final = "it draws from a global random generator, other than for each sa
 _KEEPS_STATE: Final = "one of its functions or the collator uses a variable that changes"
 _PREPARATION_DRAWS: Final = "its functions or the collator draw random numbers"
 _HAS_OBJECTS: Final = "its rows hold objects such as decoded images"
-_LATE_STATE: Final = (
-    "a function of the data stream or its collator has begun to change a variable, after running only for this rank's "
-    "microbatches. If its results depend on that variable, they depend on the layout: use map(with_indices=True)"
-)
 _MISFITS: Final = (LookupError, TypeError, ValueError, AttributeError, NotImplementedError)
 """The errors of a position from other stages, or of a load_state_dict() that the script itself never calls."""
 _READ_AGAIN: Final = "the data stream %s at its saved position, so it is read from the start of the epoch"
@@ -190,14 +186,9 @@ class _Epoch:
         preparation = self._batching.preparation
         if preparation is None or self._cursor is None:
             return
-        if self._reason:
-            self._why_prepared = self._reason
-        elif (
-            self._count == EAGER_BATCHES and self._cursor.function_state(self._batching.collate) != self._function_state
-        ):
-            self._why_prepared = _KEEPS_STATE
+        self._why_prepared = self._reason or self._why_prepared
         if self._why_prepared or self._count == EAGER_BATCHES:
-            self._bypass.is_on = preparation.saves_work and not self._why_prepared
+            self._bypass.is_on = preparation.saves_work and preparation.is_declared and not self._why_prepared
 
     def _batch_of(self, samples: Any) -> Any:
         preparation = self._batching.preparation
@@ -222,8 +213,6 @@ class _Epoch:
             self._function_state = function_state
         if function_state != self._function_state:
             self._reason = _KEEPS_STATE
-            if self._bypass.is_on:
-                terminal.warning(_LATE_STATE)
             return None
         states = changed(self._initial if self._in_worker else self._generators.get(), before)
         try:
@@ -252,6 +241,7 @@ class _Epoch:
                 self._samples = cursor.samples(position, is_start=not self._count)
             self._generators.put(states)
             if (marked := self.read()) is not None and self._has_digest(marked[0], expected):
+                self._bypass.is_on &= has_independent_rows(self._dataset)  # The mark may be from an earlier launch.
                 return marked
         except _MISFITS as error:
             self.problem = f"raises {error!r}"

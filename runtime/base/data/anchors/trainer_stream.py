@@ -9,7 +9,7 @@ from holdfast.proto.errors import ConfigError
 
 from ..loaders import has_state
 from .loader import Anchors
-from .preparation import NOT_LAST, Preparation
+from .preparation import NOT_LAST, UNDECLARED, Preparation
 
 _KEY: Final = "holdfast_anchor"
 
@@ -29,6 +29,8 @@ class AnchoredStream:
     def why_prepared(self) -> str:
         """Why every rank runs the functions for all microbatches, as far as that is known. Needs a preparation."""
         assert self.preparation is not None
+        if self.preparation.saves_work and not self.preparation.is_declared:
+            return UNDECLARED
         return NOT_LAST if self.preparation.is_partial else self._anchors.tally.why_prepared
 
     def __iter__(self) -> Iterator[Any]:
@@ -56,7 +58,16 @@ class AnchoredStream:
         """See stream.Stream."""
         if self._by_own_state:
             return self.loader.state_dict()
-        return {_KEY: self._anchors.tally.latest, "carried": self._anchors.carried}
+        return {_KEY: self._anchors.tally.latest, "carried": self._anchors.carried, "prepares": self._prepares}
+
+    @property
+    def _prepares(self) -> bool:
+        return self.preparation is None or not (self.preparation.saves_work and self.preparation.is_declared)
+
+    def can_compare(self, state: Any) -> bool:
+        """Whether the digests that were saved with a state are not of rows that this stream would prepare."""
+        is_withdrawn = self.preparation is not None and self.preparation.saves_work and self._prepares
+        return not (is_withdrawn and is_anchored(state)) or bool(state.get("prepares"))
 
     def load_state_dict(self, state: Any) -> None:
         """See stream.Stream."""
