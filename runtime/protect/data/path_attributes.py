@@ -223,10 +223,11 @@ class PathAttributes:
 
     def ask_for_states(self, *, thoroughly: bool = False) -> None:
         """After a look, add the declared states to `now`, and the shared arrays that another attribute may describe."""
-        for name in self._written if self._keeps_caches() else ():
-            if self._can_copy(name, COST_MAX if thoroughly else STEP_COST_MAX):
-                array: Any = self._attributes[name].value
-                if data := encode(array.detach().clone() if is_of(array, torch.Tensor) else np.array(array)):
+        for name in self._written if not self._in_worker and self._has_progress() else ():
+            array: Any = self._attributes[name].value
+            if is_shared(array) and array.nbytes <= (COST_MAX if thoroughly else STEP_COST_MAX):
+                data = encode(array.detach().clone() if is_of(array, torch.Tensor) else np.array(array))
+                if data is not None:
                     self.now[name] = data + IN_PLACE
         for path, last in self._declared.items():
             is_needed = thoroughly or len(last) <= SMALL_BYTES
@@ -237,10 +238,6 @@ class PathAttributes:
             else:
                 self._declared[path] = declared
                 self.now[path + DECLARED] = self._stored(path, declared)
-
-    def _can_copy(self, name: str, limit: int) -> bool:
-        array: Any = self._attributes[name].value
-        return not self._in_worker and is_shared(array) and array.nbytes <= limit
 
     def _stored(self, path: str, declared: bytes) -> bytes:
         parts = {name: attribute.summary for name, attribute in self._attributes.items() if is_within(name, path)}
@@ -352,17 +349,13 @@ class PathAttributes:
     def _has_progress(self) -> bool:
         return any(not name.startswith(SAMPLERS) for name in self._changed() & self.caches.progress)
 
-    def _keeps_caches(self) -> bool:
-        return bool(self.caches.left or self._written) and bool(self.caches.unclear() or self._has_progress())
-
     def stored_caches(self) -> set[str]:
-        """The caches that come back. A mask does not come back without the shared memory that it may describe."""
-        if not self._keeps_caches():
-            return set()
-        lacks_memory = any(
-            is_array and not self._can_copy(name, STEP_COST_MAX) for name, is_array in self._written.items()
-        )
-        return self.caches.left - self._unstored_caches - (self.caches.unclear() if lacks_memory else set())
+        """The caches that come back."""
+        return self._needed_caches() - self._unstored_caches
+
+    def _needed_caches(self) -> set[str]:
+        left = self.caches.left
+        return set(left) if left and self._has_progress() else left & self.caches.drawn
 
     def withheld(self) -> set[str]:
         """The attributes that have changed, and that a restart leaves alone."""
@@ -376,9 +369,7 @@ class PathAttributes:
         """The attributes that are withheld although they may not be mere caches, and those that cannot be stored."""
         if not (self.lost or self.caches.left or self._written or self._iterators):
             return set(), set()
-        names = self.withheld() - self.lost.keys()
-        if not self._has_progress():  # Otherwise the script may rely on a cache being full by then.
-            names -= self.caches.left - self.caches.unclear()
+        names = self.withheld() - self.lost.keys() - (self.caches.left - self._needed_caches())
         sets_epochs = any(
             has_method(holder, "set_epoch")
             for path, holder in self.objects.holders.items()
@@ -393,7 +384,7 @@ class PathAttributes:
         With `to_ask`, it omits those that cannot be stored and are a library's, about which the user can do nothing.
         """
         declared = {name for name in self._attributes if self.is_declared(name)} if self._declared else set()
-        if self._keeps_caches():  # An attribute that is restored may describe shared memory.
+        if self._written and self._has_progress():  # An attribute that is restored may describe shared memory.
             declared -= self._written.keys()
         names, unstored = (found - declared for found in self._unrestored())
         own = {name for name in unstored if Program().owns(self._holder_of(name))}

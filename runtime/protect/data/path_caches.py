@@ -3,13 +3,12 @@
 how an attribute changes                          what it is    after a restart
 outside of reads, or an item changes again        progress      it is restored
 a few reads fill it                               either        those reads are repeated, which is right for both
-many reads fill it with integers, or append       progress      it is restored
-many reads fill it otherwise                      a cache       path_attributes.py decides
+many reads fill it with samples                   a cache       path_attributes.py decides
+many reads fill it otherwise                      progress      it is restored
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
@@ -47,7 +46,9 @@ class Caches:
         self.first_fills: dict[str, tuple[bytes, int]] = {}
         """The first of the refills of each cache. Repeating that read shows whether the data has changed."""
         self.progress: set[str] = set()
-        self._changes: defaultdict[str, set[Change]] = defaultdict(set)
+        self._not_data: set[str] = set()  # These have received something other than samples.
+        self.drawn: set[str] = set()
+        """Reads that have drawn random numbers have filled these, so later reads may fill them differently."""
 
     def note_progress(self, name: str) -> None:
         """This attribute is no cache."""
@@ -69,14 +70,15 @@ class Caches:
             if is_scripts or Change.OVERWRITTEN in update.changes:
                 self.note_progress(name)
         filling = updates.keys() - self.progress
-        for name in filling:
-            self._changes[name] |= updates[name].changes
-            may_differ = name not in self.left if read is None else read.has_drawn
-            if may_differ and Change.DATA in self._changes[name]:
-                self._changes[name].add(Change.MARK)
+        self._not_data |= {name for name in filling if Change.MARK in updates[name].changes}
+        if read is not None and read.has_drawn:
+            self.drawn |= filling
         new = {name for name in filling - self.left if updates[name].state not in self.refills.get(name, ())}
-        repeated = self._log_read({name: updates[name].state for name in new}, read)
-        self._decide(new - repeated, filling & self.left)
+        for name in new - self._log_read({name: updates[name].state for name in new}, read):
+            if name in self._not_data or read is None:
+                self.note_progress(name)
+            else:
+                self.note_cache(name)
 
     def _log_read(self, states: Mapping[str, bytes], read: Read | None) -> set[str]:
         """Return the attributes for which a restart will repeat this read."""
@@ -87,16 +89,3 @@ class Caches:
             self.refills.setdefault(name, {})[states[name]] = len(self.reads)
         self.reads.append(description)
         return names
-
-    def _decide(self, names: set[str], caches: set[str]) -> None:
-        """What fills up together is treated alike, because one may be the index of another."""
-        are_counts = not caches and all(self._changes[name] <= {Change.COUNT} for name in names)
-        for name in names:
-            if are_counts:
-                self.note_progress(name)
-            else:
-                self.note_cache(name)
-
-    def unclear(self) -> set[str]:
-        """Those of the caches that may be progress instead."""
-        return {name for name in self.left if self._changes[name] - {Change.DATA}}

@@ -23,10 +23,8 @@ class Change(Enum):
     """It has changed again, or was removed, so it is progress."""
     DATA = auto()
     """It has received text, an array or a container, as in a cache."""
-    COUNT = auto()
-    """It has received an integer or was appended, as in a tally, a vocabulary or a buffer."""
     MARK = auto()
-    """Anything else, such as a member of a set. Both caches and progress look like this."""
+    """Anything else, such as a number, an appended item or a member of a set."""
 
 
 def changes_in(first: Any, before: Any, after: Any) -> set[Change]:
@@ -51,18 +49,14 @@ def changes_in(first: Any, before: Any, after: Any) -> set[Change]:
 
 def filled_with(item: object) -> Change:
     """The change of an empty place that has received `item`."""
-    if type(item) is int or isinstance(item, np.integer):
-        return Change.COUNT
-    if item is None or isinstance(item, (Number, np.bool_)):
-        return Change.MARK
-    return Change.DATA
+    return Change.MARK if item is None or isinstance(item, (Number, np.bool_)) else Change.DATA
 
 
 def _changes_in_list(first: Any, before: Any, after: Any) -> set[Change]:
     if len(after) < len(before):
         return {Change.OVERWRITTEN}
     firsts = [*first, *[None] * len(before)]
-    appended = {Change.MARK if isinstance(item, str) else Change.COUNT for item in list(after)[len(before) :]}
+    appended = {Change.MARK} if len(after) > len(before) else set()
     return appended.union(*map(changes_in, firsts, before, after))
 
 
@@ -74,7 +68,7 @@ def _change_in_array(first: Any, before: Any, after: Any) -> Change:
     was_filled = (elements(before) != blank).any(axis=1)
     if (elements(before) != elements(after))[was_filled].any():
         return Change.OVERWRITTEN
-    return Change.COUNT if after.ndim <= 1 and "int" in str(after.dtype) else Change.MARK
+    return Change.MARK
 
 
 def merged(first: Any, saved: Any, own: Any, *, in_place: bool) -> Any:
