@@ -411,7 +411,8 @@ class PathAttributes:
         """Like put(), but what has changed only later gets its initial value."""
         self.look()
         initial = {name: self.initial(name) for name in self.now.keys() - states.keys() if not name.endswith(DECLARED)}
-        self.put({name: state for name, state in initial.items() if state is not None} | states)
+        self._set_all({name: state for name, state in initial.items() if state is not None})
+        self.put(states)
 
     def put(self, states: States) -> None:
         """Set the attributes, generators and declared states that `states` names."""

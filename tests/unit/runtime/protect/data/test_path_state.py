@@ -321,11 +321,12 @@ def test_a_dataset_that_resumes_by_itself_is_not_moved_on_twice(way, options, wo
     assert_resumes(make)
 
 
-def test_a_state_dict_restores_an_order_that_each_process_draws_for_itself():
+@pytest.mark.parametrize("length", [20, 20_000])
+def test_a_state_dict_restores_an_order_that_each_process_draws_for_itself(length):
     class Unseeded(Cursor):
         def __init__(self):
             super().__init__()
-            self.order = random.SystemRandom().sample(range(10**6), 20_000)
+            self.order = random.SystemRandom().sample(range(10**6), length)
 
         def __getitem__(self, index):
             return super().__getitem__(index), self.order[index]
@@ -344,7 +345,7 @@ def test_a_state_dict_restores_an_order_that_each_process_draws_for_itself():
     for _ in range(5):
         next(batches)
         state = batches.state_dict()
-    assert calls == [], "a large state is not read in a step"
+    assert bool(calls) == (length == 20), "a large state is not read in a step"
     again = Batches(DataLoader(Unseeded(), collate_fn=list))
     again.load_state_dict(state)
     assert next(again) == next(batches)
