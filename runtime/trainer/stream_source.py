@@ -70,7 +70,7 @@ class StreamSource:
             remedy = _BY_INDEX
         else:
             reason = self._stream.why_prepared
-            remedy = f"do that work in a last map() or the collate_fn (see docs/guides/trainer.md); or {_BY_INDEX}"
+            remedy = f"declare the rows independent, as docs/guides/trainer.md describes; or {_BY_INDEX}"
         if reason:
             self._has_reported = True
             terminal.info(

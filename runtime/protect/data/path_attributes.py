@@ -16,6 +16,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from types import FunctionType
 from typing import Any, Final
+from weakref import WeakSet
 
 import numpy as np
 import torch
@@ -61,6 +62,7 @@ from .shared_values import Probe, is_shared, probes_of
 LARGE: Final = b"*" + ASSIGNED
 """The state of an attribute into which a read has loaded more than COST_MAX."""
 _ABSENT: Final = object()
+_OBSERVERS: Final[WeakSet[PathAttributes]] = WeakSet()
 
 
 @dataclass(slots=True)
@@ -136,6 +138,7 @@ class PathAttributes:
             if not name.startswith(SAMPLERS) and is_hidden_position(attribute.value)
         }
         self._first_declared = {path + DECLARED: self._stored(path, state) for path, state in self._declared.items()}
+        _OBSERVERS.add(self)
 
     # ---- observing ------------------------------------------------------------------------------------
 
@@ -469,6 +472,11 @@ class PathAttributes:
             if name not in self.caches.left and state not in (self.initial(name), *self.caches.refills.get(name, ())):
                 self.caches.note_progress(name)
         self.now[name] = state
+
+
+def is_in_position(thing: object) -> bool:
+    """Whether a loader's position includes this object's state_dict(), so that nothing else may load it."""
+    return any(observer.objects.holders[path] is thing for observer in _OBSERVERS for path in observer._declared)
 
 
 def _is_plain_function(value: object) -> bool:

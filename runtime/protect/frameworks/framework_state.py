@@ -29,6 +29,7 @@ from ...base.state.digest import MIN_SAMPLES, sample
 from ...base.state.dtensor import local_of
 from ...base.state.inspection import CONTAINERS, attributes_of, few_items
 from ...base.state.plain_data import SCALARS
+from ..data.path_attributes import is_in_position
 from ..state.adapters import Implicit, bare, parameters_of, trained_bytes
 from ..state.deepspeed_layout import stored
 from ..state.objects import labelled
@@ -151,7 +152,8 @@ class AuxiliaryState(Implicit):
 
     def state_dict(self) -> dict[str, Any]:
         """The packed objects, keyed by the attribute that holds each."""
-        packed = {name: _packed(name, thing, self._histories) for name, thing in self._found().items()}
+        found = {name: thing for name, thing in self._found().items() if not is_in_position(thing)}
+        packed = {name: _packed(name, thing, self._histories) for name, thing in found.items()}
         self._histories.sweep()
         return {name: one for name, one in packed.items() if one is not None and not is_empty(one)}
 

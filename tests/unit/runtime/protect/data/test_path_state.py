@@ -21,6 +21,7 @@ from holdfast.runtime.base.device.backend import device_of
 from holdfast.runtime.base.snapshot.fingerprints import sample_batch
 from holdfast.runtime.protect.data.epoch_loader import Epochs
 from holdfast.runtime.protect.data.loader import END, Batches
+from holdfast.runtime.protect.frameworks.framework_state import held_by
 
 from support import dataset_habits as habits
 from support.data_paths import Cursor, Graph, Reshuffling, Rows
@@ -319,6 +320,14 @@ def test_a_dataset_that_resumes_by_itself_is_not_moved_on_twice(way, options, wo
         return DataLoader(dataset, shuffle=True, collate_fn=list, num_workers=workers)
 
     assert_resumes(make)
+
+
+def test_a_framework_does_not_store_the_state_of_a_dataset_that_the_position_has():
+    trainer = Graph(Skipping("start"))
+    trainer.replayed = Skipping("start")
+    batches = Batches(DataLoader(trainer.nodes))
+    next(batches)
+    assert list(held_by(lambda: {"trainer": trainer}, ())["held"].state_dict()) == ["trainer replayed"]
 
 
 @pytest.mark.parametrize("length", [20, 20_000])
