@@ -21,7 +21,8 @@ from .path_values import decode, encode
 DECLARED: Final = ".state_dict()"
 """Follows an object's path in the name of its declared state."""
 SMALL_BYTES: Final = 1 << 15
-"""A larger state is read between the epochs, and within one only if the object's attributes cannot be stored."""
+FIRST_ASKS: Final = 2
+"""A larger state is read so many times, and then only between the epochs, if stored attributes show its changes."""
 _SUMMARIES: Final = b"+"
 
 

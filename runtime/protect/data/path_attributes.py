@@ -34,6 +34,7 @@ from ...base.state.inspection import attributes_of, is_of, set_attribute
 from ...base.state.plain_data import is_generator
 from .declared_state import (
     DECLARED,
+    FIRST_ASKS,
     SMALL_BYTES,
     declared_by,
     declared_states,
@@ -124,6 +125,9 @@ class PathAttributes:
         self._unstored_caches: set[str] = set()  # These are too large, or hold objects.
         self._in_worker = in_worker
         self._looks = 0
+        self._asks = 0  # since the first read
+        self._has_read = False
+        self._hiding: set[str] = set()  # Their declared states have changed, although none of their attributes has.
         for name, holder, key, value in self._current():
             attribute = self._attributes[name] = _Attribute(holder, key)
             is_array = type(value) is np.ndarray and not in_worker
@@ -194,6 +198,7 @@ class PathAttributes:
             is_due: The same, and keep doing so for those that differ.
             in_read: Nothing but a read has happened since the last call.
         """
+        self._has_read |= in_read
         updates = {}
         absent = set(self._attributes)
         left = self.caches.left - self.stored_caches()
@@ -232,13 +237,16 @@ class PathAttributes:
                 data = encode(array.detach().clone() if is_of(array, torch.Tensor) else np.array(array))
                 if data is not None:
                     self.now[name] = data + IN_PLACE
+        self._asks += self._has_read and not thoroughly
         for path, last in self._declared.items():
-            is_needed = thoroughly or len(last) <= SMALL_BYTES
+            is_needed = thoroughly or len(last) <= SMALL_BYTES or 0 < self._asks <= FIRST_ASKS or path in self._hiding
             if not is_needed and not any(is_within(name, path) for name in set().union(*self._unrestored())):
                 continue
             if (declared := declared_by(self.objects.holders[path])) is None:
                 self.lost[path + DECLARED] = self._title(path + DECLARED)
             else:
+                if declared != last and not any(is_within(name, path) for name in self.now.keys() - {path + DECLARED}):
+                    self._hiding.add(path)
                 self._declared[path] = declared
                 self.now[path + DECLARED] = self._stored(path, declared)
 

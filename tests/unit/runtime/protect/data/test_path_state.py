@@ -19,6 +19,7 @@ from holdfast.ckpt.memory import metadata
 from holdfast.proto.messages.fingerprint import INDICES, SAMPLES, likely_cause
 from holdfast.runtime.base.device.backend import device_of
 from holdfast.runtime.base.snapshot.fingerprints import sample_batch
+from holdfast.runtime.protect.data.declared_state import FIRST_ASKS
 from holdfast.runtime.protect.data.epoch_loader import Epochs
 from holdfast.runtime.protect.data.loader import END, Batches
 from holdfast.runtime.protect.frameworks.framework_state import held_by
@@ -349,7 +350,9 @@ def test_a_state_dict_restores_an_order_that_each_process_draws_for_itself(lengt
 
     calls = []
     batches = Batches(DataLoader(Unseeded(), collate_fn=list))
-    next(batches)
+    for _ in range(FIRST_ASKS):
+        next(batches)
+        batches.state_dict()
     calls.clear()
     for _ in range(5):
         next(batches)
@@ -358,6 +361,32 @@ def test_a_state_dict_restores_an_order_that_each_process_draws_for_itself(lengt
     again = Batches(DataLoader(Unseeded(), collate_fn=list))
     again.load_state_dict(state)
     assert next(again) == next(batches)
+
+
+def test_a_large_state_whose_changes_no_attribute_shows_is_read_for_each_snapshot():
+    class Hiding(Rows):
+        def __init__(self):
+            self.order = list(range(20_000))
+            served = []
+            self.served = lambda: served
+
+        def __getitem__(self, index):
+            self.served().append(index)
+            return len(self.served())
+
+        def state_dict(self):
+            return {"order": self.order, "served": self.served()}
+
+        def load_state_dict(self, state):
+            self.served()[:] = state["served"]
+
+    batches = Batches(DataLoader(Hiding(), collate_fn=list))
+    for _ in range(2 * FIRST_ASKS):
+        next(batches)
+        state = batches.state_dict()
+    again = Batches(DataLoader(Hiding(), collate_fn=list))
+    again.load_state_dict(state)
+    assert next(again) == next(batches) == [2 * FIRST_ASKS + 1]
 
 
 def test_a_state_dict_is_not_called_in_a_step_without_a_snapshot(monkeypatch):
