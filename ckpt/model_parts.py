@@ -115,7 +115,8 @@ def different_parts(
 ) -> dict[int, ModelPart]:
     """Return each slot's part, or nothing if the slots hold one model. `digest` hashes an entry of a slot."""
     parts = {slot: part for slot, metadata in slots.items() if (part := ModelPart.of(metadata))}
-    layouts = {(stage, part.layout) for slot, part in parts.items() for stage in StagePlace.of(slots[slot]).stages}
+    common = {slot: slots[slot].get("uneven", {}).get("layout", part.layout) for slot, part in parts.items()}
+    layouts = {(stage, common[slot]) for slot in parts for stage in StagePlace.of(slots[slot]).stages}
     if len(layouts) > len(dict(layouts)) or any(part.opaque for part in parts.values()):
         return parts
     shapes = {(one.name, one.shape) for slot in parts for one in entries[slot] if one.state == "weight"}

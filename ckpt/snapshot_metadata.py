@@ -142,6 +142,8 @@ class SnapshotMetadata(TypedDict):
     # Written only by protect().
     flags: NotRequired[list[str]]
     """Changes to `training`, `requires_grad` and `require_forward_param_sync`, with one character per object."""
+    switches: NotRequired[dict[str, list[str]]]
+    """For the path of each module that overrides train(), its attributes that are True."""
     attributes: NotRequired[dict[str, float]]
     """Numeric module attributes that the script has set since protect()."""
     gradients: NotRequired[dict[str, Any]]
@@ -163,7 +165,9 @@ class SnapshotMetadata(TypedDict):
     pipeline: NotRequired[str]
     """As JSON, the rank's StagePlace (ckpt/model_parts.py). Absent unless the script has declared stages."""
     paths: NotRequired[list[str]]
-    """With stages, the names of the modules and of the parameters, one on each line, in the order of "flags"."""
+    """With stages or several modules, the names of submodules and parameters, one on each line, as in "flags"."""
+    uneven: NotRequired[dict[str, Any]]
+    """The "names" of the objects that only some ranks have, and a digest of the "layout" of all other parameters."""
     by_role: NotRequired[list[str]]
     """With stages, the objects in "user" that may differ between them, and go to the stage with the same role."""
     restaged: NotRequired[Any]

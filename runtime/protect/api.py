@@ -237,7 +237,8 @@ def protect(
             `holdfast run` such a step is first redone from the last snapshot, in case the fault was transient.
         accumulation: The batches that the loop accumulates for each update, on the ranks that the training begins
             with. `holdfast run --keep-global-batch` needs it. The loop must then use `run.accumulation`.
-        **named: More objects to protect, each with the name that it has in checkpoints.
+        **named: More objects to protect, each with the name that it has in checkpoints. A rank that lacks one, such as
+            an average that only rank 0 keeps, omits it or passes None.
 
     Returns:
         The handle for the training loop.

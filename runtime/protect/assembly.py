@@ -63,6 +63,7 @@ from .state.deepspeed_state import DeepSpeedState
 from .state.mastered_state import MasteredState
 from .state.objects import tensors_in
 from .state.registration import OWN_NAME, Registration, register, register_in_advance
+from .state.uneven_objects import UNEVEN, with_uneven
 from .state_search import StateSearch
 from .step_counter import StepCounter
 from .uneven_inputs import JoinWatch
@@ -88,12 +89,13 @@ def start_loop(
     """
     if classes := megatron_layout.classes_in(given.values()):
         refuse_unless_supported(features.FRAMEWORK_LOOP, MEGATRON, classes=classes)
-    objects = without_containers(given)
+    objects = without_containers({name: value for name, value in given.items() if value is not None})
     _check_torch(list(objects.values()))
-    early = startup.end_setup(given.values(), lambda: register_in_advance(objects))
+    registered = with_uneven(objects) if by_script or startup.is_running() else objects
+    early = startup.end_setup(given.values(), lambda: register_in_advance(registered))
     turn = Turn(disk or CheckpointRequest())
     try:
-        assembly = _Assembly(turn, objects, early, checked_every(every), by_script=by_script)
+        assembly = _Assembly(turn, registered, early, checked_every(every), by_script=by_script)
         assembly.keep_batch(accumulation, kept_batch)
         assembly.add_snapshots()
         assembly.add_recovery(skip=skip)
@@ -136,7 +138,7 @@ class _Assembly:
         self.session = session = turn.session
         self.by_script = by_script
         self.notify: Callable[[str], None] = partial(notify, session)
-        self.objects = list(objects.values())
+        self.objects = [value for name, value in objects.items() if name != UNEVEN]
         self.modules = [value for value in self.objects if isinstance(value, Module)]
         self.keeper = RankKeeper(session)
         self.joins = JoinWatch(session)

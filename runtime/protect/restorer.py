@@ -38,6 +38,7 @@ from .snapshot.comparison import StepComparison
 from .snapshot.external_launcher import ExternalLauncher
 from .snapshot.snapshotter import Snapshotter
 from .stage_rebuild import StageRebuild
+from .state.changes import MODES
 from .state.ddp_buckets import fix_buckets
 from .state.registration import OWN_NAME, Registration
 
@@ -280,7 +281,7 @@ class Restorer:
         if formed is None:
             return
         if changed := self._state.changed():
-            if shown := [name for name in changed if not self._state.objects.is_implicit(name)]:
+            if shown := [name for name in changed if name != MODES and not self._state.objects.is_implicit(name)]:
                 own = "run.memory" if self._loop.memory or self._loop.announces_start else "the loop's position"
                 names = ", ".join(own if name == OWN_NAME else name for name in shown[:3])
                 self._notify(f"changed before the loop resumed, and reset to step {self.step}: {names}")

@@ -52,6 +52,11 @@ def before_script(await_promotion: Callable[[], None] | None = None) -> None:
         ProcessGroups.install(_read_record() if os.environ.get(env.SETUP_ALONE) else None)
 
 
+def is_running() -> bool:
+    """Whether collectives still work in every process. One that runs its setup alone has none after end_setup()."""
+    return ProcessGroups.installed is None or ProcessGroups.installed.in_setup
+
+
 def end_setup(objects: Collection[Any] = (), prepare: Callable[[], Prepared | None] = lambda: None) -> Prepared | None:
     """The script has reached protect() with these objects. Only the first call has an effect. Raises NotRecorded.
 

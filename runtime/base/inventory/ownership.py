@@ -77,11 +77,12 @@ def packages_of(kind: type) -> set[str]:
 
 def assigned_by(kinds: Iterable[type]) -> frozenset[str]:
     """The names X for which a method of these classes has `self.X = ...`."""
-    return frozenset[str]().union(*(_assigned_in(code) for kind in kinds for code in methods_of(kind)))
+    return frozenset[str]().union(*(assigned_in(code) for kind in kinds for code in methods_of(kind)))
 
 
 @cache
-def _assigned_in(code: CodeType) -> frozenset[str]:
+def assigned_in(code: CodeType) -> frozenset[str]:
+    """The names X for which this code has `self.X = ...`."""
     if dis.opmap["STORE_ATTR"] not in code.co_code[::2]:  # Most methods assign nothing, and disassembling is slow.
         return frozenset()
     instructions = (instruction for instruction in dis.get_instructions(code) if instruction.opname != "EXTENDED_ARG")
@@ -117,7 +118,9 @@ def _is_editable(module: str) -> bool:
 
 
 def _is_librarys(holder: object, key: str) -> bool:
-    """Whether an installed package keeps this attribute, so that the user cannot change how it is stored."""
+    """Whether an installed package keeps this attribute of an object other than a module, beyond the user's reach."""
+    if is_of(holder, nn.Module):
+        return False
     if is_of(holder, (type, FunctionType)):
         return not _is_editable(holder.__module__)
     bases = type(holder).__mro__
@@ -125,7 +128,7 @@ def _is_librarys(holder: object, key: str) -> bool:
     installed = [base for base in bases if not _is_editable(base.__module__) and not _is_neutral(base)]
     if not installed or any(key in _assigned_without_bases(base) for base in own):
         return False
-    if not own and (key.startswith("_") or key in transient_buffers(attributes_of(holder))):
+    if not own and key.startswith("_"):
         return True
     return any(key in names_of_class(base) for base in installed)
 
@@ -133,13 +136,12 @@ def _is_librarys(holder: object, key: str) -> bool:
 @lru_cache(4096)
 def _assigned_without_bases(kind: type) -> frozenset[str]:
     methods = set(methods_of(kind)).difference(*map(methods_of, kind.__bases__))
-    return frozenset[str]().union(*map(_assigned_in, methods))
+    return frozenset[str]().union(*map(assigned_in, methods))
 
 
 def _is_neutral(kind: type) -> bool:
     """These classes only hold what their user assigns."""
-    module = str(kind.__module__)
-    return module.startswith(("torch.nn.modules.", "holdfast.")) or module.partition(".")[0] in sys.stdlib_module_names
+    return str(kind.__module__).partition(".")[0] in ("holdfast", *sys.stdlib_module_names)
 
 
 def owner_mark(holder: object, *keys: str) -> str:

@@ -35,7 +35,7 @@ from .coverage import Coverage, Protection
 from .digests import BUFFERS, combined, plain_digests, plain_tensor, simple_digest
 from .iterators import position_of
 from .mapped import MappedFiles
-from .ownership import NAMESPACES, names_of_class, names_of_framework
+from .ownership import NAMESPACES, names_of_class, names_of_framework, packages_of
 from .parts import (
     ITEMS_MAX,
     container_items,
@@ -126,14 +126,14 @@ class Inventory:
         return [*_variables(near), *owners, *_variables(far)]
 
     def is_users(self, place: Place) -> bool:
-        """Whether the program has put the value there, and not a framework or another library."""
+        """Whether the program or a module's own class has put the value there, and not a framework."""
         holder = place.holder
         kind: type = type(holder)
         if holder is None or is_of(holder, _CODE):
             return place.own
         if _is_forwarded(place):
             return False
-        if place.own:
+        if place.own or (is_of(holder, torch.nn.Module) and packages_of(kind)):
             return place.key not in names_of_framework(kind)
         is_public = is_of(holder, torch.nn.Module) and not place.key.startswith("_")
         return is_public and not is_of(place.value, torch.nn.Module) and place.key not in names_of_class(kind)

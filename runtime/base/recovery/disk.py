@@ -284,8 +284,9 @@ class Checkpoints:
         everything = len(hosted) == origin["units"]  # then names without a layer number count too
         tied = {second for _, second in origin["ties"]}
         names = [*checkpoint.states, *((alias, "weight") for alias in checkpoint.aliases if alias not in tied)]
+        uneven = tuple(f"{label}." for label in own.get("uneven", {}).get("names", ()))
         for name, state in names:
-            here = everything or name.partition(".")[0] in hosted
+            here = (everything or name.partition(".")[0] in hosted) and not name.startswith(uneven)
             if state in MODEL_STATES and here and (name, state) not in known:
                 raise ConfigError(f"{old.where} has a {state} {name} that the script's model does not have")
 

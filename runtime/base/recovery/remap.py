@@ -106,7 +106,15 @@ class Old:
             return set(self.slots[counterpart(self.slots, own)]["user"])
         if "pipeline" in own:
             return set(self.slots[self.nearest(own["origin"])]["user"])
-        return set(next(iter(self.slots.values()))["user"])
+        return {*next(iter(self.slots.values()))["user"], *self.uneven_states(own)}
+
+    def uneven_states(self, own: SnapshotMetadata) -> dict[str, Any]:
+        """Return the states of those objects of a rank with metadata `own` that only some of the old ranks had."""
+        states = {}
+        for meta in reversed(list(self.slots.values())):
+            names = meta["user"].keys() & own["user"].keys() & set(meta.get("uneven", {}).get("names", ()))
+            states |= {name: meta["user"][name] for name in names}
+        return states
 
     def is_resharded(self, own: SnapshotMetadata) -> bool:
         """Whether a rank with metadata `own` is known to shard its DTensors differently, or has other stages."""
@@ -174,6 +182,8 @@ def compose(owner: StateOwner, old: Old, read: Callable[[str, str], torch.Tensor
     nearest = old.slots[counterpart(old.slots, own) if has_other_stages else old.nearest(own["origin"])]
     aliases = {**old.first_names(), **old.aliases}
     meta = nearest.copy()
+    if uneven := old.uneven_states(own):
+        meta["user"] = uneven | nearest["user"]
     scalars = [old.slots[slot].get("scalars", {}) for slot in old.by_nearness(own["origin"])]
     meta["scalars"] = {
         name: found[first]

@@ -4,7 +4,7 @@
 
 A module, tensor, generator or iterator that has changed often enough in a row is reported once. A module, an optimizer
 or a scheduler is *essential*, and leaves recoveries unverified. Anything else may only feed a log, so a recovery just
-reports it as lost, like the values of changed_values.py. What a library keeps gets no warning.
+reports it as lost, like the values of changed_values.py. What a library keeps outside modules gets no warning.
 
 Changes are found from samples of the values, because torch does not count writes through `.data`. Invariants: between
 two searches, none of the script's values is kept alive, and no error of a search reaches the script.
@@ -448,7 +448,7 @@ def _is_essential(place: Place, places: Sequence[Place]) -> bool:
     if place.kind in ("weights", "optimizer", "scheduler") or is_of(place.holder, Optimizer):
         return True
     if place.kind != "stateful":
-        return place.key in transient_buffers(attributes_of(place.holder)) and not place_mark(place)
+        return place.key in transient_buffers(attributes_of(place.holder))
     if any(is_of(part, Optimizer) for part in parts_of(place.value).values()):
         return True
     return any(part.parent is place and part.kind == "weights" and not part.covered for part in places)

@@ -33,6 +33,7 @@ class OwnCheckpoint:
         self.is_newer = False
         """Whether choose() has returned one of this launch, because training has pruned or replaced the first."""
         self._error: Exception | None = None
+        self._is_replaceable = may_restore()
 
     def choose(self, asked: str | None) -> str | None:
         """The checkpoint to load in place of the script's. All ranks must call this together."""
@@ -50,15 +51,19 @@ class OwnCheckpoint:
         return asked
 
     def try_loading(self, load: Callable[..., None], *given: Any, **named: Any) -> bool:
-        """Returns whether `load` has succeeded. If a state may be restored, began_with() decides about its error."""
+        """Returns whether `load` has succeeded. See failed()."""
         try:
             load(*given, **named)
         except Exception as error:
-            if not may_restore():
-                raise
-            self._error = error
+            self.failed(error)
             return False
         return True
+
+    def failed(self, error: Exception) -> None:
+        """Raise an error from reading or applying the checkpoint, unless a restored state may replace that."""
+        if not self._is_replaceable:
+            raise error
+        self._error = error
 
     def began_with(self, path: str | None, *, is_restored: bool) -> None:
         """Record the choice for later processes, once the training has begun with it."""
@@ -67,6 +72,7 @@ class OwnCheckpoint:
         if self.is_newer and not path and not is_restored:
             refuse("the checkpoint that the job began with is gone, and there is no snapshot yet: launch the job again")
         self._error = None
+        self._is_replaceable = is_restored
         setup.remember(self._key, self._first or [path or "", self._stamp(path) if path else ""])
 
     def _stamp(self, path: str) -> str:

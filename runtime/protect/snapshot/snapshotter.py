@@ -193,7 +193,8 @@ class Snapshotter:
     def _capture(self, step: int) -> LiveState:
         live = self._snapshots.capture(step)
         watch = self._state.watch()  # The copy thread reads its checksums, so the mark must follow their kernels.
-        self._watched = replace(live, changed=watch.changed, mark=self._device.mark())
+        switched = self._state.watch_modes()
+        self._watched = replace(live, changed=lambda: watch.changed() | switched(), mark=self._device.mark())
         return self._watched
 
     def between_steps(self) -> None:

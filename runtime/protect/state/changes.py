@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, Final
 
 import torch
 
@@ -11,8 +11,12 @@ from holdfast.ckpt.memory import metadata as blob
 
 from ...base.snapshot.mutation_check import Watch
 from ...base.state.digest import digest
+from ...base.state.dtensor import local_of
 from ...base.state.owner import MODEL_STATES, StateOwner
+from .modes import Modes
 from .module_flags import Flags
+
+MODES: Final = "what train() and eval() change"
 
 
 class ParameterChanges:
@@ -41,11 +45,14 @@ class ParameterChanges:
 class SetupChanges:
     """Remembers the state as it was loaded, to find what a restarted script changes before its loop resumes."""
 
-    def __init__(self, owner: StateOwner, tensors: Watch, flags: list[Flags], weights: Callable[[], list[Any]]) -> None:
+    def __init__(
+        self, owner: StateOwner, tensors: Watch, flags: list[Flags], weights: Callable[[], list[Any]], modes: Modes
+    ) -> None:
         """`weights` returns the unsharded parameters. FSDP2 moves the others by itself, at its first forward."""
         self._owner = owner
         self._tensors = tensors
         self._weights = weights
+        self._modes = modes
         self._loaded = self._fingerprints()
         self._flags = [(one, one.capture()) for one in flags]
 
@@ -70,6 +77,7 @@ class SetupChanges:
         moments = [(e.name, e.state, e.tensor.data_ptr()) for e in entries if e.state not in MODEL_STATES]
         parts["optimizer state"] = [repr(moments), metadata["scalars"]]
         parts["weights"] = [parameter.data_ptr() for parameter in self._weights()]
+        parts[MODES] = [metadata["switches"], [local_of(parameter).detach() for parameter in self._modes.weights()]]
         return {name: _fingerprint(value) for name, value in parts.items()}
 
 

@@ -179,10 +179,7 @@ class MasteredState(ScriptState, ABC):
 
     # ---- restore ------------------------------------------------------------------------------------
 
-    def load(self, step: int, tensors: Tensors, metadata: SnapshotMetadata) -> None:
-        """See ScriptState."""
-        self.forget()
-        self.overwritten = True
+    def _load_masters(self, tensors: Tensors, metadata: SnapshotMetadata) -> None:
         keys = defaultdict(list)
         for name, state in tensors:
             if state not in _OWN_STATES:
@@ -193,7 +190,6 @@ class MasteredState(ScriptState, ABC):
             first = len(groups) - len(inner.optimizer.param_groups)
             kept.load_groups(groups[first:])
             groups = groups[:first]
-        super().load(step, tensors, metadata)
 
 
 def _load_parts(

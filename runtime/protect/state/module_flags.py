@@ -14,7 +14,6 @@ from typing import Any, Final
 import numpy as np
 import torch
 
-from ...base.inventory.ownership import owner_mark
 from ...base.inventory.parts import ZERO_COUNTERS
 from ...base.state.dtensor import like, local_of
 from ...base.state.extra_state import is_derived_flag
@@ -49,11 +48,14 @@ class Flags:
             return ""
         return "".join("." if one == first else "01"[one] for one, first in zip(now, self._first, strict=True))
 
-    def restore(self, kept: str) -> None:
-        """Restore the result of capture(). One of a different length is from another script, and is ignored."""
+    def values(self, kept: str) -> list[bool]:
+        """Decode the result of capture(). One of a different length is from another script, and is ignored."""
         kept = kept if len(kept) == len(self._owners) else "." * len(self._owners)
-        for owner, first, value in zip(self._owners, self._first, kept, strict=True):
-            wanted = first if value == "." else value == "1"
+        return [first if value == "." else value == "1" for first, value in zip(self._first, kept, strict=True)]
+
+    def restore(self, kept: str) -> None:
+        """Restore the result of capture()."""
+        for owner, wanted in zip(self._owners, self.values(kept), strict=True):
             if getattr(owner, self._attribute) != wanted:  # A view of a weight refuses even the value that it has.
                 setattr(owner, self._attribute, wanted)
 
@@ -106,8 +108,7 @@ class Attributes:
                 setattr(module, key, kept.get(name, first))
         now = self.capture()
         names = [name for name, (module, key, _) in self._first.items() if (id(module), key) not in left_alone]
-        differing = [name for name in names if repr(now.get(name)) != repr(kept.get(name))]
-        return [name + owner_mark(*self._first[name][:2]) for name in differing]
+        return [name for name in names if repr(now.get(name)) != repr(kept.get(name))]
 
 
 def is_restored(module: torch.nn.Module, value: Any) -> bool:

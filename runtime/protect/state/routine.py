@@ -21,7 +21,7 @@ from .script_state import ScriptState
 
 _CONSTANT: Final = (
     *("signature", "origin", "scalars", "report", "scaler", "attributes", "gradients", "graded", "grown", "config"),
-    *("early", "separate", "model_topics", "sharding", "part"),
+    *("early", "separate", "model_topics", "sharding", "part", "paths", "uneven"),
 )
 
 

@@ -38,6 +38,7 @@ from ...base.device import rng
 from ...base.device.backend import Devices, numerics_identity
 from ...base.device.placement import on_devices, with_devices
 from ...base.inventory.coverage import Protection
+from ...base.recovery.restaged import NamedSettings
 from ...base.repeat import launch
 from ...base.repeat.setup import remember
 from ...base.snapshot.mutation_check import Watch
@@ -51,12 +52,14 @@ from ...base.trace.unprotected import UnprotectedState
 from .adapters import FrameworkRecord, HookStates, Implicit, TrackedGenerators, follows_role
 from .changes import ParameterChanges, SetupChanges
 from .megatron import tracker_of
+from .modes import Modes
 from .module_flags import Attributes, Flags, WaitingGradients, probed
 from .objects import ScriptObjects
 from .param_names import Named, Registered, named
 from .parameter_part import ParameterPart
 from .parameters import Parameters
 from .stages import PIPELINE, Pipeline
+from .uneven_objects import UNEVEN
 
 KEEPS_INITIAL_WEIGHTS: Final = "the resumed checkpoint lacks weights"
 """Remembered for later processes. They may have to resume from it too, so they must load the initial weights."""
@@ -101,14 +104,18 @@ class ScriptState:
         self._near = near
         self._devices = (device,) if isinstance(device, torch.device) else tuple(device)
         self.pipeline: Pipeline | None = objects.get(PIPELINE)
-        self.objects = found = ScriptObjects({name: value for name, value in objects.items() if name != PIPELINE})
+        self._uneven: dict[str, bool] = objects.get(UNEVEN, {})
+        self._uneven_prefixes = tuple(f"{name}." for name, is_module in self._uneven.items() if is_module)
+        self.objects = found = ScriptObjects(
+            {name: objects[name] for name in objects if name not in (PIPELINE, UNEVEN)}
+        )
         settable = {n: one for n, one in found.others.items() if not found.is_implicit(n) or hasattr(one, "scheduler")}
         self._initial = InitialSettings(self.param_groups, settable)
         self._record = self._initial.record()
         self._changes = ParameterChanges()
         self._early: set[str] = set()
         self._thawed = False
-        self._separate = False  # whether the replicas were seen to differ
+        self._separate = bool(self._uneven) and parity  # whether the replicas were seen to differ
         self._register()
         self._frozen = [p for wrapper in self.replicated for p in wrapper.parameters() if not p.requires_grad]
         found.others = {**found.extras, "DDP hooks": HookStates(self.replicated), **found.others}
@@ -120,6 +127,7 @@ class ScriptState:
         self._flags = [Flags(self._named.modules, "training"), Flags(self._found.by_name.values(), "requires_grad")]
         # DDP skips the buffer broadcast after a no-grad forward, such as a validation before the loop.
         self._flags.append(Flags(self.replicated, "require_forward_param_sync"))
+        self.modes = Modes(self._named)
         self._attributes = Attributes(self._named.modules)
         self._kept_attributes: dict[str, float] = {}
         self._first_groups = self.objects.group_counts()
@@ -147,6 +155,8 @@ class ScriptState:
         self._list()
 
     def _find(self) -> Named:
+        if self._uneven_prefixes:  # Another rank has several modules, even if this one does not.
+            return named(self.objects.modules, {label: {"": label} for label in self.objects.modules})
         return named(self.objects.modules, self.pipeline.renames if self.pipeline else None)
 
     def _settle(self) -> None:
@@ -155,7 +165,8 @@ class ScriptState:
         # The state of torch's own optimizers depends only on the weights and gradients.
         self.may_differ = bool(differ) or not self.objects.only_torch_optimizers or not self._found.are_all_reduced()
         """Whether only a comparison can show that the replicas are equal."""
-        alike = (self._rank,) if self._thawed or self._found.elsewhere else self._found.replicas(self._rank)
+        is_unique = self._thawed or self._found.elsewhere or self._uneven_prefixes
+        alike = (self._rank,) if is_unique else self._found.replicas(self._rank)
         self._replicas = tuple(rank for rank in alike if self._near is None or rank in self._near)
         self._peers = (self._rank,) if self._named.buffers or self.may_differ else self._replicas
         self.may_differ &= len(self._replicas) > 1
@@ -165,6 +176,8 @@ class ScriptState:
         sizes = {name: len(ranks) for name, ranks in self._found.groups.items()}
         everywhere = {name for name, size in sizes.items() if size == self._world_size}
         self.common_digest = _digest([one for one in layout if one[0] in everywhere])  # All ranks must agree on it.
+        self._even_digest = _digest([one for one in layout if not one[0].startswith(self._uneven_prefixes)])
+        self._paths = ["\n".join(self._named.paths), "\n".join(self._found.by_name)]
         stages = () if self.pipeline is None else (self.pipeline.place.layout,)
         part = self._found.part(self._rank, everywhere, _digest((self._world_size, layout, sizes, *stages)))
         self._part = json.dumps(asdict(part))
@@ -268,6 +281,16 @@ class ScriptState:
             self._watch = self._watch.again(self.step)
         return self._watch
 
+    def watch_modes(self) -> Callable[[], set[str]]:
+        """Return a function that names the weights which train() may have written since, uncounted (any thread)."""
+        before = self.modes.capture()
+
+        def switched() -> set[str]:
+            weights = set() if self.modes.capture() == before else set(map(id, self.modes.weights()))
+            return {name for name, weight in self._found.by_name.items() if id(weight) in weights} if weights else set()
+
+        return switched
+
     def watched(self, entry: Entry) -> torch.Tensor:
         """Return the tensor whose version counts the writes to an entry."""
         return self._found.by_name.get(entry.name, entry.tensor) if entry.state == "weight" else entry.tensor
@@ -356,9 +379,12 @@ class ScriptState:
             metadata["sharding"] = self._sharding
         if self._part:
             metadata["part"] = self._part
+        if self._uneven:
+            metadata["uneven"] = {"names": list(self._uneven), "layout": self._even_digest}
+        if self.pipeline is not None or self._uneven or len(self.objects.modules) > 1:
+            metadata["paths"] = self._paths
         if self.pipeline is not None:
             metadata["pipeline"] = json.dumps(asdict(self.pipeline.place))
-            metadata["paths"] = ["\n".join(self._named.paths), "\n".join(self._found.by_name)]
             metadata["by_role"] = [name for name, other in self.others.items() if follows_role(other)]
         return with_devices(cast("SnapshotMetadata", metadata), self._devices)
 
@@ -373,6 +399,7 @@ class ScriptState:
             "rng": rng.capture(self._devices),
             "outside": self.outside.stored(),
             "flags": [self._flags[0].capture(), trainable, self._flags[2].capture()],
+            "switches": self.modes.capture(),
         }
         if self.metrics[0] == self.step and self.metrics[1]:
             metadata["metrics"] = self.metrics[1]
@@ -448,15 +475,23 @@ class ScriptState:
         self.overwritten = True
         self.gradients.has_uncommitted_update = False
         metadata = on_devices(metadata, self._devices)
+        modules = list(zip(self._named.paths, self._named.modules, strict=True))
         if restaged := metadata.get("restaged"):
-            modules = list(zip(self._named.paths, self._named.modules, strict=True))
             metadata |= restaged.settings.by_position(modules, list(self._found.by_name))
+        elif metadata.get("paths", self._paths) != self._paths:  # It comes from a rank with other modules.
+            settings = NamedSettings()
+            settings.add(metadata)
+            metadata |= settings.by_position(modules, list(self._found.by_name))
         launch.restored(metadata["origin"])
         for record in [other for other in self.others.values() if isinstance(other, FrameworkRecord)]:
             record.stored_facts = json.loads(metadata.get("framework", {}).get("facts", "{}"))
         if counts := metadata.get("grown"):
             self.objects.add_groups(self._found.by_name, counts, metadata["groups"])
             self._register()
+        self._kept_attributes = metadata.get("attributes", {})
+        modes = self._flags[0].values(metadata.get("flags", [""])[0])
+        self.modes.restore(modes, metadata.get("switches", {}), self._kept_attributes)
+        self._load_masters(tensors, metadata)
         with torch.no_grad():
             for name, parameter in self._found.by_name.items():
                 for suffix, part in self._found.parts(parameter).items():
@@ -472,7 +507,6 @@ class ScriptState:
             self.gradients.restore(metadata.get("gradients", {}), metadata.get("graded", ""), self._found.by_name)
         for flags, text in zip(self._flags, metadata.get("flags", []), strict=False):  # older checkpoints have none
             flags.restore(text)
-        self._kept_attributes = metadata.get("attributes", {})
         self.set_attributes()
         self.outside.load(metadata.get("outside", ()))
         self.metrics = (step, metadata.get("metrics", {}))
@@ -503,6 +537,9 @@ class ScriptState:
         self.step = step
         self.born = origin["generation"]
 
+    def _load_masters(self, tensors: Tensors, metadata: SnapshotMetadata) -> None:
+        """Load the parameters that an engine keeps in a form of its own."""
+
     def set_attributes(self) -> list[str]:
         """Restore the modules' numeric attributes from the loaded state. Returns the names that could not be set."""
         left_alone = {place for other in self.objects.implicit() for place in other.left_alone}
@@ -512,9 +549,8 @@ class ScriptState:
         """Add the state that snapshots include to a loop's description of itself."""
         implicit = self.objects.implicit()
         objects = [thing for thing in (*protection.objects, *self.others.values()) if not isinstance(thing, Implicit)]
-        protection = replace(
-            protection, entries=self.entries(), objects=objects, attributes=self._attributes.restored()
-        )
+        attributes = self._attributes.restored() | self.modes.restored()
+        protection = replace(protection, entries=self.entries(), objects=objects, attributes=attributes)
         for other in implicit:
             protection = other.extend(protection)
         return protection
@@ -526,7 +562,7 @@ class ScriptState:
     def mark(self) -> None:
         """Remember what was loaded, for changed()."""
         own = [(entry.name, self.watched(entry)) for entry in self.entries()]
-        self._loaded = SetupChanges(self, Watch(0, own), self._flags, lambda: self._found.unsharded)
+        self._loaded = SetupChanges(self, Watch(0, own), self._flags, lambda: self._found.unsharded, self.modes)
 
     def changed(self) -> list[str]:
         """Return the names of the tensors and objects that changed since mark(). Flags are reset immediately."""

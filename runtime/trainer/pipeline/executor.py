@@ -161,6 +161,7 @@ class Executor:
         self._resting = resting
         self._metrics = metrics
         self._model = model
+        self._set_mode(True)  # Snapshots are taken in this mode, and a layer's train() may change its weights.
         here = [hop for path in plan.paths for hop in path.hops if hop.rank == rank]
         self._visits = Counter(layer for hop in here for layer in hop.layers)
         self._seconds: dict[int, float] = {}

@@ -8,8 +8,9 @@ advance()        commits the previous step, which has been logged, validated and
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from math import inf, nan
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
@@ -31,7 +32,7 @@ from ...snapshot.sequence import repeats_script
 from ...state import differences
 from ...state.objects import labelled
 from ..callback_roster import CallbackRoster
-from ..driver import Driver, Settings
+from ..driver import Driver, Settings, may_restore
 from ..framework_state import replace_until
 from ..interface import Integration, Parts, Scope, StepResult
 from ..own_checkpoint import OwnCheckpoint
@@ -57,6 +58,7 @@ if TYPE_CHECKING:
     from lightning.pytorch import LightningModule, Trainer
 
 _PUBLIC_MODULE: Final = "holdfast.lightning"
+_APPLYING: Final = ("restore_model", "restore_datamodule", "restore_callbacks", "restore_training_state")
 _RESTART_FLAGS: Final = ("_restarting", "_loaded_from_state_dict", "_resuming_from_checkpoint", "_restart_stage")
 """The fit loop has these set for one epoch after it loads a checkpoint. It then skips hooks and plateau schedulers."""
 
@@ -123,7 +125,10 @@ class _Integration(Integration):
         self._validated: tuple[int, dict[str, float]] = (0, {})
         self._load_states = replace_until(undo, trainer.fit_loop, "_load_combined_loader_states", self._before_iter)
         self._own = OwnCheckpoint()
-        self._original_read = replace_until(undo, trainer._checkpoint_connector, "resume_start", self._read_checkpoint)
+        connector = trainer._checkpoint_connector
+        self._original_read = replace_until(undo, connector, "resume_start", self._read_checkpoint)
+        for name in _APPLYING if may_restore() else ():
+            replace_until(undo, connector, name, partial(self._apply_checkpoint, getattr(connector, name)))
 
     # ---- the Integration interface --------------------------------------------------------------------
 
@@ -391,8 +396,22 @@ class _Integration(Integration):
         is_read = self._own.try_loading(self._original_read, self._own.choose(path), *given, **named)
         # With a complete one, Lightning would skip the fit, and with it the hooks for its end that may not have run.
         if not is_read or (self._own.is_newer and may_be_complete(connector._loaded_checkpoint, self._trainer)):
-            connector._loaded_checkpoint = {}
-            self._original_read(None)
+            self._drop_checkpoint()
+
+    def _apply_checkpoint(self, apply: Callable[[], None]) -> None:
+        """Replaces each method that applies a part of that file. After an error, the loop begins as without it."""
+        loop = self._trainer.fit_loop
+        counters = loop.state_dict()
+        if not self._own.try_loading(apply):
+            self._drop_checkpoint()
+            loop.load_state_dict(counters)
+            loop.restarting = False  # This reaches the inner loops too.
+            end_restart(loop)
+            end_restart(loop.epoch_loop)
+
+    def _drop_checkpoint(self) -> None:
+        self._trainer._checkpoint_connector._loaded_checkpoint = {}
+        self._original_read(None)
 
     def _before_iter(self) -> None:
         """Replaces the fit loop's last call before the first epoch's iter(), which draws random numbers."""

@@ -33,7 +33,8 @@ LIGHTNING: Final = Library(
         Use(
             _TRAINER,
             f"{_CONNECTORS}.checkpoint_connector:_CheckpointConnector",
-            "resume_start self._loaded_checkpoint self._hparams_name",
+            "resume_start restore_model restore_datamodule restore_callbacks restore_training_state "
+            "self._loaded_checkpoint self._hparams_name",
         ),
         Use(
             _TRAINER,
@@ -82,7 +83,8 @@ PATCHES: Final = (
     Patch(
         "runtime/protect/frameworks/lightning/integration.py",
         "_FitLoop._load_combined_loader_states _TrainingEpochLoop.on_run_start _TrainingEpochLoop.advance "
-        "_CheckpointConnector.resume_start",
+        "_CheckpointConnector.resume_start _CheckpointConnector.restore_model _CheckpointConnector.restore_datamodule "
+        "_CheckpointConnector.restore_callbacks _CheckpointConnector.restore_training_state",
         "Commit between steps, continue at the restored batch, and load no checkpoint that the snapshot replaces.",
         "interop/test_recovery.py",
     ),

@@ -52,7 +52,7 @@ from .inline_loop import InlineLoop
 from .loop import Loop
 from .progress import INTERVALS, JSON, Progress
 from .split_loop import SplitLoop
-from .table import TRANSFORMERS, TRL
+from .table import LOADING, TRANSFORMERS, TRL
 from .trl_rollouts import Rollouts, has_rollouts
 
 _SETTINGS: Final = (
@@ -179,8 +179,8 @@ class _Integration(Integration, TrainerCallback, RestoresHistories):  # type: ig
         self._own = OwnCheckpoint(TRAINER_STATE_NAME)
         self._own_path: str | None = None
         if may_restore() and not trainer.is_fsdp_enabled:  # Under FSDP, the other ranks would wait for this one.
-            load = partial(self._own.try_loading, trainer._load_optimizer_and_scheduler)
-            replace_until(undo, trainer, "_load_optimizer_and_scheduler", load)
+            for name in LOADING.split():
+                replace_until(undo, trainer, name, partial(self._own.try_loading, getattr(trainer, name)))
         self._epoch_batches = 0
         self._in_epoch = False
         self._metrics: dict[str, Any] | None = None  # What train() returns, once it has ended.
@@ -197,7 +197,9 @@ class _Integration(Integration, TrainerCallback, RestoresHistories):  # type: ig
         named = (os.path.isdir(folder) and get_last_checkpoint(folder)) if asked is True else asked
         wanted = os.fspath(named) if named else None
         path = self._own.choose(wanted)
-        if repeats_script() or path != wanted or (may_restore() and path and os.path.isdir(path)):
+        if asked and may_restore() and not repeats_script() and not (path and os.path.isdir(path)):
+            self._own.failed(ValueError(f"resume_from_checkpoint={asked}: there is no such checkpoint"))
+        if path != wanted or may_restore():
             path = _newest_complete(Path(path)) if path else None
             asked = None if self.weights.are_skipped else path
         self._own_path = path

@@ -12,6 +12,8 @@ _TRAINER: Final = (FRAMEWORK_TRAINER,)
 _GRPO: Final = "trl.trainer.grpo_trainer"
 _RLOO: Final = "trl.trainer.rloo_trainer"
 
+LOADING: Final = "_load_from_checkpoint _load_optimizer_and_scheduler _load_scaler _load_callback_state _load_rng_state"
+"""The Trainer's methods that apply its own checkpoint."""
 TRANSFORMERS: Final = replace(
     framework_tables.TRANSFORMERS,
     uses=(
@@ -22,7 +24,7 @@ TRANSFORMERS: Final = replace(
             "_run_epoch>=5.3 _init_training_state>=5.3 _finalize_training>=5.3 self._tr_loss>=5.3 _load_best_model<5.3 "
             "get_resumed_dataloader>=5.25 self._initial_global_step>=5.20 self._initial_num_input_tokens_seen>=5.3 "
             "self._total_loss_scalar self._globalstep_last_logged self.current_flos get_batch_samples "
-            "_load_from_checkpoint _load_optimizer_and_scheduler",
+            f"{LOADING}",
         ),
         Use(_TRAINER, "transformers.trainer_callback:TrainerState", "best_global_step"),
         Use(_TRAINER, "transformers.trainer", "skip_first_batches<5.25"),
@@ -56,7 +58,7 @@ PATCHES: Final = (
     Patch(
         "runtime/protect/frameworks/transformers/integration.py",
         "Trainer.get_resumed_dataloader Trainer.get_batch_samples trainer.skip_first_batches "
-        "Trainer._load_optimizer_and_scheduler",
+        + " ".join(f"Trainer.{name}" for name in LOADING.split()),
         "Commit between steps, skip batches without reading them, and do without a state that a restore replaces.",
         "interop/test_recovery.py",
     ),

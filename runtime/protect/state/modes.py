@@ -1,0 +1,81 @@
+"""Restores the modules' training modes through their own train(), before their tensors are loaded.
+
+A module may keep more than `training` in step with its mode: a loralib layer adds its adapter to its weight in eval(),
+and notes that in a flag. Lightning sets `training` without calling train(), so snapshots also record those flags.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+
+from torch import nn
+
+from ...base.inventory.ownership import assigned_in
+from .param_names import Named
+
+log = logging.getLogger(__name__)
+
+
+class Modes:
+    """The modules that override train(), outermost first."""
+
+    def __init__(self, found: Named) -> None:
+        numbered = enumerate(zip(found.paths, found.modules, strict=True))
+        self._modules = {path: (number, module) for number, (path, module) in numbered if _overrides_train(module)}
+        self._first = self.capture()
+
+    def capture(self) -> dict[str, list[str]]:
+        """The flags that are set in each of these modules."""
+        return {path: _set_flags(module) for path, (_, module) in self._modules.items()}
+
+    def restored(self) -> set[tuple[int, str]]:
+        """The attributes that train() assigns, each with its module's id."""
+        modules = [module for _, module in self._modules.values()]
+        return {
+            (id(module), key) for module in modules for key in assigned_in(type(module).train.__code__) - {"training"}
+        }
+
+    def weights(self) -> list[nn.Parameter]:
+        """The parameters that train() may write to, as far as it assigns attributes."""
+        switching = {key for key, _ in self.restored()}
+        return [p for _, module in self._modules.values() if id(module) in switching for p in module.parameters()]
+
+    def restore(self, modes: Sequence[bool], kept: Mapping[str, list[str]], attributes: Mapping[str, float]) -> None:
+        """Call train() with `modes`, or with the opposite mode where that agrees better with a result of capture().
+
+        Checkpoints of earlier releases have the flags only as changed `attributes`.
+        """
+        for path, (number, module) in self._modules.items():
+            suffix = f" of module {number} ({type(module).__name__})"
+            changed = {name.removesuffix(suffix) for name in attributes if name.endswith(suffix)}
+            flags = set(kept[path]) if path in kept else changed.symmetric_difference(self._first[path])
+            try:
+                differences = _switch(module, modes[number], flags)
+                if differences and _switch(module, not modes[number], flags) >= differences:
+                    module.train(modes[number])
+            except Exception as error:  # The script itself may never call it.
+                log.warning("cannot restore the mode of %s: its train() raised %r", type(module).__name__, error)
+
+
+def _switch(module: nn.Module, mode: bool, flags: set[str]) -> int:
+    """Set the mode, and return how many flags then differ."""
+    module.train(mode)
+    return len(flags.symmetric_difference(_set_flags(module)))
+
+
+def _set_flags(module: nn.Module) -> list[str]:
+    return [key for key, value in vars(module).copy().items() if value is True and key != "training"]
+
+
+def _overrides_train(module: nn.Module) -> bool:
+    """Some models have an unrelated method of that name, which runs their training."""
+    method = type(module).train
+    if method is nn.Module.train or not inspect.isfunction(method):
+        return False
+    with suppress(ValueError):
+        _, first, *_ = inspect.signature(method).parameters.values()
+        return first.name == "mode" or first.default is True or first.kind is first.VAR_POSITIONAL
+    return False

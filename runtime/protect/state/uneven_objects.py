@@ -1,0 +1,47 @@
+"""Finds the objects that only some ranks pass to protect(), such as a moving average on rank 0.
+
+The other ranks must know of them, because all name their tensors alike and agree on which of them share a snapshot.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+from ...base.state.dtensor import is_sharded, local_of
+from .stages import PIPELINE
+
+UNEVEN: Final = "objects of some ranks"
+"""The key among the objects of a dictionary that maps the name of each such object to whether it is a module."""
+
+
+def with_uneven(objects: dict[str, Any]) -> dict[str, Any]:
+    """Add UNEVEN, if there are such objects. Collective if a model spans all ranks; otherwise each has its own."""
+    if PIPELINE in objects or not dist.is_initialized() or dist.get_world_size() == 1:
+        return objects
+    if (parameter := _shared_parameter(objects)) is None:
+        return objects
+    own = {name: isinstance(value, nn.Module) for name, value in objects.items()}
+    ranks = [own] * dist.get_world_size()
+    with torch.cuda.device_of(local_of(parameter)):
+        dist.all_gather_object(ranks, own)
+    common = set(own).intersection(*ranks)
+    uneven = {name: is_module for held in ranks for name, is_module in held.items() if name not in common}
+    return {**objects, UNEVEN: uneven} if uneven and any(own[name] for name in common) else objects
+
+
+def _shared_parameter(objects: Mapping[str, Any]) -> torch.Tensor | None:
+    """A parameter whose DDP group or device mesh consists of all ranks."""
+    ranks = dist.get_world_size()
+    for part in (part for value in objects.values() if isinstance(value, nn.Module) for part in value.modules()):
+        if isinstance(part, DistributedDataParallel) and part.process_group.size() == ranks:
+            return next(part.parameters())
+        for parameter in part.parameters(recurse=False):
+            if is_sharded(parameter) and parameter.device_mesh.size() == ranks:
+                return parameter
+    return None
