@@ -280,16 +280,20 @@ model.part = Derived()
 """
 
 
-def test_a_librarys_attributes_are_listed_but_only_the_users_get_a_warning(train):
+def test_the_attributes_of_a_module_get_a_warning_whichever_package_defines_it(train):
     script = train(INSTALLED, "pass", updates=0)
     session = mock.Mock(identity=types.SimpleNamespace(own_loop=True, rank=0, incarnation=0))
     for step in range(1, 5):
         vars(script.model.part).update(_calls=step, longest=step, _own=step)
         script.search.report(session, step, script.protection, unprotected.Advice(unprotected="{}", values=""))
-    own = "model: _own of part (Derived)"
-    session.unprotected.assert_called_once_with(own, resumed_from=0)
-    theirs = [f"model: {key} of part (Derived) [library]" for key in ("_calls", "longest")]
-    assert script.search.variables == [*theirs, own]
+    names = [f"model: {key} of part (Derived)" for key in ("_calls", "longest", "_own")]
+    session.unprotected.assert_called_once_with(", ".join(names), resumed_from=0)
+    assert script.search.variables == names
+
+
+def test_a_bank_that_a_librarys_module_begins_to_fill_late_gets_a_warning(train):
+    setup = INSTALLED + "model.part = Installed(); model.part._bank = []"
+    assert train(setup, "if step > 5: model.part._bank.append(step)", updates=8).late == ["model.part._bank"]
 
 
 @pytest.mark.parametrize(("folder", "mark"), [("site-packages", " [library]"), ("clone", "")])

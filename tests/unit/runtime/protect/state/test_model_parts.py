@@ -23,6 +23,7 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.messages.rank import Join
 from holdfast.runtime.protect.restart.pipelining import hide_shape_inference
 from holdfast.runtime.protect.state.script_state import ScriptState
+from holdfast.runtime.protect.state.uneven_objects import UNEVEN
 
 from support.keeping import Keeper, save
 from support.protected import Host
@@ -217,3 +218,47 @@ def test_frozen_weights_that_differ_are_dropped_only_with_a_warning(
         with rank_with_expert(kind, 0, 9, ranks=2, trained=False) as state:
             restore(Keeper(state, 0, 2, host.manager_socket, tmp_path), 1)
         assert "weight differed between the 4 ranks" in caplog.text
+
+
+@contextmanager
+def with_average(rank: int, ranks: int, holder: int, seed: int) -> Iterator[ScriptState]:
+    """A rank of a DDP job in which only the rank `holder` has an average and a meter."""
+    dist.init_process_group("fake", store=FakeStore(), rank=rank, world_size=ranks)
+    try:
+        torch.manual_seed(seed)
+        model = DistributedDataParallel(nn.Linear(2, 2), init_sync=False)
+        own = {"average": nn.BatchNorm1d(2), "meter": torch.rand(1)}
+        nn.init.normal_(own["average"].weight)
+        objects = {**(own if rank % ranks == holder % ranks else {}), "model": model}
+        objects["optimizer"] = torch.optim.AdamW(model.parameters())
+        if ranks > 1:
+            objects[UNEVEN] = {"average": True, "meter": False}
+        state = ScriptState(objects, rank=rank, world_size=ranks, device=CPU)
+        state.step = 1
+        yield state
+    finally:
+        dist.destroy_process_group()
+
+
+@pytest.mark.parametrize(("before", "holder"), [(1, 0), (2, 0), (2, -1)])
+def test_objects_of_one_rank_resume_on_any_number_of_ranks(
+    host: Host, tmp_path: Path, before: int, holder: int
+) -> None:
+    expected, joins = {}, {}
+    for rank in range(before):
+        with with_average(rank, before, holder, 0) as state:
+            state.objects.modules["model"].module.bias.requires_grad = False
+            Keeper(state, rank, before, host.manager_socket).keep()
+            expected |= values(state)
+            joins[rank] = join_of(state, rank)
+            if "meter" in state.others:
+                meter = state.others["meter"].state_dict()
+    assert mismatch(joins) == ""
+    assert load(save(host.manager_socket, 1, before, tmp_path)).keys() == {name for name, _ in expected}
+    for restore in (Keeper.from_disk, Keeper.from_memory):
+        for rank, ranks in ((0, 1), (0, 2), (1, 2), (0, 3), (2, 3)):
+            with with_average(rank, ranks, holder, 9) as state:
+                restore(Keeper(state, rank, ranks, host.manager_socket, tmp_path), 1)
+                assert values(state).items() <= expected.items()
+                assert not state.objects.modules["model"].module.bias.requires_grad
+                assert "meter" not in state.others or state.others["meter"].state_dict() == meter

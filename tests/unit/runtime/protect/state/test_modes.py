@@ -1,0 +1,93 @@
+"""A layer whose train() and eval() change its weights is restored as it was, whichever mode it is in now."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from torch import nn
+
+from holdfast.runtime.protect.state.script_state import ScriptState
+
+
+class Folding(nn.Module):
+    """Like loralib's layers, it writes through `.data`."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.weight = nn.Parameter(torch.randn(4), requires_grad=False)
+        self.delta = nn.Parameter(torch.randn(4))
+        self.folded = False
+
+    def train(self, mode: bool = True) -> Folding:
+        if self.folded == mode:
+            self.weight.data += -self.delta.data if mode else self.delta.data
+            self.folded = not mode
+        return super().train(mode)
+
+
+def validate_as_lightning(model: nn.Module) -> None:
+    model.eval()
+    for module in model.modules():
+        module.training = True
+
+
+MOMENTS = {
+    "training": lambda model: model.train(),
+    "evaluation": lambda model: model.eval(),
+    "mixed": lambda model: model.train()[1].eval(),
+    "after Lightning's validation": validate_as_lightning,
+}
+
+
+def protect(model: nn.Module) -> ScriptState:
+    return ScriptState({"model": model}, rank=0, world_size=1, device=torch.device("cpu"))
+
+
+def described(model: nn.Module) -> list[object]:
+    return [(layer.training, layer.folded, layer.weight.tolist()) for layer in model]
+
+
+def tensors_of(state: ScriptState) -> dict[tuple[str, str], torch.Tensor]:
+    return {(entry.name, entry.state): entry.tensor.clone() for entry in state.entries()}
+
+
+@pytest.mark.parametrize("is_earlier_release", [False, True])
+@pytest.mark.parametrize("at_protect", MOMENTS)
+def test_every_mode_is_restored_from_every_other(at_protect: str, is_earlier_release: bool) -> None:
+    for at_snapshot in MOMENTS.values():
+        for at_restore in MOMENTS.values():
+            old, new = (nn.Sequential(Folding(), Folding()) for _ in range(2))
+            for model in (old, new):
+                MOMENTS[at_protect](model)
+            saved, restored = protect(old), protect(new)
+            at_snapshot(old)
+            at_restore(new)
+            metadata = saved.metadata()
+            if is_earlier_release:
+                del metadata["switches"]
+            restored.load(1, tensors_of(saved), metadata)
+            assert described(new) == described(old)
+            assert restored.set_attributes() == []
+
+
+def test_a_change_of_mode_is_noticed_during_a_copy_and_in_a_repeated_setup() -> None:
+    model = nn.Sequential(Folding())
+    model[0].delta.data *= 1e4  # Adding and subtracting it rounds the weight.
+    state = protect(model)
+    state.mark()
+    switched = state.watch_modes()
+    assert not switched() and not state.changed()
+    model.eval()
+    assert switched() == {"0.weight", "0.delta"}
+    model.train()
+    assert state.changed()
+
+
+def test_an_unrelated_train_method_is_not_called() -> None:
+    class Agent(nn.Linear):
+        def train(self, episodes: int = 100) -> None:
+            pytest.fail("the training has run")
+
+    saved, restored = protect(Agent(1, 1)), protect(Agent(1, 1))
+    restored.load(1, tensors_of(saved), saved.metadata())
+    assert torch.equal(restored.entries()[0].tensor, saved.entries()[0].tensor)
