@@ -60,13 +60,23 @@ def test_kills_at_each_step_of_an_epoch_leave_the_original_result(framework, fir
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("framework", IMAGES)
-def test_an_unloadable_checkpoint_ends_only_a_launch_that_has_nothing_to_restore(framework, tmp_path):
+@pytest.mark.parametrize(
+    ("framework", "damage", "error"),
+    [
+        ("transformers", "spoil optimizer.pt", r"serialization\.py"),
+        ("transformers", "spoil *.safetensors", "SafetensorError"),
+        ("transformers", "spoil rng_state.pth", "_load_rng_state"),
+        ("lightning", "spoil", r"serialization\.py"),
+        ("lightning", "omit=net.1.bias", "Missing key"),
+        ("lightning", "omit=lr_schedulers", "contains only the model"),
+    ],
+)
+def test_an_unloadable_checkpoint_ends_only_a_launch_that_has_nothing_to_restore(framework, damage, error, tmp_path):
     options = ("--checkpoint-dir=saved", "--resume=latest")
-    trained(tmp_path, framework, "5", "spoil", "optimizer", options=options)
-    result, messages = trained(tmp_path, framework, "11", "spoil", "optimizer", options=options)
+    trained(tmp_path, framework, "5", *damage.split(), options=options)
+    result, messages = trained(tmp_path, framework, "11", *damage.split(), options=options)
     assert result == trained(tmp_path / "original", framework, "11")[0], messages
-    with pytest.raises(AssertionError, match=r"serialization\.py"):
+    with pytest.raises(AssertionError, match=error):
         trained(tmp_path, framework, "12", options=("--checkpoint-dir=other", "--resume=latest"))
 
 

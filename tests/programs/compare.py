@@ -14,7 +14,7 @@ ROUTINE = (
     r"no training for \d+ s: waiting for",  # These report a slow start, as on a busy machine.
     r"rank .* has been in starting for \d+ s and is busy",
     r"no progress for \d+ s: .* busy in |the job makes progress again",
-    r"a failure will repeat up to ",
+    r"a failure will (usually )?repeat ",
     r"stopped by SIGTERM",
     r"recovered in (?!.*(NOT|but |may differ))",
     r"step \d+ saved",

@@ -137,6 +137,10 @@ class AuxiliaryState(Implicit):
             self._modules[name] = _AuxiliaryModule(module, self._known, replaces=name in self._modules)
         return self._modules[name]
 
+    def members(self) -> Collection[str]:
+        """See Implicit."""
+        return self._found().keys()
+
     def extend(self, protection: Protection) -> Protection:
         """See Implicit."""
         held = [thing.module if isinstance(thing, _AuxiliaryModule) else thing for thing in self._found().values()]

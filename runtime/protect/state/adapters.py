@@ -45,6 +45,10 @@ class Implicit:
         """Those of `missing` without which a recovery is not exact. The others are only named."""
         return self.missing
 
+    def members(self) -> Collection[str]:
+        """The names of the objects that it has found."""
+        return ()
+
     def fits_other_stages(self) -> bool:
         """Whether to load the state of a rank that had other layers. If not, this may set `missing`."""
         return True

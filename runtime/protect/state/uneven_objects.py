@@ -14,6 +14,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from ...base.state.dtensor import is_sharded, local_of
+from .adapters import Implicit
 from .stages import PIPELINE
 
 UNEVEN: Final = "objects of some ranks"
@@ -27,6 +28,7 @@ def with_uneven(objects: dict[str, Any]) -> dict[str, Any]:
     if (parameter := _shared_parameter(objects)) is None:
         return objects
     own = {name: isinstance(value, nn.Module) for name, value in objects.items()}
+    own |= {name: False for value in objects.values() if isinstance(value, Implicit) for name in value.members()}
     ranks = [own] * dist.get_world_size()
     with torch.cuda.device_of(local_of(parameter)):
         dist.all_gather_object(ranks, own)

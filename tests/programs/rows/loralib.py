@@ -10,4 +10,5 @@ PROGRAM = Program(
     command=torchrun(SCRIPTS / "train_adapters.py"),
     weights=("**/*.ckpt",),
     kill_step=41,
+    true_warnings=(r"snapshot skipped: layers\.\d\.\w+ (has )?changed",),
 )

@@ -2,6 +2,7 @@
 
 import speechbrain as sb
 import torch
+from speechbrain.dataio.batch import PaddedBatch
 from speechbrain.lobes.features import Fbank
 from speechbrain.lobes.models.VanillaNN import VanillaNN
 from speechbrain.nnet.pooling import StatisticsPooling
@@ -9,12 +10,12 @@ from speechbrain.processing.features import InputNormalization
 
 
 class KeywordBrain(sb.Brain):
-    def compute_forward(self, batch: sb.dataio.batch.PaddedBatch, stage: sb.Stage) -> torch.Tensor:
+    def compute_forward(self, batch: PaddedBatch, stage: sb.Stage) -> torch.Tensor:
         waves, lengths = batch.wave
         features = self.modules.normalize(self.modules.features(waves), lengths)
         return self.modules.classifier(self.modules.pooling(self.modules.embedding(features), lengths)).log_softmax(-1)
 
-    def compute_objectives(self, scores: torch.Tensor, batch: sb.dataio.batch.PaddedBatch, _: sb.Stage) -> torch.Tensor:
+    def compute_objectives(self, scores: torch.Tensor, batch: PaddedBatch, stage: sb.Stage) -> torch.Tensor:
         return sb.nnet.losses.nll_loss(scores, batch.label.data)
 
     def on_stage_end(self, stage: sb.Stage, stage_loss: float, epoch: int) -> None:
@@ -39,6 +40,6 @@ modules = {
     "pooling": StatisticsPooling(),
     "classifier": sb.nnet.linear.Linear(3, input_size=16),
 }
-brain = KeywordBrain(modules, torch.optim.Adam, run_opts=options)
+brain = KeywordBrain(modules, torch.optim.Adam, hparams={}, run_opts=options)
 loading = {"batch_size": 4, "shuffle": True}
 brain.fit(sb.utils.epoch_loop.EpochCounter(12), sounds(64), sounds(8), train_loader_kwargs=loading)

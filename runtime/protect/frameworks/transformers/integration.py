@@ -179,8 +179,9 @@ class _Integration(Integration, TrainerCallback, RestoresHistories):  # type: ig
         self._own = OwnCheckpoint(TRAINER_STATE_NAME)
         self._own_path: str | None = None
         if may_restore() and not trainer.is_fsdp_enabled:  # Under FSDP, the other ranks would wait for this one.
-            for name in LOADING.split():
-                replace_until(undo, trainer, name, partial(self._own.try_loading, getattr(trainer, name)))
+            places = [(trainer, name) for name in LOADING.split()]
+            for owner, name in (*places, (sys.modules[Trainer.__module__], "deepspeed_load_checkpoint")):
+                replace_until(undo, owner, name, partial(self._own.try_loading, getattr(owner, name)))
         self._epoch_batches = 0
         self._in_epoch = False
         self._metrics: dict[str, Any] | None = None  # What train() returns, once it has ended.

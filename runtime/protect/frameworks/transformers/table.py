@@ -23,11 +23,10 @@ TRANSFORMERS: Final = replace(
             "transformers.trainer:Trainer",
             "_run_epoch>=5.3 _init_training_state>=5.3 _finalize_training>=5.3 self._tr_loss>=5.3 _load_best_model<5.3 "
             "get_resumed_dataloader>=5.25 self._initial_global_step>=5.20 self._initial_num_input_tokens_seen>=5.3 "
-            "self._total_loss_scalar self._globalstep_last_logged self.current_flos get_batch_samples "
-            f"{LOADING}",
+            "self._total_loss_scalar self._globalstep_last_logged self.current_flos get_batch_samples " + LOADING,
         ),
         Use(_TRAINER, "transformers.trainer_callback:TrainerState", "best_global_step"),
-        Use(_TRAINER, "transformers.trainer", "skip_first_batches<5.25"),
+        Use(_TRAINER, "transformers.trainer", "skip_first_batches<5.25 deepspeed_load_checkpoint"),
         Use((SKIPPED_WEIGHTS,), "transformers.modeling_utils", "_load_state_dict_into_zero3_model>=5.3"),
     ),
 )
@@ -58,7 +57,8 @@ PATCHES: Final = (
     Patch(
         "runtime/protect/frameworks/transformers/integration.py",
         "Trainer.get_resumed_dataloader Trainer.get_batch_samples trainer.skip_first_batches "
-        + " ".join(f"Trainer.{name}" for name in LOADING.split()),
+        "trainer.deepspeed_load_checkpoint Trainer._load_from_checkpoint Trainer._load_optimizer_and_scheduler "
+        "Trainer._load_scaler Trainer._load_callback_state Trainer._load_rng_state",
         "Commit between steps, skip batches without reading them, and do without a state that a restore replaces.",
         "interop/test_recovery.py",
     ),
