@@ -181,13 +181,14 @@ class SplitModel:
             prepared = self._objective.prepare(sample, self._device)
         flow = self.routed if self.sliced is None else self.sliced.dataflow
         results: list[Scored] = []
+        count = self.counters.tracer(train=train)
 
         def forward() -> Scored:
             results.append(prepared())
             return results[0]
 
         def watch(name: str, read: list[torch.Tensor], made: list[torch.Tensor]) -> str:
-            self.counters.operation(name, read, train=train)
+            count(name, read)
             if flow is not None:
                 flow.operation(name, read, made)
             return "" if self.sliced is None else self.sliced.dataflow.path
@@ -315,7 +316,7 @@ def _describe(parts: ModelParts, saved: SavedNames) -> dict[str, Any]:
 def _check(model: nn.Module) -> None:
     if isinstance(model, (nn.parallel.DistributedDataParallel, nn.DataParallel)):
         raise ConfigError(f"pass the model without {type(model).__name__}: Trainer(replicas=N) replicates it")
-    if hasattr(model, "_orig_mod") or model._compiled_call_impl is not None:
+    if "_orig_mod" in model._modules or model._compiled_call_impl is not None:
         raise ConfigError("a model that is compiled as a whole cannot be split: compile each block instead")
     for path, module in model.named_modules():
         if isinstance(module, torch.jit.ScriptModule) and next(module.parameters(), None) is not None:

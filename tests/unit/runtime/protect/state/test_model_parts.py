@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -23,7 +24,7 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.messages.rank import Join
 from holdfast.runtime.protect.restart.pipelining import hide_shape_inference
 from holdfast.runtime.protect.state.script_state import ScriptState
-from holdfast.runtime.protect.state.uneven_objects import UNEVEN
+from holdfast.runtime.protect.state.uneven_objects import with_uneven
 
 from support.keeping import Keeper, save
 from support.protected import Host
@@ -231,8 +232,14 @@ def with_average(rank: int, ranks: int, holder: int, seed: int) -> Iterator[Scri
         nn.init.normal_(own["average"].weight)
         objects = {**(own if rank % ranks == holder % ranks else {}), "model": model}
         objects["optimizer"] = torch.optim.AdamW(model.parameters())
-        if ranks > 1:
-            objects[UNEVEN] = {"average": True, "meter": False}
+
+        def gather(held: list[dict[str, bool]], names: dict[str, bool]) -> None:
+            held[:] = [{"model": True, "optimizer": False}] * ranks
+            held[holder] = {"average": True, "meter": False, **held[holder]}
+            assert held[rank] == names
+
+        with mock.patch.object(dist, "all_gather_object", gather):
+            objects = with_uneven(objects)
         state = ScriptState(objects, rank=rank, world_size=ranks, device=CPU)
         state.step = 1
         yield state

@@ -76,7 +76,8 @@ def test_a_change_of_mode_is_noticed_during_a_copy_and_in_a_repeated_setup() -> 
     state = protect(model)
     state.mark()
     switched = state.watch_modes()
-    assert not switched() and not state.changed()
+    assert not switched()
+    assert not state.changed()
     model.eval()
     assert switched() == {"0.weight", "0.delta"}
     model.train()
