@@ -110,7 +110,7 @@ class Old:
 
     def uneven_states(self, own: SnapshotMetadata) -> dict[str, Any]:
         """Return the states of those objects of a rank with metadata `own` that only some of the old ranks had."""
-        states = {}
+        states: dict[str, Any] = {}
         for meta in reversed(list(self.slots.values())):
             names = meta["user"].keys() & own["user"].keys() & set(meta.get("uneven", {}).get("names", ()))
             states |= {name: meta["user"][name] for name in names}

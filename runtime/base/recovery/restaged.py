@@ -41,6 +41,13 @@ class NamedSettings:
     graded: dict[str, str] = field(default_factory=dict)
     attributes: dict[str, dict[str, float]] = field(default_factory=dict)
 
+    @staticmethod
+    def of(meta: SnapshotMetadata) -> NamedSettings:
+        """Those of one rank, whose metadata has "paths"."""
+        settings = NamedSettings()
+        settings.add(meta)
+        return settings
+
     def add(self, meta: SnapshotMetadata) -> bool:
         """Add those of an old rank. Returns False if their names are unknown."""
         training, trainable, *_ = meta.get("flags", ("", ""))

@@ -480,12 +480,10 @@ class ScriptState:
         self.overwritten = True
         self.gradients.has_uncommitted_update = False
         metadata = on_devices(metadata, self._devices)
-        modules = list(zip(self._named.paths, self._named.modules, strict=True))
-        if restaged := metadata.get("restaged"):
-            metadata |= restaged.settings.by_position(modules, list(self._found.by_name))
-        elif metadata.get("paths", self._paths) != self._paths:  # It comes from a rank with other modules.
-            settings = NamedSettings()
-            settings.add(metadata)
+        restaged = metadata.get("restaged")
+        if restaged or metadata.get("paths", self._paths) != self._paths:  # It comes from a rank with other modules.
+            settings = restaged.settings if restaged else NamedSettings.of(metadata)
+            modules = list(zip(self._named.paths, self._named.modules, strict=True))
             metadata |= settings.by_position(modules, list(self._found.by_name))
         launch.restored(metadata["origin"])
         for record in [other for other in self.others.values() if isinstance(other, FrameworkRecord)]:

@@ -42,7 +42,8 @@ def _shared_parameter(objects: Mapping[str, Any]) -> torch.Tensor | None:
     ranks = dist.get_world_size()
     for part in (part for value in objects.values() if isinstance(value, nn.Module) for part in value.modules()):
         if isinstance(part, DistributedDataParallel) and part.process_group.size() == ranks:
-            return next(part.parameters())
+            first: torch.Tensor = next(part.parameters())
+            return first
         for parameter in part.parameters(recurse=False):
             if is_sharded(parameter) and parameter.device_mesh.size() == ranks:
                 return parameter

@@ -10,6 +10,8 @@ for epoch in (done + 1 for done in self.run.epochs(epoch_counter.limit)):"""
 BATCHES = """\
 for _, batch in self.run.batches(train_set):
     self.step = self.run.batch"""
+STATISTICS = "get_extra_state, set_extra_state = _statistics_dict, _load_statistics_dict"
+"""InputNormalization keeps them in plain attributes. Without this line, Holdfast names them."""
 
 PROGRAM = Program(
     title="SpeechBrain",
@@ -20,7 +22,10 @@ PROGRAM = Program(
     edits=(
         Edit(LOOP, "for epoch in epoch_counter:", EPOCHS, replaces=True),
         Edit(LOOP, "for batch in t:", BATCHES, replaces=True),
+        Edit("speechbrain/processing/features.py", 'def to(self, device):\n        """Puts the needed', STATISTICS),
     ),
     weights=("*.pt",),
     kill_step=20,
+    true_warnings=("what the repeated setup wrote to out/log.txt",),
+    known_faults=(r".*(_exec_order|wrapped_cache)",),  # These lists have caches, beside the counters of its log.
 )
