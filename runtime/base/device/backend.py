@@ -18,6 +18,7 @@ import logging
 import os
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager
 from itertools import zip_longest
 from pathlib import Path
 from typing import Any, Final
@@ -262,6 +263,11 @@ def device_of(tensors: Iterable[torch.Tensor]) -> Device:
     # Reading a generator also initializes CUDA, but creates no context.
     unused = kind == "cuda" and current not in cuda_contexts()
     return CpuDevice() if unused else GpuDevice(torch.device(kind, current))
+
+
+def current_for(tensor: torch.Tensor) -> AbstractContextManager[object]:
+    """Make the tensor's GPU the current one, on which collectives of objects run. It has no effect for the CPU."""
+    return torch.cuda.device(tensor.get_device())
 
 
 def cuda_contexts() -> list[int]:

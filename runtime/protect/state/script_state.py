@@ -484,7 +484,7 @@ class ScriptState:
         if restaged or metadata.get("paths", self._paths) != self._paths:  # It comes from a rank with other modules.
             settings = restaged.settings if restaged else NamedSettings.of(metadata)
             modules = list(zip(self._named.paths, self._named.modules, strict=True))
-            metadata |= settings.by_position(modules, list(self._found.by_name))
+            metadata |= cast("SnapshotMetadata", settings.by_position(modules, list(self._found.by_name)))
         launch.restored(metadata["origin"])
         for record in [other for other in self.others.values() if isinstance(other, FrameworkRecord)]:
             record.stored_facts = json.loads(metadata.get("framework", {}).get("facts", "{}"))

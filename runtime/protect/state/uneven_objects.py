@@ -6,13 +6,14 @@ The other ranks must know of them, because all name their tensors alike and agre
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import torch
 import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
+from ...base.device.backend import current_for
 from ...base.state.dtensor import is_sharded, local_of
 from .adapters import Implicit
 from .stages import PIPELINE
@@ -30,7 +31,7 @@ def with_uneven(objects: dict[str, Any]) -> dict[str, Any]:
     own = {name: isinstance(value, nn.Module) for name, value in objects.items()}
     own |= {name: False for value in objects.values() if isinstance(value, Implicit) for name in value.members()}
     ranks = [own] * dist.get_world_size()
-    with torch.cuda.device_of(local_of(parameter)):
+    with current_for(local_of(parameter)):
         dist.all_gather_object(ranks, own)
     common = set(own).intersection(*ranks)
     uneven = {name: is_module for held in ranks for name, is_module in held.items() if name not in common}
@@ -40,11 +41,11 @@ def with_uneven(objects: dict[str, Any]) -> dict[str, Any]:
 def _shared_parameter(objects: Mapping[str, Any]) -> torch.Tensor | None:
     """A parameter whose DDP group or device mesh consists of all ranks."""
     ranks = dist.get_world_size()
-    for part in (part for value in objects.values() if isinstance(value, nn.Module) for part in value.modules()):
+    modules: list[nn.Module] = [value for value in objects.values() if isinstance(value, nn.Module)]
+    for part in (part for module in modules for part in module.modules()):
         if isinstance(part, DistributedDataParallel) and part.process_group.size() == ranks:
-            first: torch.Tensor = next(part.parameters())
-            return first
+            return cast(torch.Tensor, next(part.parameters()))
         for parameter in part.parameters(recurse=False):
-            if is_sharded(parameter) and parameter.device_mesh.size() == ranks:
+            if is_sharded(parameter) and cast(Any, parameter).device_mesh.size() == ranks:
                 return parameter
     return None

@@ -52,7 +52,7 @@ from .inline_loop import InlineLoop
 from .loop import Loop
 from .progress import INTERVALS, JSON, Progress
 from .split_loop import SplitLoop
-from .table import LOADING, TRANSFORMERS, TRL
+from .table import TRANSFORMERS, TRL
 from .trl_rollouts import Rollouts, has_rollouts
 
 _SETTINGS: Final = (
@@ -61,6 +61,13 @@ _SETTINGS: Final = (
     *("max_length", "packing", "beta", "loss_type", "temperature", "num_generations", "assistant_only_loss"),
 )
 """The arguments of transformers and TRL that define an experiment."""
+_LOADING: Final = (
+    "_load_from_checkpoint",
+    "_load_optimizer_and_scheduler",
+    "_load_scaler",
+    "_load_callback_state",
+    "_load_rng_state",
+)
 _REUSES_BATCHES: Final = "later steps train on the completions that the trainer generates for a batch"
 
 
@@ -179,7 +186,7 @@ class _Integration(Integration, TrainerCallback, RestoresHistories):  # type: ig
         self._own = OwnCheckpoint(TRAINER_STATE_NAME)
         self._own_path: str | None = None
         if may_restore() and not trainer.is_fsdp_enabled:  # Under FSDP, the other ranks would wait for this one.
-            places = [(trainer, name) for name in LOADING.split()]
+            places = [(trainer, name) for name in _LOADING]
             for owner, name in (*places, (sys.modules[Trainer.__module__], "deepspeed_load_checkpoint")):
                 replace_until(undo, owner, name, partial(self._own.try_loading, getattr(owner, name)))
         self._epoch_batches = 0

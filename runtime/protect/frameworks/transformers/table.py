@@ -12,8 +12,6 @@ _TRAINER: Final = (FRAMEWORK_TRAINER,)
 _GRPO: Final = "trl.trainer.grpo_trainer"
 _RLOO: Final = "trl.trainer.rloo_trainer"
 
-LOADING: Final = "_load_from_checkpoint _load_optimizer_and_scheduler _load_scaler _load_callback_state _load_rng_state"
-"""The Trainer's methods that apply its own checkpoint."""
 TRANSFORMERS: Final = replace(
     framework_tables.TRANSFORMERS,
     uses=(
@@ -23,7 +21,8 @@ TRANSFORMERS: Final = replace(
             "transformers.trainer:Trainer",
             "_run_epoch>=5.3 _init_training_state>=5.3 _finalize_training>=5.3 self._tr_loss>=5.3 _load_best_model<5.3 "
             "get_resumed_dataloader>=5.25 self._initial_global_step>=5.20 self._initial_num_input_tokens_seen>=5.3 "
-            "self._total_loss_scalar self._globalstep_last_logged self.current_flos get_batch_samples " + LOADING,
+            "self._total_loss_scalar self._globalstep_last_logged self.current_flos get_batch_samples "
+            "_load_from_checkpoint _load_optimizer_and_scheduler _load_scaler _load_callback_state _load_rng_state",
         ),
         Use(_TRAINER, "transformers.trainer_callback:TrainerState", "best_global_step"),
         Use(_TRAINER, "transformers.trainer", "skip_first_batches<5.25 deepspeed_load_checkpoint"),

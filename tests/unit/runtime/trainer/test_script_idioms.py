@@ -147,6 +147,17 @@ def test_explicit_evaluation_mode_is_preserved_and_a_loaded_model_is_put_in_trai
     assert resting(loaded, dict(enumerate(loaded))) == []
 
 
+def test_a_resting_layer_gets_the_train_call_of_a_step_before_any_snapshot_is_loaded() -> None:
+    class Folding(nn.Linear):
+        def train(self, mode: bool = True) -> Folding:
+            self.is_folded = not mode
+            return super().train(mode)
+
+    ranks = threaded([body(), Folding(DIM, DIM).requires_grad_(False).eval(), head()], stages=1)
+    layer = ranks.engines[0].state.modules[1]
+    assert (layer.is_folded, layer.training) == (False, False)
+
+
 def test_a_repartition_preserves_modes_and_does_not_rebuild_layers_that_stay() -> None:
     loaded = [module.eval() for module in (body(), nn.Sequential(body(), nn.Dropout()).requires_grad_(False), head())]
     resting(loaded, {0: loaded[0]})
