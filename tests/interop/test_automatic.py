@@ -84,7 +84,7 @@ def test_training_that_nothing_protects_is_reported_at_its_first_step(tmp_path: 
     assert job.output.count("holdfast: --protect:") == 1
     before, _, after = job.output.partition("holdfast: --protect: Adam.step() was called outside")
     assert "step 1 of 5" not in before
-    assert "call holdfast.protect()" in after
+    assert "run = holdfast.protect(model, optimizer, scheduler)" in after
 
 
 @pytest.mark.long

@@ -44,8 +44,8 @@ def _shared_parameter(objects: Mapping[str, Any]) -> torch.Tensor | None:
     modules: list[nn.Module] = [value for value in objects.values() if isinstance(value, nn.Module)]
     for part in (part for module in modules for part in module.modules()):
         if isinstance(part, DistributedDataParallel) and part.process_group.size() == ranks:
-            return cast(torch.Tensor, next(part.parameters()))
+            return next(part.parameters())
         for parameter in part.parameters(recurse=False):
             if is_sharded(parameter) and cast(Any, parameter).device_mesh.size() == ranks:
-                return parameter
+                return cast(torch.Tensor, parameter)
     return None
