@@ -61,6 +61,13 @@ _SETTINGS: Final = (
     *("max_length", "packing", "beta", "loss_type", "temperature", "num_generations", "assistant_only_loss"),
 )
 """The arguments of transformers and TRL that define an experiment."""
+_LOADING: Final = (
+    "_load_from_checkpoint",
+    "_load_optimizer_and_scheduler",
+    "_load_scaler",
+    "_load_callback_state",
+    "_load_rng_state",
+)
 _REUSES_BATCHES: Final = "later steps train on the completions that the trainer generates for a batch"
 
 
@@ -179,8 +186,9 @@ class _Integration(Integration, TrainerCallback, RestoresHistories):  # type: ig
         self._own = OwnCheckpoint(TRAINER_STATE_NAME)
         self._own_path: str | None = None
         if may_restore() and not trainer.is_fsdp_enabled:  # Under FSDP, the other ranks would wait for this one.
-            load = partial(self._own.try_loading, trainer._load_optimizer_and_scheduler)
-            replace_until(undo, trainer, "_load_optimizer_and_scheduler", load)
+            places = [(trainer, name) for name in _LOADING]
+            for owner, name in (*places, (sys.modules[Trainer.__module__], "deepspeed_load_checkpoint")):
+                replace_until(undo, owner, name, partial(self._own.try_loading, getattr(owner, name)))
         self._epoch_batches = 0
         self._in_epoch = False
         self._metrics: dict[str, Any] | None = None  # What train() returns, once it has ended.
@@ -197,7 +205,9 @@ class _Integration(Integration, TrainerCallback, RestoresHistories):  # type: ig
         named = (os.path.isdir(folder) and get_last_checkpoint(folder)) if asked is True else asked
         wanted = os.fspath(named) if named else None
         path = self._own.choose(wanted)
-        if repeats_script() or path != wanted or (may_restore() and path and os.path.isdir(path)):
+        if asked and may_restore() and not repeats_script() and not (path and os.path.isdir(path)):
+            self._own.failed(ValueError(f"resume_from_checkpoint={asked}: there is no such checkpoint"))
+        if path != wanted or may_restore():
             path = _newest_complete(Path(path)) if path else None
             asked = None if self.weights.are_skipped else path
         self._own_path = path
