@@ -22,7 +22,7 @@ from holdfast.proto.trace import IN_LIBRARY
 
 from ..compat.library import methods_of
 from ..compat.own_code import is_installed, is_own, module_value
-from ..state.inspection import attributes_of, is_of, set_attribute
+from ..state.inspection import all_items, attributes_of, is_of, set_attribute
 from .parts import MODULE_INTERNALS, is_plain, transient_buffers
 from .walk import Place
 
@@ -118,8 +118,8 @@ def _is_editable(module: str) -> bool:
 
 
 def _is_librarys(holder: object, key: str) -> bool:
-    """Whether an installed package keeps this attribute of an object other than a module, beyond the user's reach."""
-    if is_of(holder, nn.Module):
+    """Whether an installed package keeps this attribute, beyond the user's reach. A module's data never counts."""
+    if is_of(holder, nn.Module) and _may_hold_data(holder, key):
         return False
     if is_of(holder, (type, FunctionType)):
         return not _is_editable(holder.__module__)
@@ -131,6 +131,14 @@ def _is_librarys(holder: object, key: str) -> bool:
     if not own and key.startswith("_"):
         return True
     return any(key in names_of_class(base) for base in installed)
+
+
+def _may_hold_data(module: object, key: str) -> bool:
+    """False for a private function, such as one that is chosen at its first use, and for the wrapped model."""
+    held = attributes_of(module)
+    if key.startswith("_") and is_of(held.get(key), FunctionType):
+        return False
+    return not is_of(dict(all_items(held.get("_modules"))).get(key), nn.parallel.DistributedDataParallel)
 
 
 @lru_cache(4096)
