@@ -20,9 +20,8 @@ from pathlib import Path
 from typing import Final
 
 from ..compat.import_hooks import observe_imports
-from ..compat.own_code import is_installed, is_own, module_value
+from ..compat.own_code import is_installed, is_own, module_value, module_variables
 from .files.times import is_since
-from .patches import namespace_of
 
 SCRIPT: Final = "__main__"
 """The name of the script's own file, which stays the script if it is renamed."""
@@ -153,7 +152,7 @@ def libraries() -> dict[str, str]:
     for name in list(sys.modules):
         if type(name) is not str or "." in name or name in sys.stdlib_module_names or is_own(name):
             continue
-        version = namespace_of(name).get("__version__")
+        version = module_variables(name).get("__version__")
         if text := str.__str__(version) if issubclass(type(version), str) else _distributions().get(name.lower()):
             found[name] = text
     return found

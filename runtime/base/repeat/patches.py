@@ -5,8 +5,9 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
-from types import ModuleType
 from typing import Any, Final
+
+from ..compat.own_code import module_variables
 
 NAMES: Final = frozenset(
     {"mkdir", "remove", "unlink", "rmdir", "rename", "replace", "truncate", "open", "link", "symlink", "copyfile"}
@@ -25,13 +26,7 @@ def search_in_advance() -> None:
 
 def _namespaces() -> Iterator[tuple[str, dict[str, Any]]]:
     for name in set(sys.modules) - _unrelated - {"posix", "_io"}:  # The import system uses those two.
-        yield name, namespace_of(name)
-
-
-def namespace_of(name: str) -> dict[str, Any]:
-    """The variables of an imported module, or none. vars() and getattr() would load a lazy module."""
-    module = sys.modules.get(name)
-    return vars(ModuleType)["__dict__"].__get__(module) if issubclass(type(module), ModuleType) else {}
+        yield name, module_variables(name)
 
 
 def replace_everywhere(replacements: Mapping[Any, Any]) -> dict[object, ExitStack]:

@@ -20,10 +20,10 @@ from typing import Any
 from holdfast.proto.log import terminal
 
 from ..compat.import_hooks import Hook
+from ..compat.own_code import module_variables
 from . import launch
 from .choices import Choices
 from .output_folders import OutputFolders
-from .patches import namespace_of
 
 
 class Trackers:
@@ -60,9 +60,9 @@ class Trackers:
         """Write what the trackers have buffered (any thread). wandb can do that only by closing its run."""
         for writer in list(self._writers):
             writer.flush()
-        if flush_mlflow := namespace_of("mlflow").get("flush_async_logging"):
+        if flush_mlflow := module_variables("mlflow").get("flush_async_logging"):
             flush_mlflow()
-        if closes and (run := namespace_of("wandb").get("run")) is not None:
+        if closes and (run := module_variables("wandb").get("run")) is not None:
             run.finish(exit_code=1)  # The script has not ended. A process that continues the run reopens it.
 
     def _starting(self, tracker: str) -> launch.Run | None:

@@ -18,7 +18,7 @@ from typing import IO, Any, Final
 from holdfast.proto import env
 from holdfast.proto.log import terminal
 
-from ..compat.own_code import is_own
+from ..compat.own_code import is_own, module_variables
 from ..inventory.parts import package_of
 from ..inventory.walk import Place
 from ..repeat import atomic_save
@@ -29,7 +29,6 @@ from ..repeat.files.ownership import is_below, resolved
 from ..repeat.files.rehearsed import RehearsedFiles
 from ..repeat.files.set_aside import entries_below
 from ..repeat.files.times import file_time, is_since
-from ..repeat.patches import namespace_of
 
 SAVERS: Final = (
     *("torch.distributed.checkpoint", "transformers", "accelerate", "peft", "trl", "diffusers", "deepspeed", "timm"),
@@ -91,7 +90,7 @@ class FileWatch:
         }
         handlers = {operation: functools.partial(self._observed, observe) for operation, observe in observers.items()}
         self._policy.handle(open=self._open_stream, **handlers)
-        if (tokenizer := namespace_of("tokenizers.tokenizers").get("Tokenizer")) is not None:
+        if (tokenizer := module_variables("tokenizers.tokenizers").get("Tokenizer")) is not None:
             self._watch_tokenizers(tokenizer)
 
     def _watch_tokenizers(self, kind: Any) -> None:
