@@ -27,13 +27,13 @@ def file_time() -> float:
 
 
 def birth_time(path: str) -> float | None:
-    """When a file was created, if its file system records that."""
+    """When a file was created, if its file system records that. The files of a disk image may have the time 0."""
     statx = getattr(ctypes.CDLL(None), "statx", None)
     result = ctypes.create_string_buffer(_STATX.size)
     if statx is None or statx(AT_FDCWD, os.fsencode(path), _AT_SYMLINK_NOFOLLOW, _STATX_BTIME, result):
         return None
     mask, seconds, nanoseconds = _STATX.unpack(result.raw)
-    return seconds + nanoseconds / 1e9 if mask & _STATX_BTIME else None
+    return seconds + nanoseconds / 1e9 if mask & _STATX_BTIME and seconds else None
 
 
 def is_since(path: str, stamp: float, moment: float) -> bool:

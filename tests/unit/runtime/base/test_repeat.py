@@ -342,6 +342,13 @@ def train_and_save() -> float:
     return since
 
 
+def test_a_folder_of_a_disk_image_has_no_birth_time(monkeypatch):
+    """Otherwise /tmp would count as created by training as soon as it gets a new entry."""
+    zero = SimpleNamespace(size=times._STATX.size, unpack=lambda raw: (times._STATX_BTIME, 0, 0))
+    monkeypatch.setattr(times, "_STATX", zero)
+    assert times.birth_time(".") is None
+
+
 @pytest.mark.parametrize("has_birth_times", [True, False])
 def test_a_second_try_sees_nothing_that_training_has_created(monkeypatch, has_birth_times):
     if not has_birth_times:
