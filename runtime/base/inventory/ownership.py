@@ -118,9 +118,7 @@ def _is_editable(module: str) -> bool:
 
 
 def _is_librarys(holder: object, key: str) -> bool:
-    """Whether an installed package keeps this attribute, beyond the user's reach. A module's data never counts."""
-    if is_of(holder, nn.Module) and _may_hold_data(holder, key):
-        return False
+    """Whether an installed package keeps this attribute, so that the user cannot change how it is stored."""
     if is_of(holder, (type, FunctionType)):
         return not _is_editable(holder.__module__)
     bases = type(holder).__mro__
@@ -149,11 +147,14 @@ def _assigned_without_bases(kind: type) -> frozenset[str]:
 
 def _is_neutral(kind: type) -> bool:
     """These classes only hold what their user assigns."""
-    return str(kind.__module__).partition(".")[0] in ("holdfast", *sys.stdlib_module_names)
+    module = str(kind.__module__)
+    return module.startswith(("torch.nn.modules.", "holdfast.")) or module.partition(".")[0] in sys.stdlib_module_names
 
 
-def owner_mark(holder: object, *keys: str) -> str:
-    """What follows the name of these attributes in a list of lost values."""
+def owner_mark(holder: object, *keys: str, in_model: bool = True) -> str:
+    """What follows the name of these attributes in a list of lost values. The data in a model gets no mark."""
+    if in_model and is_of(holder, nn.Module) and any(_may_hold_data(holder, key) for key in keys):
+        return ""
     return IN_LIBRARY if all(_is_librarys(holder, key) for key in keys) else ""
 
 
@@ -161,7 +162,15 @@ def place_mark(place: Place) -> str:
     """Like owner_mark(). The attributes of a namespace count as the attribute that holds it."""
     while type(place.holder) in NAMESPACES and place.parent is not None:
         place = place.parent
-    return "" if _is_editable(type(place.value).__module__) else owner_mark(place.holder, place.key)
+    if _is_editable(type(place.value).__module__):
+        return ""
+    return owner_mark(place.holder, place.key, in_model=_is_in_model(place))
+
+
+def _is_in_model(place: Place) -> bool:
+    """Whether only modules and containers lead to it, unlike to a callback's copy of the model."""
+    outer = place.parent
+    return outer is None or (is_of(outer.value, (nn.Module, dict, list, tuple)) and _is_in_model(outer))
 
 
 def own_attributes(thing: object) -> dict[str, Any]:

@@ -140,12 +140,12 @@ class ProgramFlags:
         unset = ((unset | left) & self._needs.keys()) - done
         mixed = [name for name, guard in guards.items() if guard.outside and name not in left]
         harms = {name: guard.harm for name, guard in guards.items() if name in unset and guard.harm}
-        of_libraries = {name for name in (*unset, *mixed) if mark_of(name, holders)}
+        of_libraries = {name for name in (*unset, *mixed) if mark_of(name, holders, is_flag=True)}
         lost = (unset - self._guards.keys()) | of_libraries.intersection(mixed)
         return Decision(
             skipped=self._with_handles(unset | done),
             untouched=self._with_handles(done),
-            lost=sorted(_shown(name) + mark_of(name, holders) for name in lost),
+            lost=sorted(_shown(name) + mark_of(name, holders, is_flag=True) for name in lost),
             note=_note(unset.difference(harms, of_libraries), set(mixed) - of_libraries),
             missing=[f"the flag {_shown(name)}, whose code must run again but {why}" for name, why in harms.items()],
         )

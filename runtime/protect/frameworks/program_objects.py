@@ -44,13 +44,16 @@ class Holder:
     """Whether the search has found another holder or a stateful object through it."""
 
 
-def mark_of(name: str, holders: Mapping[str, Holder]) -> str:
-    """The owner_mark() of the attribute of one of the `holders` that has this name, or that leads to it."""
+def mark_of(name: str, holders: Mapping[str, Holder], *, is_flag: bool = False) -> str:
+    """The owner_mark() of the attribute of one of the `holders` that has this name, or that leads to it.
+
+    A private flag that is left for its own code to set again does not count as a model's data.
+    """
     owner = max((owner for owner in holders if name.startswith(f"{owner} ")), key=len, default=None)
     if owner is None:
         return ""
     key = re.split(r"\W", name.removeprefix(f"{owner} "))[0]
-    return owner_mark(holders[owner].thing, key)
+    return owner_mark(holders[owner].thing, key, in_model=not (is_flag and key.startswith("_")))
 
 
 def is_stateful(thing: Any) -> bool:
