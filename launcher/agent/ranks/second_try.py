@@ -7,6 +7,7 @@ Only the last kind counts against --max-restarts, and a second try that is kille
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from enum import Enum, auto
 from typing import Final
@@ -15,6 +16,8 @@ PLAIN_FAILURES: Final = 4
 """After this many failures at one step, a setup is taken to be unable to succeed with all files in sight."""
 REFUSALS: Final = 2
 """The same for a setup that raises FileExistsError."""
+_OF_NETWORK: Final = re.compile(r"\w*(Timeout|Connect|HTTP|URLError|gaierror)")
+"""Hiding files cannot help a setup that raises such an exception."""
 
 
 class NextTry(Enum):
@@ -64,5 +67,7 @@ class SecondTries:
         needed = REFUSALS if failure.startswith(FileExistsError.__name__) else PLAIN_FAILURES
         if not was_second_try and self._failures[local_rank, progress] < needed:
             return NextTry.AS_IT_IS
+        if not was_second_try and _OF_NETWORK.match(failure):
+            return NextTry.ORDINARY
         self._of_place[local_rank] = now
         return NextTry.HIDING

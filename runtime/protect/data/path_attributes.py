@@ -374,6 +374,8 @@ class PathAttributes:
             return set()
         groups = set(map(self._group, self.lost))
         names = {name for name in self._changed() if self._group(name) in groups}
+        if self._unstored_caches:  # Their index must not come back without them.
+            names |= {name for name in self.caches.growing() if not name.startswith(SAMPLERS)}
         return names | (self.caches.left - self.stored_caches()) | self.lost.keys()
 
     def _unrestored(self) -> tuple[set[str], set[str]]:

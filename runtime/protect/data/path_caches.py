@@ -47,8 +47,13 @@ class Caches:
         """The first of the refills of each cache. Repeating that read shows whether the data has changed."""
         self.progress: set[str] = set()
         self._not_data: set[str] = set()  # These have received something other than samples.
+        self._overwritten: set[str] = set()
         self.drawn: set[str] = set()
         """Reads that have drawn random numbers have filled these, so later reads may fill them differently."""
+
+    def growing(self) -> set[str]:
+        """The attributes that reads have only added to, such as a set of the samples that they have seen."""
+        return self._not_data - self._overwritten
 
     def note_progress(self, name: str) -> None:
         """This attribute is no cache."""
@@ -67,8 +72,9 @@ class Caches:
         """Classify the attributes that one read has changed. `read` is None for changes between the reads."""
         for name, update in updates.items():
             is_scripts = read is None and name not in self.refills and name not in self.left
-            if is_scripts or Change.OVERWRITTEN in update.changes:
+            if name not in self.progress and (is_scripts or Change.OVERWRITTEN in update.changes):
                 self.note_progress(name)
+                self._overwritten.add(name)
         filling = updates.keys() - self.progress
         self._not_data |= {name for name in filling if Change.MARK in updates[name].changes}
         if read is not None and read.has_drawn:

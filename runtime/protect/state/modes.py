@@ -10,6 +10,7 @@ import inspect
 import logging
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from types import NoneType
 
 from torch import nn
 
@@ -52,6 +53,8 @@ class Modes:
             suffix = f" of module {number} ({type(module).__name__})"
             changed = {name.removesuffix(suffix) for name in attributes if name.endswith(suffix)}
             flags = set(kept[path]) if path in kept else changed.symmetric_difference(self._first[path])
+            if module.training == modes[number] and flags == set(_set_flags(module)):
+                continue  # The script may never call train(), which need not agree with the constructor.
             try:
                 differences = _switch(module, modes[number], flags)
                 if differences and _switch(module, not modes[number], flags) >= differences:
@@ -67,7 +70,13 @@ def _switch(module: nn.Module, mode: bool, flags: set[str]) -> int:
 
 
 def _set_flags(module: nn.Module) -> list[str]:
-    return [key for key, value in vars(module).copy().items() if value is True and key != "training"]
+    """The attributes that are True, and what else train() has assigned, such as a name or a copy of the weights."""
+    held = vars(module).copy()
+    flags = [key for key, value in held.items() if value is True and key != "training"]
+    for key in sorted(assigned_in(type(module).train.__code__)):
+        if type(value := held.get(key)) not in (bool, NoneType):
+            flags.append(f"{key}={value}" if type(value) in (int, str) else key)
+    return flags
 
 
 def _overrides_train(module: nn.Module) -> bool:

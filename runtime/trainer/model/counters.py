@@ -45,7 +45,7 @@ class Counters:
         }
         self._additions: Counter[int] = Counter()  # the most in one traced forward pass
         self._overwritten: set[str] = set()  # in this run
-        self._has_warned = False
+        self._warned: set[str] = set()
 
     def tracer(self, *, train: bool) -> Callable[[str, Sequence[torch.Tensor]], None]:
         """Return a function that records the operations of one trace. What only a validation adds to is no counter."""
@@ -120,7 +120,7 @@ class Counters:
         for name, counter in counters.items():
             now = _widened(counter) if counter.shape == before[name].shape else before[name]
             added = (now - before[name]).where(now != before[name], 0).flatten()  # An infinity may stay.
-            has_fallen = not counter.is_floating_point() and bool((added < 0).any())  # as by a reset through .data
+            has_fallen = bool((added < 0).any() and not added.frac().any())  # a count, after a reset through .data
             messages.append(torch.cat([added, added.new_tensor([has_fallen or name in self._overwritten])]))
         own = torch.cat(messages) if contributes else torch.zeros(sum(map(len, messages)), dtype=torch.float64)
         with running.waiting():
@@ -134,8 +134,8 @@ class Counters:
                     self._warn(running, _ROUNDED, name)
 
     def _warn(self, running: InPass, message: str, name: str) -> None:
-        if not self._has_warned and running.group.rank == running.group.ranks[0]:
-            self._has_warned = True
+        if name not in self._warned and running.group.rank == running.group.ranks[0]:
+            self._warned.add(name)
             terminal.warning(message, name)
 
 

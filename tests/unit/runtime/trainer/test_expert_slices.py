@@ -245,7 +245,7 @@ def test_a_balancing_bias_follows_the_tokens_of_the_entire_step(dtype, persisten
 class Quantizer(nn.Linear):
     def __init__(self, reset):
         super().__init__(WIDTH, WIDTH)
-        self.register_buffer("uses", torch.full((1,), 100))
+        self.register_buffer("uses", torch.full((1,), 100.0))
         self.reset, self.is_due, self.seen = reset, False, []
 
     def forward(self, x):

@@ -121,6 +121,7 @@ def test_a_gpu_is_checked_after_its_process_has_aborted():
     [
         ("training setup setup setup training setup", ".aaa.a"),
         ("setup setup setup setup training setup", "aaaH.a"),
+        ("download download download download download", "aaa.."),
         ("exists exists exists exists training exists exists", "aH...aH"),
         ("killed exists exists killed exists", ".aHH."),
     ],
@@ -128,7 +129,11 @@ def test_a_gpu_is_checked_after_its_process_has_aborted():
 def test_a_failed_setup_is_tried_as_it_is_and_then_gets_one_complete_second_try(all_restart, ends, expected):
     tries = SecondTries()
     letters = {NextTry.ORDINARY: ".", NextTry.AS_IT_IS: "a", NextTry.HIDING: "H"}
-    failures = {"setup": "TimeoutError at train.py:3", "exists": "FileExistsError at train.py:3"}
+    failures = {
+        "setup": "ValueError at train.py:3",
+        "download": "ReadTimeout at train.py:2",
+        "exists": "FileExistsError at train.py:3",
+    }
     started = ""
     step = 0
     for incarnation, end in enumerate(ends.split(), 1):

@@ -415,6 +415,21 @@ def test_a_switch_comes_back_beside_a_cache(decode):
     )
 
 
+def test_the_index_of_a_cache_that_is_too_large_to_store_does_not_come_back_without_it():
+    class Slots(Rows):
+        def __init__(self):
+            self.decoded = [None] * len(self)
+            self.present = set()
+
+        def __getitem__(self, index):
+            if index not in self.present:
+                self.decoded[index] = np.full(400_000, index)
+                self.present.add(index)
+            return int(self.decoded[index][0])
+
+    assert_resumes(lambda: DataLoader(Slots(), collate_fn=list))
+
+
 def test_looking_at_a_loader_runs_no_code_of_its_parts_and_survives_properties_that_raise():
     def refuse(*_):
         raise KeyError

@@ -84,6 +84,25 @@ def test_a_change_of_mode_is_noticed_during_a_copy_and_in_a_repeated_setup() -> 
     assert state.changed()
 
 
+def test_train_is_called_only_if_the_mode_or_what_it_assigns_differs() -> None:
+    class Swapping(nn.Linear):
+        backup = None
+
+        def train(self, mode: bool = True) -> Swapping:
+            calls.append(mode)
+            self.backup = None if mode else self.weight.detach().clone()
+            return super().train(mode)
+
+    calls = []
+    saved = protect(Swapping(2, 2))
+    restored = protect(model := Swapping(2, 2))
+    restored.load(1, tensors_of(saved), saved.metadata())
+    assert calls == []
+    validate_as_lightning(model)
+    restored.load(1, tensors_of(saved), saved.metadata())
+    assert (calls, model.backup) == ([False, True], None)
+
+
 def test_an_unrelated_train_method_is_not_called() -> None:
     class Agent(nn.Linear):
         def train(self, episodes: int = 100) -> None:
