@@ -28,6 +28,8 @@ Fate = Literal["converted", "copied", "left out"]
 FILES_MAX: Final = 100_000
 """The limit on files that no reader understands. A folder with more is probably a data set or a home folder."""
 _TOOLS: Final = r"\.(git|hg|svn|dvc|cache|huggingface|ipynb_checkpoints)|__pycache__|.*\.holdfast"
+_JOB_RECORDS: Final = (".drill.json", ".finished.json")
+"""What a Holdfast job notes beside its checkpoints, for its next launch."""
 _DEEPSPEED_SCRIPT: Final = "zero_to_fp32.py"
 """DeepSpeed copies this script next to every checkpoint."""
 _INDEXES: Final[Mapping[str, str]] = {
@@ -93,7 +95,7 @@ def with_neighbours(checkpoint: Checkpoint, folder: Place, *, copy: bool) -> Che
     series = re.sub(r"\d+", r"\\d+", re.escape(own.removesuffix("_universal"))) + r"(_universal)?(\.holdfast)?"
     with explained(folder, "listing a folder"):
         listed = sorted(entry.name for entry in folder.iterdir())
-    entries = [name for name in listed if name != own and not re.fullmatch(POINTERS, name)]
+    entries = [name for name in listed if name not in (own, *_JOB_RECORDS) and not re.fullmatch(POINTERS, name)]
     loose = [name for name in entries if copy and not re.fullmatch(series, name)]
     skipped = {name: why for name, why in checkpoint.skipped.items() if not name.startswith("../")}
     if loose in ([], [_DEEPSPEED_SCRIPT]):

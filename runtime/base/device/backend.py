@@ -267,7 +267,7 @@ def device_of(tensors: Iterable[torch.Tensor]) -> Device:
 
 def current_for(tensor: torch.Tensor) -> AbstractContextManager[object]:
     """Make the tensor's GPU the current one, on which collectives of objects run. It has no effect for the CPU."""
-    return torch.cuda.device(tensor.get_device())
+    return torch.cuda.device(tensor.device if tensor.is_cuda else -1)
 
 
 def cuda_contexts() -> list[int]:

@@ -168,9 +168,11 @@ def place_mark(place: Place) -> str:
 
 
 def _is_in_model(place: Place) -> bool:
-    """Whether only modules and containers lead to it, unlike to a callback's copy of the model."""
+    """Whether only modules and containers lead to it from a protected module, unlike to a callback's copy of one."""
     outer = place.parent
-    return outer is None or (is_of(outer.value, (nn.Module, dict, list, tuple)) and _is_in_model(outer))
+    if outer is None:
+        return place.covered
+    return is_of(outer.value, (nn.Module, dict, list, tuple)) and _is_in_model(outer)
 
 
 def own_attributes(thing: object) -> dict[str, Any]:

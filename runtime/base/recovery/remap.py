@@ -112,8 +112,8 @@ class Old:
         """Return the states of those objects of a rank with metadata `own` that only some of the old ranks had."""
         states: dict[str, Any] = {}
         for meta in reversed(list(self.slots.values())):
-            names = meta["user"].keys() & own["user"].keys() & set(meta.get("uneven", {}).get("names", ()))
-            states |= {name: meta["user"][name] for name in names}
+            names = meta.get("uneven", {}).get("names", ())
+            states |= {name: meta["user"][name] for name in names if name in meta["user"] and name in own["user"]}
         return states
 
     def is_resharded(self, own: SnapshotMetadata) -> bool:

@@ -30,6 +30,7 @@ from ...base.compat.torch_table import TORCH
 from ...base.device import rng
 from ...base.requirements import torch_classes_in
 from ...base.state.extra_state import extra_state_of, load_extra_state
+from ...base.state.inspection import attributes_of
 from ...base.state.optimizer import OptimizerState
 from ...base.state.optimizer_wrappers import Counters, state_of
 from ...base.state.owner import MODEL_STATES, Entry, Region, Tensors, is_selection, needed, view_of
@@ -635,13 +636,13 @@ def name_in_block(layer: LayerSpec, name: str) -> str:
 
     The name of a tensor that belongs to the code between two blocks begins with OUTSIDE.
     """
-    prefix = vars(layer).get("block_prefix", "")
+    prefix = attributes_of(layer).get("block_prefix", "")
     return unwrapped(name.removeprefix(prefix) if name.startswith(prefix) else OUTSIDE + name)
 
 
 def block_path(layer: LayerSpec) -> str:
     """Return the path of a layer's block in the script's model; empty if there is none."""
-    return str(vars(layer).get("block_prefix", "")).removesuffix(".")
+    return str(attributes_of(layer).get("block_prefix", "")).removesuffix(".")
 
 
 def one_line(error: BaseException) -> str:

@@ -19,7 +19,8 @@ from holdfast.runtime.base.repeat.trackers import Trackers
 def test_a_deleted_wandb_run_is_replaced_and_an_interrupted_one_is_no_success(monkeypatch, capsys):
     run = SimpleNamespace(id="new", name="second", disabled=False, finish=mock.Mock())
     init = mock.Mock(side_effect=[RuntimeError("it was deleted"), run])
-    wandb = SimpleNamespace(init=init, run=run)
+    wandb = ModuleType("wandb")
+    vars(wandb).update(init=init, run=run)
     monkeypatch.setitem(sys.modules, "wandb", wandb)
     monkeypatch.setattr(launch, "_process", launch._Process(id="launch"))
     monkeypatch.setattr(launch.Run, "inherited", lambda self: {"id": "old", "name": "first"})
