@@ -159,9 +159,8 @@ class Engine:
         )
         self.ties, self._filled = self._builder.ties, filled
         self.outside = UnprotectedState(self.state.modules if self.model is None else {"the model": self.model.module})
-        adapted = (
-            declared(config.model, "peft_config") is not None
-        )  # Its base weights are constant, and most of its state.
+        # An adapter's base weights are constant, and most of the state.
+        adapted = declared(config.model, "peft_config") is not None
         self.state.shard(self.plan, self.rank, proven=identity.incarnation > 0, stage=config.zero or 0, frozen=adapted)
         self.adjustments.watch(self.state)
         self.lossy = Lossy.of(self.state, identity.recovery, config.neighbours, lambda: self.step)
