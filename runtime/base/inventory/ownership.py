@@ -132,7 +132,9 @@ def _is_librarys(holder: object, key: str) -> bool:
 
 
 def _may_hold_data(module: object, key: str) -> bool:
-    """False for a private function, such as one that is chosen at its first use, and for the wrapped model."""
+    """False for a private function, the wrapped model, and the buffers of a DeepSpeed engine, which is a trainer."""
+    if str(type(module).__module__).startswith("deepspeed.runtime."):
+        return False
     held = attributes_of(module)
     if key.startswith("_") and is_of(held.get(key), FunctionType):
         return False
