@@ -195,6 +195,8 @@ class HostShutdown:
 
     def _report_unfired(self, supervisor: Supervisor) -> None:
         """Name the scripted faults that have not fired, so that a test of the recovery does not pass unnoticed."""
+        if self._run.handover and not supervisor.managed and supervisor.status.error is not None:
+            return  # The program starts its own ranks, so the command starts again with these faults.
         fired = {slot.rank: slot.page.lease.get(Word.FIRED_MASK) for slot in supervisor.watcher.slots.values()}
         for index, fault in enumerate(parse_faults(self._run.options.faults)):
             if fault.rank in fired and not fired[fault.rank] >> index & 1:

@@ -1,6 +1,9 @@
 """A job on one rank, without failures, ends with the weights of plain Python, and runs none of its objects' code."""
 
+import functools
 import json
+import tempfile
+from pathlib import Path
 
 import pytest
 
@@ -19,10 +22,16 @@ def result_of(ended):
     return json.loads(line.removeprefix("RESULT "))
 
 
-@pytest.mark.parametrize("program", long_except(PROGRAMS, ("trainer", 0), ("transformers", 1)), ids=str)
+@functools.cache
+def of_plain_python(api, seed):
+    with tempfile.TemporaryDirectory() as folder:
+        return result_of(jobs.reference(Path(folder), SCRIPT, api, str(seed), "plain"))
+
+
+@pytest.mark.parametrize("program", long_except(PROGRAMS, ("trainer", 0)), ids=str)
 def test_a_generated_program_has_the_weights_of_plain_python(tmp_path, program):
     api, seed = program
-    expected = result_of(jobs.reference(tmp_path / "plain", SCRIPT, api, str(seed), "plain"))
+    expected = of_plain_python("loop" if api == "trainer" else api, seed)
     options = ("--standbys", "0", *(["--protect"] if api == "transformers" else []))
     found = result_of(jobs.job(tmp_path / "job", 1, SCRIPT, api, str(seed), options=options))
     assert found["touched"] == []

@@ -65,6 +65,7 @@ def test_a_child_that_calls_a_trainer_becomes_the_job(ranks: int, varying: str, 
     options = [f"--nproc-per-node={ranks}"] if ranks > 1 else []
     output = finish(start(tmp_path, *options, *stacks.kills(8, rank=0), "parent.py"))
     assert "recomputed with the same result" in output
+    assert "has not fired" not in output
     original = stacks.original(stack, tmp_path / "original")
     assert (tmp_path / "result" / "final.json").read_bytes() == original.files["final.json"]
 

@@ -27,7 +27,7 @@ from support.simhosts.scenario import Fault, Scenario
 from support.variants import long_except, sample_size
 
 KINDS = ("kill", "kill", "power", "power", "cut", "coordinator", "frozen coordinator", "rank")
-SEEDS = [int(os.environ["SIM_SEED"])] if "SIM_SEED" in os.environ else range(sample_size(60, 500))
+SEEDS = [int(os.environ["SIM_SEED"])] if "SIM_SEED" in os.environ else range(sample_size(30, 500))
 
 
 def starting(seed: int) -> Scenario:

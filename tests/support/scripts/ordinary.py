@@ -219,14 +219,11 @@ def train_in_own_loop(model, loader):
 
 
 def train_with_trainer(model, loader):
-    if is_plain:
-        return train_in_own_loop(model, loader)
     trainer = holdfast.Trainer(
         model=model, optimizer=make_optimizer, data=loader, microbatch_size=2, microbatches=MICROBATCHES
     )
     for step in trainer.steps(until=STEPS):
         step.run()
-    return None
 
 
 def train_with_transformers(model, loader):

@@ -20,6 +20,7 @@ from holdfast.runtime.trainer.parallel.zero1_ranges import shard_experts
 
 from support import experts
 from support.threaded_job import ThreadedJob
+from support.variants import long_except
 
 pytestmark = pytest.mark.job
 
@@ -291,7 +292,7 @@ def test_a_bias_from_counts_that_the_trace_has_not_seen_gets_a_warning(warnings)
     assert re.search("e_score_correction_bias of layer . differs between the replicas", warnings[0])
 
 
-@pytest.mark.parametrize("zero", [2, 3])
+@pytest.mark.parametrize("zero", long_except([2, 3], 3))
 def test_the_bytes_of_a_step_do_not_depend_on_the_size_of_the_experts(zero):
     def step_bytes(inner, **arguments):
         job = job_of(2, Model("same experts", inner), zero=zero, **arguments)
@@ -307,7 +308,7 @@ def test_the_bytes_of_a_step_do_not_depend_on_the_size_of_the_experts(zero):
 
 
 @pytest.mark.parametrize("point", ["forward", "backward"])
-@pytest.mark.parametrize("microbatch", [0, 2])
+@pytest.mark.parametrize("microbatch", long_except([0, 2], 2))
 def test_a_transient_nan_is_traced_to_the_rank_that_computed_it(point, microbatch):
     reference = job_of(1, Model())
     reference.train(2)

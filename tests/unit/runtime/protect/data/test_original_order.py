@@ -261,8 +261,10 @@ SAMPLERS = {
 }
 
 
-@pytest.mark.parametrize("ahead", [0, 1])
-@pytest.mark.parametrize("is_wrapped", [False, True])
+@pytest.mark.parametrize(
+    ("is_wrapped", "ahead"),
+    [(False, 0), (True, 1), *(pytest.param(*pair, marks=pytest.mark.long) for pair in ((False, 1), (True, 0)))],
+)
 @pytest.mark.parametrize("name", SAMPLERS)
 def test_a_sampler_continues_its_later_epochs_also_inside_lightnings_wrapper(name, is_wrapped, ahead):
     from lightning.fabric.utilities.distributed import DistributedSamplerWrapper
