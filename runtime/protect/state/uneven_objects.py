@@ -26,26 +26,27 @@ def with_uneven(objects: dict[str, Any]) -> dict[str, Any]:
     """Add UNEVEN, if there are such objects. Collective if a model spans all ranks; otherwise each has its own."""
     if PIPELINE in objects or not dist.is_initialized() or dist.get_world_size() == 1:
         return objects
-    if (parameter := _shared_parameter(objects)) is None:
+    if (shared := _shared_parameter(objects)) is None:
         return objects
+    parameter, group = shared
     own = {name: isinstance(value, nn.Module) for name, value in objects.items()}
     own |= {name: False for value in objects.values() if isinstance(value, Implicit) for name in value.members()}
     ranks = [own] * dist.get_world_size()
     with current_for(local_of(parameter)):
-        dist.all_gather_object(ranks, own)
+        dist.all_gather_object(ranks, own, group)  # DDP's group has the timeout that the script chose for a late rank.
     common = set(own).intersection(*ranks)
     uneven = {name: is_module for held in ranks for name, is_module in held.items() if name not in common}
     return {**objects, UNEVEN: uneven} if uneven and any(own[name] for name in common) else objects
 
 
-def _shared_parameter(objects: Mapping[str, Any]) -> torch.Tensor | None:
-    """A parameter whose DDP group or device mesh consists of all ranks."""
+def _shared_parameter(objects: Mapping[str, Any]) -> tuple[torch.Tensor, dist.ProcessGroup | None] | None:
+    """A parameter whose DDP group or device mesh consists of all ranks, and that group."""
     ranks = dist.get_world_size()
     modules: list[nn.Module] = [value for value in objects.values() if isinstance(value, nn.Module)]
     for part in (part for module in modules for part in module.modules()):
         if isinstance(part, DistributedDataParallel) and part.process_group.size() == ranks:
-            return next(part.parameters())
+            return next(part.parameters()), part.process_group
         for parameter in part.parameters(recurse=False):
             if is_sharded(parameter) and cast(Any, parameter).device_mesh.size() == ranks:
-                return cast(torch.Tensor, parameter)
+                return parameter, None
     return None
