@@ -233,10 +233,11 @@ def with_average(rank: int, ranks: int, holder: int, seed: int) -> Iterator[Scri
         objects = {**(own if rank % ranks == holder % ranks else {}), "model": model}
         objects["optimizer"] = torch.optim.AdamW(model.parameters())
 
-        def gather(held: list[dict[str, bool]], names: dict[str, bool]) -> None:
+        def gather(held: list[dict[str, bool]], names: dict[str, bool], group: object) -> None:
             held[:] = [{"model": True, "optimizer": False}] * ranks
             held[holder] = {"average": True, "meter": False, **held[holder]}
             assert held[rank] == names
+            assert group is model.process_group
 
         with mock.patch.object(dist, "all_gather_object", gather):
             objects = with_uneven(objects)
