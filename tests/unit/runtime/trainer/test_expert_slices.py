@@ -247,7 +247,9 @@ class Quantizer(nn.Linear):
     def __init__(self, reset):
         super().__init__(WIDTH, WIDTH)
         self.register_buffer("uses", torch.full((1,), 100.0))
-        self.reset, self.is_due, self.seen = reset, False, []
+        self.reset = reset
+        self.is_due = False
+        self.seen = []
 
     def forward(self, x):
         if self.is_due:
