@@ -228,6 +228,15 @@ GROUPS: Final = {
             variable=env.KEEP_RANKS,
         ),
         Option(
+            "--heuristics",
+            ("on", "off", "drop"),
+            "off protects only what the script passes or its framework declares: no search for other state, no "
+            "restored attributes, no file guard, no continued trackers, and no comparison of experiments. drop does "
+            "the same, and also resumes from a checkpoint that has inferred state, without that state (default on)",
+            "on",
+            variable=env.HEURISTICS,
+        ),
+        Option(
             "--skip-bad-steps",
             "N",
             "skip up to N steps of the run that fail twice in the same way, by an exception, a lack of GPU memory or a "

@@ -85,6 +85,7 @@ class JobOptions:
     resume_map: str = ""
     protect: bool = False
     drill: bool = False
+    heuristics: str = "on"
     warm_standbys: bool = False
     keep_ranks: bool = False
     keep_global_batch: bool = False

@@ -15,7 +15,7 @@ from typing import Any, Protocol
 
 from holdfast.proto.errors import ConfigError, HoldfastError, refusal_for
 from holdfast.proto.log import job_log
-from holdfast.runtime.base.experiment.ending import LaunchNotes
+from holdfast.runtime.heuristics.experiment.ending import LaunchNotes
 
 from ..options import JobOptions
 from .control.protocol import OwnWait

@@ -25,8 +25,8 @@ from holdfast.proto.lease import Word
 from holdfast.proto.log import job_log
 from holdfast.proto.messages.drill import DrillPhase
 from holdfast.proto.messages.rank import PlannedEnd
-from holdfast.runtime.base.experiment.ending import LaunchNotes
-from holdfast.runtime.base.repeat.files.rehearsed import RehearsedFiles
+from holdfast.runtime.heuristics.drill.rehearsed import RehearsedFiles
+from holdfast.runtime.heuristics.experiment.ending import LaunchNotes
 
 from .. import job_registry
 from ..options import GRACE_S

@@ -19,9 +19,9 @@ from typing import Final
 from holdfast.proto.log import job_log
 from holdfast.proto.messages.drill import listed
 from holdfast.runtime.base.compat.own_code import is_installed
-from holdfast.runtime.base.repeat.files.ownership import is_below
-from holdfast.runtime.base.repeat.files.rehearsed import RehearsedFiles
-from holdfast.runtime.base.repeat.files.times import birth_time, file_time, is_since
+from holdfast.runtime.base.repeat.file_times import birth_time, file_time, is_since
+from holdfast.runtime.heuristics.drill.rehearsed import RehearsedFiles
+from holdfast.runtime.heuristics.file_guard.ownership import is_below
 
 ENTRIES_MAX: Final = 50_000
 """How many entries are read below each folder, nearest first. It may hold a dataset."""

@@ -17,7 +17,7 @@ from typing import Any, Final
 from holdfast.proto import env
 from holdfast.proto.faults import ScriptedFault
 from holdfast.proto.trace import TraceRecord
-from holdfast.runtime.base.repeat.files.rehearsed import RehearsedFiles
+from holdfast.runtime.heuristics.drill.rehearsed import RehearsedFiles
 
 from ..options import MANAGED_BUDGET
 from .leftovers import Leftovers

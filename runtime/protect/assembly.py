@@ -25,16 +25,17 @@ from ..base.compat import features
 from ..base.compat.framework_tables import MEGATRON
 from ..base.compat.torch_table import TORCH
 from ..base.device.backend import device_of
-from ..base.drill.rehearsal import DrilledLoop, Rehearsal
-from ..base.experiment.check import ExperimentCheck
-from ..base.experiment.objects import of_own_loop, scheduler_settings
 from ..base.rank.session import Session
 from ..base.repeat import setup
 from ..base.requirements import torch_classes_in
 from ..base.snapshot.commit_decision import SuddenEnds
 from ..base.snapshot.writer import Snapshots
 from ..base.state.optimizer_wrappers import layers_of
-from ..base.trace.writer import Tracer
+from ..heuristics.drill.rehearsal import DrilledLoop, Rehearsal
+from ..heuristics.drill.trace import Tracer
+from ..heuristics.experiment.check import ExperimentCheck
+from ..heuristics.experiment.objects import of_own_loop, scheduler_settings
+from ..heuristics.search.observer import StateSearch
 from . import global_batch, startup
 from .commit_checks import CommitChecks
 from .data.loop_state import LoopState
@@ -64,7 +65,6 @@ from .state.mastered_state import MasteredState
 from .state.objects import tensors_in
 from .state.registration import OWN_NAME, Registration, register, register_in_advance
 from .state.uneven_objects import UNEVEN, with_uneven
-from .state_search import StateSearch
 from .step_counter import StepCounter
 from .uneven_inputs import JoinWatch
 from .update_hooks import UpdateHooks

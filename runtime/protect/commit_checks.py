@@ -6,8 +6,8 @@ from dataclasses import dataclass
 
 from torch.nn import Module
 
-from ..base.experiment.check import ExperimentCheck
 from ..base.rank.session import Session
+from ..heuristics.experiment.check import ExperimentCheck
 from .loop_warnings import LoopWarnings
 from .restart.import_reporter import ImportReporter
 from .restart.keeper import RankKeeper

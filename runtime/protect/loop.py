@@ -26,12 +26,13 @@ from ..base.data.loaders import length_of
 from ..base.data.stream import END
 from ..base.device import rng
 from ..base.device.backend import Device
-from ..base.drill.rehearsal import Rehearsal
-from ..base.experiment.check import ExperimentCheck
 from ..base.rank.session import Session
 from ..base.repeat import setup
 from ..base.snapshot.writer import Snapshots
-from ..base.trace.writer import Tracer
+from ..heuristics.drill.rehearsal import Rehearsal
+from ..heuristics.drill.trace import Tracer
+from ..heuristics.experiment.check import ExperimentCheck
+from ..heuristics.search.observer import StateSearch
 from .commit_checks import CommitChecks
 from .data.loader import Batches
 from .data.loop_state import LoopState
@@ -45,7 +46,6 @@ from .snapshot.left_step import LeftStep
 from .snapshot.progress_reporter import Reporter
 from .snapshot.snapshotter import Snapshotter
 from .state.script_state import ScriptState
-from .state_search import StateSearch
 from .step_counter import StepCounter
 from .uneven_inputs import JoinWatch
 

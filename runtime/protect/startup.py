@@ -25,8 +25,8 @@ from holdfast.proto.unfinished_line import watch_pipe
 
 from ..base.device.backend import host_memory, uses_gpu
 from ..base.rank.excepthook import excuse_setup
-from ..base.repeat.csv_logs import continue_csv_logs
 from ..base.state.optimizer import reserve_state
+from ..heuristics.trackers.csv_logs import continue_csv_logs
 from .restart import deferred_load, precompile
 from .restart.groups.registry import ProcessGroups
 from .restart.groups.setup_record import NotRecorded, SetupRecord

@@ -28,7 +28,7 @@ from ..base.rank.heartbeat import Lease
 from ..base.repeat import launch
 from ..base.state.inspection import declared
 from ..base.state.owner import Entry, Region, Tensors
-from ..base.trace.unprotected import UnprotectedState
+from ..heuristics.search.unprotected import UnprotectedState
 from .comm.group import Group
 from .config import TrainerConfig
 from .guard.suspicion import Judgement, judge

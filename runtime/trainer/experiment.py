@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from ..base.experiment.check import ExperimentCheck
-from ..base.experiment.objects import optimizer_settings, scheduler_settings
 from ..base.rank.session import Session
+from ..heuristics.experiment.check import ExperimentCheck
+from ..heuristics.experiment.objects import optimizer_settings, scheduler_settings
 from .engine import Engine
 
 

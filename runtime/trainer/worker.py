@@ -26,8 +26,7 @@ from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition
 from holdfast.proto.recovery.durability import Holdings
 
 from ..base.device.determinism import is_repeatable
-from ..base.drill.rehearsal import DrilledLoop, Rehearsal
-from ..base.inventory.coverage import Protection
+from ..base.objects.protection import Protection
 from ..base.rank.step_timing import PaceWindow
 from ..base.recovery.disk import Checkpoints
 from ..base.recovery.memory import Memory
@@ -35,8 +34,9 @@ from ..base.snapshot.writer import Snapshots
 from ..base.state.optimizer_wrappers import layers_of
 from ..base.state.owner import Entry
 from ..base.state.skipped_updates import NEVER_UPDATED, collapse, skip_warning
-from ..base.trace.unprotected import Advice
-from ..base.trace.writer import Tracer
+from ..heuristics.drill.rehearsal import DrilledLoop, Rehearsal
+from ..heuristics.drill.trace import Tracer
+from ..heuristics.search.unprotected import Advice
 from .comm.group import Group
 from .config import TrainerConfig
 from .early_end import EarlyEnd

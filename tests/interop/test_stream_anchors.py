@@ -28,7 +28,7 @@ from holdfast.runtime.base.data.loaders import END
 from holdfast.runtime.base.data.rereading import FEW_FILES, RereadCost
 from holdfast.runtime.base.data.stream import Steps
 from holdfast.runtime.base.repeat.choices import Choices
-from holdfast.runtime.base.repeat.stream_seeds import StreamSeeds
+from holdfast.runtime.heuristics.stream_seeds import StreamSeeds
 from holdfast.runtime.protect.data.epoch_loader import Epochs
 from holdfast.runtime.protect.data.loader import Batches
 from holdfast.runtime.trainer.data_source import make_source

@@ -137,7 +137,7 @@ def test_a_script_that_loads_its_weights_only_at_first_keeps_them_and_is_compile
 def test_such_a_script_is_stopped_if_it_loses_a_variable_and_its_first_weights_are_too_large_to_store(tmp_path):
     script = tmp_path / "train.py"
     counting = COMPILED.replace("loss_of = ", "seen = 0\nloss_of = ")
-    counting = "import holdfast.runtime.base.drill.launch_start as start\nstart.STORED_BYTES = 0" + counting
+    counting = "import holdfast.runtime.heuristics.drill.launch_start as start\nstart.STORED_BYTES = 0" + counting
     script.write_text(counting.replace("loss_of(batch)", "seen += 8\n    model(batch).sum()"))
     ended = jobs.job(tmp_path, 1, script, options=("--drill", "--checkpoint-dir", "saved"))
     assert (ended.code, list(tmp_path.glob("saved/*"))) == (2, []), ended.err

@@ -300,7 +300,7 @@ def _import_installed(names: Sequence[str]) -> None:
 
 def _settle() -> None:
     """Fill the caches that each fork would fill. A fork pays for every page whose objects it merely reads."""
-    from holdfast.runtime.base.inventory.ownership import assigned_by
+    from holdfast.runtime.base.objects.ownership import assigned_by
 
     assigned_by(
         getattr(sys.modules[module], name) for module, name in SEARCHED_CLASSES.items() if module in sys.modules

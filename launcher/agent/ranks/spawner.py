@@ -29,7 +29,7 @@ from holdfast.proto.messages.rank import RestartPolicy
 from holdfast.proto.net.address import join, split
 from holdfast.proto.slow_storage import StorageQueue
 from holdfast.runtime.base.repeat import setup
-from holdfast.runtime.base.repeat.files.set_aside import SetAside
+from holdfast.runtime.heuristics.file_guard.set_aside import SetAside
 
 from ...processes import RankHandler, can_start_python, has_descriptors, spawn_rank
 from ..forkserver.fresh import fresh_start

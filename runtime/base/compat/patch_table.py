@@ -86,7 +86,7 @@ _PYTHON: Final = (
         "runtime/base/compat/import_hooks.py",
         "ModuleSpec.loader ModuleSpec.__class__",
         "Patch a library when it is imported, also in environments that have only the standard library.",
-        "unit/runtime/base/test_repeat.py",
+        "unit/runtime/heuristics/test_repeat.py",
     ),
     Patch(
         "runtime/base/rank/excepthook.py",
@@ -123,32 +123,32 @@ _PYTHON: Final = (
 
 _REPEATED_SETUP: Final = (
     Patch(
-        "runtime/base/repeat/files/interceptor.py",
+        "runtime/heuristics/file_guard/interceptor.py",
         "builtins.open os.open os.mkdir os.rmdir os.remove os.unlink os.rename os.replace os.truncate "
         "os.link os.symlink shutil.copyfile",
         "Keep a repeated setup from destroying files, and undo the changes of --drill.",
         "multiprocess/test_repeated_setup.py",
     ),
     Patch(
-        "runtime/base/repeat/files/edits.py",
+        "runtime/heuristics/file_guard/edits.py",
         "FileIO.write FileIO.truncate",
         "Undo what a repeated setup changes in place, through the streams that it opens.",
         "property/test_repeated_files.py",
     ),
     Patch(
-        "runtime/base/repeat/files/interceptor.py",
+        "runtime/heuristics/file_guard/interceptor.py",
         "os.stat os.lstat os.chmod os.utime os.access os.listdir os.scandir",
         "Show a standby its own changes to files, which the running job must not see.",
-        "unit/runtime/base/test_repeat.py",
+        "unit/runtime/heuristics/test_repeat.py",
     ),
     Patch(
         "runtime/base/repeat/setup.py",
         "torch.save",
         "A kill must not leave half a file.",
-        "unit/runtime/base/test_repeat.py",
+        "unit/runtime/heuristics/test_repeat.py",
     ),
     Patch(
-        "runtime/base/repeat/frameworks.py",
+        "runtime/heuristics/trackers/frameworks.py",
         "transformers.Trainer.__init__ Accelerator.__init__ lightning.Trainer.__init__ CSVLogger.__init__ "
         "TensorBoardLogger.__init__ CSVLogger._get_next_version TensorBoardLogger._get_next_version "
         "ModelCheckpoint.__init__ integration_utils.default_logdir",
@@ -156,32 +156,32 @@ _REPEATED_SETUP: Final = (
         "interop/test_trackers.py",
     ),
     Patch(
-        "runtime/base/repeat/frameworks.py",
+        "runtime/heuristics/trackers/frameworks.py",
         "hydra.core.utils.datetime SaveConfigCallback.setup cli.get_filesystem LightningArgumentParser.save",
         "Keep Hydra's folder, and let LightningCLI accept its own config.yaml.",
-        "unit/runtime/base/test_repeat.py",
+        "unit/runtime/heuristics/test_repeat.py",
     ),
     Patch(
-        "runtime/base/repeat/frameworks.py",
+        "runtime/heuristics/trackers/frameworks.py",
         "swift.utils.utils.add_version_to_work_dir",
         "Keep the output folder of ms-swift.",
         "programs/rows/swift.py",
     ),
     Patch(
-        "runtime/base/repeat/trackers.py",
+        "runtime/heuristics/trackers/runs.py",
         "wandb.init Config._sanitize Run.__class__ MlflowClient.create_run MlflowClient.log_param "
         "MlflowClient.log_batch SummaryWriter.__init__",
         "Continue the trackers' runs.",
         "interop/test_trackers.py",
     ),
     Patch(
-        "runtime/base/repeat/stream_seeds.py",
+        "runtime/heuristics/stream_seeds.py",
         "IterableDataset.shuffle datasets.interleave_datasets",
         "Give an unseeded stream the same order in every setup.",
-        "unit/runtime/base/test_repeat.py",
+        "unit/runtime/heuristics/test_repeat.py",
     ),
     Patch(
-        "runtime/base/repeat/csv_logs.py",
+        "runtime/heuristics/trackers/csv_logs.py",
         "_ExperimentWriter._check_log_dir_exists _ExperimentWriter.save",
         "Append to Lightning's CSV log.",
         "interop/test_recovery.py",
@@ -223,25 +223,25 @@ _TORCH: Final = (
         "interop/test_stream_anchors.py",
     ),
     Patch(
-        "runtime/base/repeat/setup_watch.py",
+        "runtime/heuristics/drill/setup_watch.py",
         "os.environ.__getitem__",
         "Under --drill, find out whether the script tells its processes apart.",
         "multiprocess/test_drill.py",
     ),
     Patch(
-        "runtime/base/repeat/files/interceptor.py",
+        "runtime/heuristics/file_guard/interceptor.py",
         "safetensors.serialize_file sqlite3.connect",
         "See the files that the steps of --drill write through these C libraries.",
-        "unit/runtime/base/drill/test_file_watch.py",
+        "unit/runtime/heuristics/drill/test_file_watch.py",
     ),
     Patch(
-        "runtime/base/trace/file_watch.py",
+        "runtime/heuristics/drill/file_watch.py",
         "Tokenizer.save",
         "See which files the steps of --drill change, so that the job can start over without them.",
-        "unit/runtime/base/drill/test_file_watch.py",
+        "unit/runtime/heuristics/drill/test_file_watch.py",
     ),
     Patch(
-        "runtime/base/drill/step_watch.py",
+        "runtime/heuristics/drill/step_watch.py",
         "torch.autograd.backward",
         "See the loss in the steps of --drill.",
         "multiprocess/test_drill.py",
@@ -293,10 +293,10 @@ _FRAMEWORKS: Final = (
         "interop/test_resume.py",
     ),
     Patch(
-        "runtime/protect/frameworks/flag_watch.py",
+        "runtime/heuristics/attributes/flags/watch.py",
         "Callback.* frame.f_trace",
         "Observe what the block that a once-only flag of the program's own class guards changes.",
-        "unit/runtime/protect/frameworks/test_flags.py",
+        "unit/runtime/heuristics/attributes/test_flags.py",
     ),
     Patch(
         "runtime/protect/state/deepspeed_state.py",

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from torch.utils.data import DataLoader, IterableDataset
 
-from ..inventory.parts import has_method, is_plain
+from ..objects.parts import has_method, is_plain
 from ..state.inspection import CONTAINERS, all_items, attributes_of, is_of
 from .rebatching import Redealt, RestOfEpoch
 

@@ -21,7 +21,7 @@ from typing import Final
 
 from ..compat.import_hooks import observe_imports
 from ..compat.own_code import is_installed, is_own, module_value, module_variables
-from .files.times import is_since
+from .file_times import is_since
 
 SCRIPT: Final = "__main__"
 """The name of the script's own file, which stays the script if it is renamed."""

@@ -21,22 +21,24 @@ from typing import Any, Final
 from holdfast.proto import env
 from holdfast.proto.lost_peer import news_patience_s
 
+from ...heuristics.drill.first_reads import FirstReads
+from ...heuristics.drill.rehearsed import RehearsedFiles
+from ...heuristics.drill.setup_watch import SetupWatch
+from ...heuristics.file_guard import atomic_save
+from ...heuristics.file_guard.guard import FileGuard, FolderRecorder
+from ...heuristics.file_guard.journal import SetupJournal
+from ...heuristics.file_guard.ownership import Repetition, is_below
+from ...heuristics.file_guard.real_paths import real_path
+from ...heuristics.file_guard.set_aside import SetAside
+from ...heuristics.stream_seeds import StreamSeeds
+from ...heuristics.trackers import frameworks
+from ...heuristics.trackers.csv_logs import continue_csv_logs
+from ...heuristics.trackers.output_folders import OutputFolders
+from ...heuristics.trackers.runs import Trackers
 from ..compat.import_hooks import after_import
-from . import atomic_save, frameworks, launch
+from . import launch
 from .choices import Choices
-from .csv_logs import continue_csv_logs
-from .files.first_reads import FirstReads
-from .files.guard import FileGuard, FolderRecorder
-from .files.ownership import Repetition, is_below
-from .files.real_paths import real_path
-from .files.rehearsed import RehearsedFiles
-from .files.set_aside import SetAside
-from .journal import SetupJournal
-from .output_folders import OutputFolders
 from .patches import replace_everywhere
-from .setup_watch import SetupWatch
-from .stream_seeds import StreamSeeds
-from .trackers import Trackers
 
 NOTE_LIMIT: Final = 400
 

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from torch import nn
 
-from ...base.inventory.places import Contained
+from ...base.objects.contained import Contained
 from ..state.values import has_state
 from .path_values import decode, encode
 

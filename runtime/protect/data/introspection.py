@@ -35,9 +35,9 @@ from ...base.data.loaders import (
     parts_of,
 )
 from ...base.data.stream import CPU
-from ...base.inventory.ownership import Program, packages_of
-from ...base.inventory.parts import has_method
-from ...base.inventory.walk import SCALARS, Place, Walk
+from ...base.objects.ownership import Program, packages_of
+from ...base.objects.parts import has_method
+from ...base.objects.walk import SCALARS, Place, Walk
 from ...base.state.inspection import CONTAINERS, attributes_of, is_of
 from ...base.state.plain_data import GENERATORS, is_generator
 

@@ -25,13 +25,13 @@ from holdfast.proto.trace import IN_LIBRARY
 
 from ...base.data.generators import Generators, States, changed
 from ...base.data.loaders import name_of
-from ...base.inventory.limits import COST_MAX, EPOCH_CHANGES_MAX, STEP_COST_MAX
-from ...base.inventory.ownership import Program
-from ...base.inventory.parts import has_method
-from ...base.inventory.places import Contained
+from ...base.objects.contained import Contained
+from ...base.objects.ownership import Program
+from ...base.objects.parts import has_method
 from ...base.state.digest import hash_of
 from ...base.state.inspection import attributes_of, is_of, set_attribute
 from ...base.state.plain_data import is_generator
+from ...heuristics.limits import COST_MAX, EPOCH_CHANGES_MAX, STEP_COST_MAX
 from .declared_state import (
     DECLARED,
     FIRST_ASKS,

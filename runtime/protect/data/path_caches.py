@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-from ...base.inventory.limits import FILLS_MAX, READS_MAX
+from ...heuristics.limits import FILLS_MAX, READS_MAX
 from .path_changes import Change
 
 

@@ -15,10 +15,10 @@ import torch
 
 from ...base.data.generators import Generators, States, changed, of_process
 from ...base.data.stream import CPU
-from ...base.inventory.limits import STEP_COST_MAX
-from ...base.inventory.places import Contained
+from ...base.objects.contained import Contained
 from ...base.repeat import launch
 from ...base.state.digest import hash_of
+from ...heuristics.limits import STEP_COST_MAX
 from .declared_state import DECLARED
 from .introspection import SAMPLERS
 from .path_attributes import PathAttributes

@@ -20,7 +20,7 @@ import torch
 from holdfast.ckpt.memory import metadata
 
 from ...base.data.generators import Generators
-from ...base.inventory.parts import is_plain
+from ...base.objects.parts import is_plain
 from ...base.state.inspection import all_items, is_of
 from ...base.state.plain_data import CONTAINERS, GENERATORS, is_equal, is_generator, refill, write_count
 from ...base.state.value_bytes import from_bytes, to_bytes

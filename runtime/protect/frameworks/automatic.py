@@ -28,7 +28,7 @@ from ...base.compat.import_hooks import after_import
 from ...base.device import rng
 from ...base.rank.excepthook import FENCE_S
 from ...base.rank.session import Session
-from ...base.repeat.files.interceptor import calling_modules
+from ...heuristics.file_guard.interceptor import calling_modules
 from ..refusal import refuse
 from .import_check import check_imports
 from .lightning import hooks as lightning_hooks

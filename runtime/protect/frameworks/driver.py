@@ -27,12 +27,12 @@ from holdfast.proto.recovery.interval import Every
 from ...base.device import rng
 from ...base.rank.session import Session
 from ...base.repeat import launch
+from ...heuristics.attributes.flags.decision import Training
+from ...heuristics.attributes.program_attributes import ProgramAttributes
 from .. import startup
 from ..assembly import start_loop
 from ..data.epoch_loader import Epochs
 from ..snapshot.sequence import repeats_script
-from .attributes import ProgramAttributes
-from .flags import Training
 from .framework_state import ATTRIBUTES, with_held
 from .interface import Integration, Parts
 

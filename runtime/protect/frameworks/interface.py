@@ -14,9 +14,9 @@ from holdfast.proto.global_batch import GlobalBatch
 
 from ...base.rank.session import Session
 from ...base.repeat import launch
+from ...heuristics.attributes.program_objects import Owners
 from ..data.epoch_loader import Epochs
 from .callback_roster import CallbackRoster
-from .program_objects import Owners
 
 
 class Scope(Enum):

@@ -12,9 +12,9 @@ from typing import Any, Final
 
 from ...base.device import rng
 from ...base.device.backend import Devices
-from ...base.drill.step_watch import StepWatch
 from ...base.state.inspection import living
 from ...base.state.owner import StateOwner
+from ...heuristics.drill.step_watch import StepWatch
 
 _INITIALIZERS: Final = {"PipelineScheduleSingle": "_initialize_stage", "PipelineScheduleMulti": "_initialize_stages"}
 

@@ -25,11 +25,11 @@ from holdfast.proto.messages.rank import Form
 
 from ...base.device.backend import Device
 from ...base.device.determinism import is_repeatable
-from ...base.inventory.coverage import Protection
+from ...base.objects.protection import Protection
 from ...base.rank.session import Session
 from ...base.snapshot.fingerprints import sample_data, settings_digest
 from ...base.snapshot.step_notes import StepNotes
-from ...base.trace.unverified import UnverifiedState
+from ...heuristics.search.unverified import UnverifiedState
 from ..state.script_state import ScriptState
 from .input_hooks import watch_inputs
 

@@ -19,7 +19,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from ...base import torch_compat
-from ...base.inventory.coverage import Protection
+from ...base.objects.protection import Protection
 from ...base.state.dtensor import local_of
 from ...base.state.optimizer import local_optimizer
 from ...base.state.optimizer_wrappers import layers_of

@@ -18,7 +18,7 @@ from holdfast.proto.errors import ConfigError
 
 from ...base.compat.features import FRAMEWORK_LOOP
 from ...base.compat.framework_tables import DEEPSPEED
-from ...base.inventory.coverage import Protection
+from ...base.objects.protection import Protection
 from ...base.recovery.restorable import SavedProgress
 from ...base.requirements import require
 from .adapters import Implicit

@@ -13,7 +13,7 @@ from holdfast.proto.errors import ConfigError
 from ...base.compat.features import PIPELINING
 from ...base.compat.framework_tables import DEEPSPEED
 from ...base.device import rng
-from ...base.inventory.coverage import Protection
+from ...base.objects.protection import Protection
 from ...base.recovery.restorable import SavedProgress
 from ...base.requirements import require
 from .adapters import Implicit

@@ -14,7 +14,7 @@ from torch import nn
 
 from holdfast.proto.errors import ConfigError
 
-from ...base.inventory.coverage import Protection
+from ...base.objects.protection import Protection
 from .mastered_state import MasteredState
 from .megatron import Masters
 from .megatron_layout import is_model, optimizers_in, parts_of, sharded_parameters

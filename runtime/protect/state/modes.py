@@ -14,7 +14,7 @@ from types import NoneType
 
 from torch import nn
 
-from ...base.inventory.ownership import assigned_in
+from ...base.objects.ownership import assigned_in
 from .param_names import Named
 
 log = logging.getLogger(__name__)

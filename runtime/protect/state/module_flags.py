@@ -14,7 +14,7 @@ from typing import Any, Final
 import numpy as np
 import torch
 
-from ...base.inventory.parts import ZERO_COUNTERS
+from ...base.objects.parts import ZERO_COUNTERS
 from ...base.state.dtensor import like, local_of
 from ...base.state.extra_state import is_derived_flag
 from ...base.state.optimizer import MASTER_MARK, OptimizerState

@@ -37,7 +37,7 @@ from ...base import torch_compat
 from ...base.device import rng
 from ...base.device.backend import Devices, numerics_identity
 from ...base.device.placement import on_devices, with_devices
-from ...base.inventory.coverage import Protection
+from ...base.objects.protection import Protection
 from ...base.recovery.restaged import NamedSettings
 from ...base.repeat import launch
 from ...base.repeat.setup import remember
@@ -49,7 +49,7 @@ from ...base.state.optimizer import is_frozen, local_optimizer
 from ...base.state.owner import MODEL_STATES, Entry, Region, Tensors, needed
 from ...base.state.script import OPTIMIZER, InitialSettings, ScriptSetup
 from ...base.state.subclasses import drop_derived, is_of_other_shard
-from ...base.trace.unprotected import UnprotectedState
+from ...heuristics.search.unprotected import UnprotectedState
 from .adapters import FrameworkRecord, HookStates, Implicit, TrackedGenerators, follows_role
 from .changes import ParameterChanges, SetupChanges
 from .megatron import tracker_of

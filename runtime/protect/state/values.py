@@ -21,7 +21,7 @@ from torch.nn.parameter import is_lazy
 from holdfast.ckpt.memory.history import LONG_ITEMS, Histories, expanded
 from holdfast.ckpt.memory.metadata import is_numpy_scalar
 
-from ...base.inventory.parts import is_plain
+from ...base.objects.parts import is_plain
 from ...base.state.dtensor import is_sharded
 from ...base.state.inspection import attributes_of
 from ...base.state.plain_data import GENERATORS, generator_state, is_generator, refill, set_generator_state

@@ -12,7 +12,7 @@ from typing import Any, Final
 import numpy as np
 import torch
 
-from ...inventory.walk import SCALARS, reachable
+from ...objects.walk import SCALARS, reachable
 from ...state.digest import digest
 from ...state.inspection import is_of
 from ...state.plain_data import is_generator

@@ -17,8 +17,8 @@ from typing import Any, Final
 import numpy as np
 import torch
 
-from ...inventory.parts import has_method, parts_of
-from ...inventory.walk import reachable
+from ...objects.parts import has_method, parts_of
+from ...objects.walk import reachable
 from ...state.digest import digest
 from ...state.inspection import is_of
 from ...state.plain_data import GENERATORS

@@ -25,7 +25,6 @@ from torch.utils.data import IterableDataset, get_worker_info
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.log import terminal
 
-from ...inventory.limits import MARK_ARRAY_BYTES
 from ...state.value_bytes import from_bytes, to_bytes
 from ..generators import Generators, States, changed, of_process
 from ..hugging_face import forget_loaded_state
@@ -35,6 +34,8 @@ from .cursor import Cursor, why_no_cursor
 from .preparation import EAGER_BATCHES, Preparation, is_plain, is_unprepared
 from .stages import Bypass
 
+MARK_ARRAY_BYTES: Final = 1 << 16
+"""The largest array in the state of a stream."""
 MARK_EVERY: Final = 16
 """The number of a worker's batches from one mark to the next."""
 LAST_MARK: Final = "last mark"

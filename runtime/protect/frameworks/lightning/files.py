@@ -16,7 +16,7 @@ from typing import Any, Final
 from fsspec.core import url_to_fs
 
 from ....base.repeat import launch, setup
-from ....base.repeat.frameworks import is_in_continued_version
+from ....heuristics.trackers.frameworks import is_in_continued_version
 from ...snapshot.sequence import repeats_script
 from ..framework_state import replace_until
 

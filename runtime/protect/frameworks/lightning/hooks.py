@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from ....base.children import sitecustomize as children
 from ....base.compat.import_hooks import after_import
-from ....base.repeat.csv_logs import continue_csv_logs
+from ....heuristics.trackers.csv_logs import continue_csv_logs
 from ...refusal import refuse
 from ...snapshot.sequence import repeats_script
 

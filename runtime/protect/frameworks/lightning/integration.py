@@ -21,11 +21,11 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.global_batch import GlobalBatch
 
 from ....base.compat import features
-from ....base.experiment.objects import numbers_in
 from ....base.recovery.restorable import SavedProgress
 from ....base.repeat import launch
-from ....base.repeat.csv_logs import continue_csv_logs
 from ....base.state.inspection import attributes_of, is_of
+from ....heuristics.experiment.objects import numbers_in
+from ....heuristics.trackers.csv_logs import continue_csv_logs
 from ...data.epoch_loader import Epochs
 from ...refusal import refuse, refuse_unless_supported
 from ...snapshot.sequence import repeats_script

@@ -5,8 +5,8 @@ from pathlib import Path
 
 from holdfast.launcher.check.leftovers import Leftovers
 from holdfast.proto import env
-from holdfast.runtime.base.repeat.files.rehearsed import RehearsedFiles
-from holdfast.runtime.base.repeat.files.times import file_time
+from holdfast.runtime.base.repeat.file_times import file_time
+from holdfast.runtime.heuristics.drill.rehearsed import RehearsedFiles
 
 from support.waiting import wait_for
 

@@ -18,12 +18,12 @@ from holdfast.launcher.check.kills import EPOCH_END, SAVE, kills_after_events, p
 from holdfast.launcher.check.verdict import CheckVerdict, DrillResult
 from holdfast.launcher.cli.check import split_command
 from holdfast.proto.trace import TraceRecord, Variable
-from holdfast.runtime.base.inventory.coverage import Protection
-from holdfast.runtime.base.inventory.digests import tensor_digest
-from holdfast.runtime.base.inventory.places import PLACES_MAX
+from holdfast.runtime.base.objects.protection import Protection
 from holdfast.runtime.base.state.owner import Entry
-from holdfast.runtime.base.trace.variables import script_variables
-from holdfast.runtime.base.trace.writer import leaf_digests, split_metadata
+from holdfast.runtime.heuristics.drill.trace import leaf_digests, split_metadata
+from holdfast.runtime.heuristics.search.digests import tensor_digest
+from holdfast.runtime.heuristics.search.places import PLACES_MAX
+from holdfast.runtime.heuristics.search.variables import script_variables
 
 STEPS, RESUME = 8, 4
 

@@ -13,7 +13,7 @@ from holdfast.runtime.base.rank.api_options import ignored_options
 from holdfast.runtime.base.rank.session import identity_from_environment
 from holdfast.runtime.base.repeat import code, launch
 from holdfast.runtime.base.repeat.choices import Choices
-from holdfast.runtime.base.repeat.trackers import Trackers
+from holdfast.runtime.heuristics.trackers.runs import Trackers
 
 
 def test_a_deleted_wandb_run_is_replaced_and_an_interrupted_one_is_no_success(monkeypatch, capsys):

@@ -3,7 +3,7 @@
 from holdfast.proto import env
 from holdfast.proto.slow_storage import StoragePaused
 from holdfast.runtime.base.repeat import choices
-from holdfast.runtime.base.repeat.files import set_aside
+from holdfast.runtime.heuristics.file_guard import set_aside
 
 from support.waiting import wait_for
 

@@ -12,9 +12,9 @@ from holdfast.launcher.cli import run
 from holdfast.proto.errors import ConfigError
 from holdfast.runtime.base.compat.library import Library, Use
 from holdfast.runtime.base.compat.torch_table import TORCH
-from holdfast.runtime.base.repeat.trackers import _resume_wandb
 from holdfast.runtime.base.requirements import require
 from holdfast.runtime.base.state.dtensor import _splits_blocks_first
+from holdfast.runtime.heuristics.trackers.runs import _resume_wandb
 from holdfast.runtime.protect.frameworks.transformers.trl_metrics import unlogged_sums
 
 USES = (Use(("feature",), "pytest", "_absent"),)

@@ -1,0 +1,1 @@
+"""Restores the attributes that training changes although no state_dict() declares them."""

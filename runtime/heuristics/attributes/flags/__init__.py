@@ -1,0 +1,1 @@
+"""Decides which of a program's boolean attributes a recovery restores."""

@@ -1,0 +1,80 @@
+"""Reads what a script was started with: its arguments, the files that it names, and the loops that it is in."""
+
+from __future__ import annotations
+
+import contextlib
+import dis
+import functools
+import os
+import stat
+import sys
+from collections.abc import Iterator
+from types import CodeType, FrameType
+from typing import Any, Final
+
+from ...base.compat.own_code import is_own
+from ...base.repeat import code
+from ...base.state.inspection import all_items, locals_of, script_frames
+from .fingerprint import parsed
+
+_CONFIG_BYTES: Final = 32 << 10
+_CONFIG_FORMATS: Final = (".json", ".toml", ".yaml", ".yml")
+
+
+def arguments() -> list[str]:
+    """The script's command line, without its name."""
+    return [word for _, word in all_items(sys.argv) if type(word) is str][1:]
+
+
+def configuration_files() -> dict[str, list[str]]:
+    """The absolute paths that each option names, unless this process has written them."""
+    found: dict[str, list[str]] = {}
+    for option, values in parsed(arguments()).items():
+        for path in filter(_is_configuration, values):
+            found.setdefault(option, []).append(os.path.abspath(path))
+    return found
+
+
+def _is_configuration(path: str) -> bool:
+    if path.endswith(_CONFIG_FORMATS):
+        with contextlib.suppress(OSError, ValueError):
+            status = os.stat(path)
+            is_small = stat.S_ISREG(status.st_mode) and status.st_size <= _CONFIG_BYTES
+            return is_small and not code.is_after_start(path, status.st_mtime)
+    return False
+
+
+def loop_variables() -> dict[str, Any]:
+    """The first variable of each `for` loop that the script is in, such as a fold's number."""
+    found: dict[str, Any] = {}
+    for frame in _own_frames():
+        found |= {name: locals_of(frame).get(name) for name, body in _loops(frame.f_code) if frame.f_lasti in body}
+    return found
+
+
+def loop_targets() -> set[str]:
+    """The first variable of each `for` loop that is asking for its next item, as the search for state names it."""
+    found = set()
+    for frame in script_frames():
+        scope = "" if frame.f_code.co_name == "<module>" else f"{frame.f_code.co_name}()"
+        found |= {f"{scope}:{name}" for name, body in _loops(frame.f_code) if frame.f_lasti == body.start - 1}
+    return found
+
+
+def _own_frames() -> Iterator[FrameType]:
+    return (frame for frame in script_frames() if is_own(frame.f_globals.get("__name__")))
+
+
+@functools.lru_cache(16)
+def _loops(compiled: CodeType) -> list[tuple[str, range]]:
+    """The first variable and the offsets of each loop. The source may have been edited since it was compiled."""
+    found = []
+    body = None
+    for instruction in dis.get_instructions(compiled):
+        if instruction.opname == "FOR_ITER":
+            body = range(instruction.offset + 1, instruction.argval)
+        elif body is not None and instruction.opname.startswith("STORE_"):
+            target = instruction.argval
+            found.append((str(target[0] if isinstance(target, tuple) else target), body))
+            body = None
+    return found

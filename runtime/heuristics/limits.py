@@ -1,0 +1,37 @@
+"""How much of the state that nobody has asked to protect is stored or reported.
+
+These values are examined in every step, so the limits bound a step's cost. Lowering one loses state that jobs get back.
+"""
+
+from typing import Final
+
+# ---- attributes of trainers, modules and callbacks ----------------------------------------------------
+
+GROWTH_BYTES: Final = 512 << 10
+"""The attributes of all objects may together grow by this much. Larger values are mostly outputs or data."""
+GROWTH_TENSORS: Final = 256
+SMALL_BYTES: Final = 256
+"""A value up to this size is always stored."""
+ATTRIBUTE_ITEMS_MAX: Final = 4096
+FLOATS_MAX: Final = 32768
+"""A list of floats may be longer, because it is encoded at once."""
+
+# ---- attributes of samplers, datasets and collators ---------------------------------------------------
+
+COST_MAX: Final = 1 << 25
+"""The largest value that is stored, as cost_of() measures it: 32 MiB of arrays, or half a million numbers in a list."""
+STEP_COST_MAX: Final = 1 << 19
+"""The largest value that is encoded in each step."""
+EPOCH_CHANGES_MAX: Final = 4
+"""A value above STEP_COST_MAX is stored only while it changes at most this often in an epoch."""
+FILLS_MAX: Final = 8
+"""The most reads that a restart repeats for one attribute."""
+READS_MAX: Final = 32
+"""The same for all attributes."""
+
+# ---- variables that no snapshot includes --------------------------------------------------------------
+
+REPORTED_CHANGES_MAX: Final = 256
+"""More names would make no verdict clearer, and each is in every snapshot."""
+STATISTIC_ELEMENTS: Final = 8
+"""A tensor variable up to this size is taken for a sum of losses and counts."""

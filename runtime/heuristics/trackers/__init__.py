@@ -1,0 +1,1 @@
+"""Continues the trackers' runs and the output folders of a job in its later processes."""

@@ -1,0 +1,42 @@
+"""Creates the heuristics. No other module of the core imports runtime/heuristics/.
+
+With `--heuristics off`, or without that folder, each function returns nothing, and the job acts only on declarations.
+The imports are inside the functions, so such a job loads none of that code.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from holdfast.proto import env
+
+if TYPE_CHECKING:
+    from .base.repeat.hooks import AgentHook, Setup, SetupHook
+
+_IS_INSTALLED: Final = Path(__file__).with_name("heuristics").joinpath("__init__.py").exists()
+
+
+def has_heuristics(environment: Mapping[str, str] = os.environ) -> bool:
+    """Whether a rank with these variables infers anything."""
+    return _IS_INSTALLED and environment.get(env.HEURISTICS) not in ("off", "drop")
+
+
+def setup_hooks(setup: Setup) -> list[SetupHook]:
+    """The file guard, the trackers, and the drill's part in a script's setup."""
+    if not has_heuristics():
+        return []
+    from .heuristics.hooks import for_setup
+
+    return for_setup(setup)
+
+
+def agent_hooks(environment: Mapping[str, str]) -> list[AgentHook]:
+    """What finishes the work of those heuristics after a rank with these variables has ended."""
+    if not has_heuristics(environment):
+        return []
+    from .heuristics.hooks import for_agent
+
+    return for_agent(environment)

@@ -1,0 +1,162 @@
+"""A launch is refused only if the last job has finished, this one has trained no step, and the two differ."""
+
+import json
+import os
+import sys
+from pathlib import Path
+from types import ModuleType, SimpleNamespace
+
+import pytest
+import torch
+from torch.utils.data import DataLoader
+
+from holdfast.proto import env
+from holdfast.proto.errors import ConfigError
+from holdfast.runtime.base.repeat import code, launch, patches
+from holdfast.runtime.heuristics.experiment import check, objects
+from holdfast.runtime.heuristics.experiment.ending import LaunchNotes
+from holdfast.runtime.heuristics.trackers.runs import Trackers
+
+
+@pytest.fixture
+def start(monkeypatch, tmp_path):
+    """Runs a launch and its agent's ending. It resumes from the `saved` origin, if it gets one."""
+    monkeypatch.chdir(tmp_path)
+    os.mkdir("run")
+
+    def refuse(error):
+        raise error
+
+    def run(saved=None, command="", *, lr=0.1, ranks=1, batch=1, config="", trains=False, ending="0", recovers=False):
+        Path("a.toml").write_text(config)
+        os.utime("a.toml", (1, 1))
+        private = tmp_path / os.urandom(4).hex()
+        private.mkdir()
+        warnings = []
+        monkeypatch.setenv(env.SETUP_RECORDS, str(private))
+        monkeypatch.setattr(check, "terminal", SimpleNamespace(warning=warnings.append))
+        monkeypatch.setattr(sys, "argv", ["train.py", *command.split()])
+        monkeypatch.setattr(launch, "_process", launch._Process(id="second" if saved and not recovers else "first"))
+        optimizer = torch.optim.SGD(torch.nn.Linear(2, 1).parameters(), lr=lr, momentum=0.9)
+        identity = SimpleNamespace(rank=0, world_size=ranks, incarnation=int(recovers), checkpoints="run")
+        session = SimpleNamespace(identity=identity, trainer=1, solo=recovers, refuse=refuse)
+        experiment = check.ExperimentCheck(session, lambda: objects.of_own_loop([optimizer]))
+        if saved:
+            launch.restored(saved)
+        experiment.restored(20 if saved else 0)
+        experiment.reads(DataLoader(range(8), batch))
+        if trains or not saved:
+            experiment.trains()
+        refusal = "" if ending == "fails" else LaunchNotes.read(private).conclude(is_named=ending == "named")
+        return SimpleNamespace(origin=launch.origin(), refusal=refusal, warnings=warnings)
+
+    return run
+
+
+def commands(first, second):
+    return {"command": first}, {"command": second}
+
+
+OTHERS = {
+    "the optimizer's lr (0.1 to 0.2)": ({}, {"lr": 0.2}),
+    "the batch size (1 to 2)": ({}, {"batch": 2}),
+    "--alpha": commands("--alpha 0.5", "--alpha=0.7"),
+    "--augment": commands("", "--augment"),
+    "--depth": commands("--depth 3", ""),
+    "--output_dir": commands("--output_dir a", "--output_dir b"),
+    "--widths": commands("--widths 1 2 --x", "--widths 1 3 --x"),
+    "the positional arguments": commands("0.5 a", "0.5 b"),
+    "loss.kind": commands("--multirun 1 loss.kind=l1", "--multirun 1 loss.kind=mse"),
+    "the file in --config": tuple({"command": "--config a.toml", "config": text} for text in ("a = 1", "a = 2")),
+}
+
+
+@pytest.mark.parametrize("difference", OTHERS)
+def test_another_training_gets_a_finished_state_only_by_its_path(start, difference):
+    first, second = OTHERS[difference]
+    saved = start(**first).origin
+    for _ in range(2):
+        assert f"differs from this one in {difference}. " in start(saved, **second).refusal
+    assert not start(saved, **second, ending="named").refusal
+    assert not start(saved, **first).refusal
+
+
+@pytest.mark.parametrize("difference", OTHERS)
+def test_an_unfinished_or_extended_job_resumes_whatever_has_changed(start, difference):
+    first, second = OTHERS[difference]
+    saved = start(**first, ending="fails").origin
+    resumed = start(saved, **second)
+    assert resumed.warnings == ([f"changed since the checkpoint: {difference}"] if "command" in first else [])
+    assert not resumed.refusal
+    assert not start(saved, **second).refusal, "it equals the last job, though not the checkpoint"
+    assert not start(start(**first).origin, **second, trains=True).refusal
+
+
+def test_a_job_is_unfinished_again_after_a_launch_that_has_failed(start):
+    saved = start().origin
+    start(saved, ending="fails")
+    assert not start(saved, "--smaller-evaluation").refusal
+
+
+def test_the_spelling_of_options_and_a_rate_that_follows_the_ranks_are_no_difference(start):
+    resumed = start(start(command="--a 1 --b 2").origin, "--b=2 --a 1", ranks=4, lr=0.4)
+    assert (resumed.refusal, resumed.warnings) == ("", [])
+
+
+@pytest.mark.parametrize("origin", [{"generation": 1}, {"launch": '{"id": "old"}'}])
+def test_a_checkpoint_without_a_fingerprint_is_accepted(start, origin):
+    start()
+    resumed = start(origin, "--alpha 0.5")
+    assert (resumed.refusal, resumed.warnings) == ("", [])
+
+
+def test_a_record_with_the_command_as_text_differs_only_in_what_has_changed(start):
+    words = ["--hf-token", "***", "--note", "x" * 200, "--alpha=0.5"]
+    training = {"ranks": 1, "part": "0", "arguments": words, "optimizer": {}, "options": {}, "files": {"a": ["", "#1"]}}
+    origin = {"launch": json.dumps({"id": "old", "training": training})}
+    command = f"--hf-token MADEUP --note {'x' * 300} --alpha"
+    assert start(origin, f"{command} 0.5", ending="fails").warnings == []
+    assert start(origin, f"{command} 0.7").warnings == ["changed since the checkpoint: --alpha"]
+
+
+def test_a_skipped_fold_is_named_and_ends_a_recovery(start):
+    def train(folds, saved=None, **options):
+        for fold in folds:  # noqa: B007
+            return start(saved, **options)
+        return None
+
+    saved = train([0], ending="fails").origin
+    assert not train([0], saved, ending="fails").warnings
+    assert "differs in fold (0 to 1). Trainings are matched by order" in train([1], saved).warnings[0]
+    with pytest.raises(ConfigError, match=r"fold \(0 to 1\).*do not skip"):
+        train([1], saved, recovers=True)
+
+
+def test_no_value_of_an_argument_is_stored(start):
+    command = "MADEUP== --openai_key MADEUP --pwd=MADEUP -pMADEUP --key -MADEUP hook=MADEUP --x MADEUP=1 --cfg a.toml"
+    origin = start(command=command, config="login = 'MADEUP'").origin
+    assert "--openai_key" in origin["launch"]
+    assert "MADEUP" not in origin["launch"] + Path("run/.finished.json").read_text()
+
+
+def test_describing_a_process_runs_no_code_of_its_objects_and_modules(monkeypatch):
+    calls = []
+
+    class Proxy:
+        __getattribute__ = __repr__ = __str__ = lambda *given: calls.append(given[1:])
+
+    class Lazy(ModuleType):
+        __dict__ = property(lambda _: calls.append("__dict__"))
+        __getattr__ = lambda _, name: calls.append(name)  # noqa: E731
+
+    for name in ("wandb", "mlflow"):
+        module = Lazy(name)
+        module.__version__ = Proxy()
+        monkeypatch.setitem(sys.modules, name, module)
+    values = {"proxy": Proxy(), "inner": {"rate": 0.5, "gap": float("nan")}}
+    assert objects.recorded(values | objects.numbers_in(values)) == {"inner.rate": 0.5}
+    assert objects.batch_settings(Proxy()) == {}
+    assert code.libraries()["torch"] == torch.__version__
+    patches.replace_everywhere({})
+    Trackers(None, None, waits=False).flush(closes=True)
+    assert calls == []
