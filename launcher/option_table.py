@@ -229,12 +229,11 @@ GROUPS: Final = {
         ),
         Option(
             "--heuristics",
-            ("on", "off", "drop"),
+            env.HEURISTICS_MODES,
             "off protects only what the script passes or its framework declares: no search for other state, no "
             "restored attributes, no file guard, no continued trackers, and no comparison of experiments. drop does "
-            "the same, and also resumes from a checkpoint that has inferred state, without that state (default on)",
-            "on",
-            variable=env.HEURISTICS,
+            "the same, and also resumes from a checkpoint that has inferred state, without that state (default: "
+            f"{env.HEURISTICS}, or on)",
         ),
         Option(
             "--skip-bad-steps",

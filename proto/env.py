@@ -56,6 +56,7 @@ SAME_RUN: Final = "HOLDFAST_SAME_RUN"  # set by the user; "off": trackers and ou
 SAME_CODE: Final = "HOLDFAST_SAME_CODE"  # set by the user; "off": ranks may have imported different files
 FILE_GUARD: Final = "HOLDFAST_FILE_GUARD"  # set by the user; "off": no file function is wrapped
 HEURISTICS: Final = "HOLDFAST_HEURISTICS"  # --heuristics, or set by the user; "off" or "drop": nothing is inferred
+HEURISTICS_MODES: Final = ("on", "off", "drop")
 SKIP_LOADING: Final = "HOLDFAST_SKIP_LOADING"  # set by the user; "off": every process loads its pretrained weights
 SNAPSHOTS: Final = "HOLDFAST_SNAPSHOTS"  # "off": no snapshots in memory
 TRACE: Final = "HOLDFAST_TRACE"  # STEPS:FOLDER, set by `holdfast check`: ranks trace to FOLDER and exit after STEPS

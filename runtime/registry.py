@@ -7,21 +7,40 @@ The imports are inside the functions, so such a job loads none of that code.
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from holdfast.proto import env
+from holdfast.proto.errors import ConfigError
 
 if TYPE_CHECKING:
+    from torch.nn import Module
+
+    from .base.objects.findings import Findings
+    from .base.observer import LoopObserver, ObservedLoop
     from .base.repeat.hooks import AgentHook, Setup, SetupHook
+    from .protect.state.module_flags import ModuleAttributes
 
 _IS_INSTALLED: Final = Path(__file__).with_name("heuristics").joinpath("__init__.py").exists()
 
 
+def mode(environment: Mapping[str, str] = os.environ) -> str:
+    """The value of --heuristics for a rank with these variables. Raises ConfigError."""
+    value = environment.get(env.HEURISTICS) or "on"
+    if value not in env.HEURISTICS_MODES:
+        raise ConfigError(f"{env.HEURISTICS} must be one of {', '.join(env.HEURISTICS_MODES)}, got {value!r}")
+    return "off" if value == "on" and not _IS_INSTALLED else value
+
+
 def has_heuristics(environment: Mapping[str, str] = os.environ) -> bool:
-    """Whether a rank with these variables infers anything."""
-    return _IS_INSTALLED and environment.get(env.HEURISTICS) not in ("off", "drop")
+    """Whether a rank with these variables infers anything. Raises ConfigError."""
+    return mode(environment) == "on"
+
+
+def packages() -> list[str]:
+    """The packages that the fork server imports for the functions below."""
+    return [f"{__package__}.heuristics"] if has_heuristics() else []
 
 
 def setup_hooks(setup: Setup) -> list[SetupHook]:
@@ -31,6 +50,39 @@ def setup_hooks(setup: Setup) -> list[SetupHook]:
     from .heuristics.hooks import for_setup
 
     return for_setup(setup)
+
+
+def loop_observers(loop: ObservedLoop) -> list[LoopObserver]:
+    """The search for state, the experiment's check, the trace of `holdfast check`, and the drill."""
+    if not has_heuristics():
+        return []
+    from .heuristics.drill.rehearsal import Rehearsal
+    from .heuristics.drill.trace import Tracer
+    from .heuristics.experiment.observer import ExperimentObserver
+    from .heuristics.search.observer import StateSearch
+
+    observers: list[LoopObserver] = [StateSearch(loop), ExperimentObserver(loop)]
+    if request := os.environ.get(env.TRACE):
+        observers.append(Tracer(loop, request))
+    return [*observers, Rehearsal(loop)]
+
+
+def search(modules: Mapping[int, Module] | Mapping[str, Module]) -> Findings | None:
+    """The findings of the search for state, beside these protected modules."""
+    if not has_heuristics():
+        return None
+    from .heuristics.search.unprotected import UnprotectedState
+
+    return UnprotectedState(modules)
+
+
+def module_attributes(modules: Sequence[Module]) -> ModuleAttributes | None:
+    """The numeric attributes of these protected modules."""
+    if not has_heuristics():
+        return None
+    from .heuristics.attributes.modules import NumericAttributes
+
+    return NumericAttributes(modules)
 
 
 def agent_hooks(environment: Mapping[str, str]) -> list[AgentHook]:

@@ -26,6 +26,7 @@ from holdfast.proto.inputs.text import read_text
 from holdfast.proto.inputs.values import parse_path
 from holdfast.proto.net.address import split
 from holdfast.proto.recovery.interval import AUTO, Every
+from holdfast.runtime import registry
 
 from .. import scheduler_env
 from ..agent.forkserver.standby_pool import program_at
@@ -96,6 +97,9 @@ def job_options(arguments: argparse.Namespace) -> JobOptions:
     """Check the parsed arguments and convert them to `JobOptions`. Raises a one-line ConfigError."""
     fields = checked_fields(arguments)
     fields["preload"] = tuple(arguments.preload.replace(",", " ").split())
+    fields["heuristics"] = heuristics_mode(arguments)
+    if arguments.drill and fields["heuristics"] != "on":
+        raise ConfigError("--drill is one of the heuristics, which are off: remove it, or pass --heuristics on")
     _check(arguments)
     _check_startup(arguments)
     return JobOptions(
@@ -118,6 +122,11 @@ def job_options(arguments: argparse.Namespace) -> JobOptions:
         ),
         recovering=plan_recovering(arguments),
     )
+
+
+def heuristics_mode(arguments: argparse.Namespace) -> str:
+    """The value of --heuristics, which overrides its variable. Raises ConfigError."""
+    return registry.mode({env.HEURISTICS: arguments.heuristics} if arguments.heuristics else os.environ)
 
 
 def tls_variables(arguments: argparse.Namespace, environment: Mapping[str, str]) -> dict[str, str]:

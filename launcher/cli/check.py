@@ -32,7 +32,7 @@ from ..check.leftovers import Leftovers
 from ..check.runs import ISOLATED, TracedJob, TracedRun
 from ..check.verdict import CheckVerdict, DrillResult
 from . import run
-from .arguments import parse_on_cluster
+from .arguments import heuristics_mode, parse_on_cluster
 from .inner_command import check_conflicts
 from .values import OneLineParser, at_least
 
@@ -105,6 +105,8 @@ def split_command(words: Sequence[str]) -> tuple[list[str], list[str]]:
         raise ConfigError("holdfast check runs on one host: use --nnodes 1, without --join or --spare")
     if arguments.faults:
         raise ConfigError("holdfast check chooses the faults itself: remove --faults and use --kills")
+    if heuristics_mode(arguments) != "on":
+        raise ConfigError("holdfast check needs the heuristics to find what differs: pass --heuristics on")
     if arguments.drill:
         raise ConfigError("holdfast check rehearses recoveries itself: remove --drill")
     at = len(words) - len(arguments.training_script_args) - 1

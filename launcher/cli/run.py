@@ -45,7 +45,7 @@ from holdfast.runtime.base.compat.torch_table import PYTHON, TORCH
 from .. import job_registry, scheduler_env
 from ..agent import memlock, oom_group, torch_compat
 from ..agent.exit_code import JobInterrupted, after_finish, after_interruption, after_stop
-from ..agent.forkserver.standby_pool import begin_early
+from ..agent.forkserver.standby_pool import begin_early, early_arguments
 from ..agent.gpus import check_gpu_names
 from ..agent.host_daemons import parity_address
 from ..agent.rendezvous.bootstrap import Bootstrap, await_name, own_address, place
@@ -105,6 +105,12 @@ def _usage_error(parser: argparse.ArgumentParser, message: str) -> NoReturn:
 
 
 @uncollected()  # it imports torch
+def _choose_heuristics(mode: str) -> None:
+    """Every process of the job reads the variable, also the fork server, which starts before the parser exists."""
+    if mode in env.HEURISTICS_MODES:
+        os.environ[env.HEURISTICS] = mode
+
+
 def parse(argv: Sequence[str]) -> tuple[argparse.Namespace, LocalRun]:
     """Parse and check the command line without starting anything.
 
@@ -122,6 +128,7 @@ def parse(argv: Sequence[str]) -> tuple[argparse.Namespace, LocalRun]:
         raise ConfigError(f"{env.LOG_LEVEL} must be one of {', '.join(LEVELS)}, got {level!r}")
     apply_level()
     options = job_options(arguments)
+    _choose_heuristics(arguments.heuristics)
     _check_versions(arguments)
     os.environ.update(tls_variables(arguments, os.environ))
     least, most, processes = check_torchrun(arguments)
@@ -499,6 +506,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         # With a shared store, ranks that torchrun restarts read the dead ranks' addresses and fail with gloo.
         ranks_open_store = os.environ.get(UNSHARED_STORE) == "1"
         os.environ.setdefault(UNSHARED_STORE, "1")
+        _choose_heuristics(early_arguments(argv)[0].get("--heuristics", ""))
         fork_server = begin_early(argv, os.environ)  # first, so that it imports torch while this process does
         # If the first host is lost, torch's C++ rendezvous code would print a stack trace for every failed request.
         quiet = CPP_LOG not in os.environ

@@ -108,6 +108,7 @@ async def serve(arguments: argparse.Namespace, token: str) -> int:
         "wait_ns": int(asked.replacement_wait_s * 1e9),
         "min_ranks": asked.min_ranks,
         "max_ranks": arguments.max_ranks,
+        "searches": asked.heuristics == "on",
     }
     several = arguments.hosts > 1 or arguments.max_ranks > arguments.world_size  # it may have grown
     leads = not arguments.standby and not (several and has_formed(lines))

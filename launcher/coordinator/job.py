@@ -41,6 +41,7 @@ class Job:
         wait_ns: How long to wait for a host for a rank that the job cannot continue without.
         min_ranks: Continue without lost ranks while at least this many others remain; 0 means never.
         max_ranks: Grow to at most this many ranks when hosts join.
+        searches: Whether the ranks search for unprotected state, which the verdict of a recovery otherwise mentions.
     """
 
     def __init__(
@@ -55,6 +56,7 @@ class Job:
         wait_ns: int = 600_000_000_000,
         min_ranks: int = 0,
         max_ranks: int = 0,
+        searches: bool = True,
     ) -> None:
         self.membership = membership = Membership(max(world_size, max_ranks), generation=generation, members=members)
         self.book = book = HostBook(lease_ns)
@@ -63,7 +65,7 @@ class Job:
             membership, book, partitioner, spread=spread, wait_ns=wait_ns, min_ranks=min_ranks
         )
         self.planned = PlannedChange(partitioner)
-        self.recoveries = RecoveryTracker(membership)
+        self.recoveries = RecoveryTracker(membership, searches=searches)
         self.drill = Drill(membership)
         self.parity = parity = ParityPlacements(membership, book, partitioner, redundancy)
         self.publisher = publisher = ClusterPublisher(membership, book, partitioner, assignment, parity)

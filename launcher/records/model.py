@@ -256,6 +256,8 @@ class RunModel:
         """Trainer -> its first step that was not exact."""
         self.outcomes: set[str] = set()
         """Outcomes of all recoveries, and of a start from a checkpoint."""
+        self.has_searched = True
+        """Whether the ranks have searched for unprotected state."""
         self.stop_reason = ""
         self.stall = ""
         """The diagnosis of the stall in progress."""
@@ -363,6 +365,7 @@ class RunModel:
         self.generation, step = int(event["generation"]), int(event["resume_step"])
         self._members = tuple(map(int, event.get("members", ())))
         self.outcomes.add(str(event.get("outcome", "")))
+        self.has_searched &= bool(event.get("searched", True))
         self.began_after.setdefault(trainer, step)
         if event.get("inexact_since"):
             self.inexact[trainer] = int(event["inexact_since"])

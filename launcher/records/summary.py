@@ -16,6 +16,7 @@ from .model import SPANS, Outage, RunModel
 
 LIVE: Final = ("starting", "running", "stalled", "recovering")
 NONE: Final = "\N{EN DASH}"
+NOT_SEARCHED: Final = "The heuristics were off, so state that the script has not declared may have been lost unnoticed."
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -64,7 +65,8 @@ class RunSummary:
             return "exactness unknown"
         if not self.exact:
             return f"NOT exact since step {self.inexact_since:,}"
-        return {"restored": "restored, not verified", "verified": "verified"}.get(self.verification, "exact")
+        phrase = {"restored": "restored, not verified", "verified": "verified"}.get(self.verification, "exact")
+        return f"{phrase} (no search for state)" if NOT_SEARCHED in self.gaps else phrase
 
 
 def summarize(model: RunModel, now: float) -> RunSummary:
@@ -133,6 +135,8 @@ def _gaps(model: RunModel, outcome: str) -> list[str]:
     missing += sum(max(0, after.first - one.last - 1) for one, after in pairwise(segments))
     if missing > 0:
         found.append(f"No record of {counted(missing, 'step')}: rank 0 or its host was lost, or the disk fell behind.")
+    if not model.has_searched and (model.recoveries or any(model.began_after.values())):
+        found.append(NOT_SEARCHED)
     if model.damaged:
         found.append(f"{counted(model.damaged, 'damaged record')} skipped.")
     return found

@@ -1,4 +1,4 @@
-"""The messages of `holdfast run --drill`, between runtime/base/drill/ and launcher/coordinator/recovery/drill.py."""
+"""The messages of --drill, between runtime/heuristics/drill/ and launcher/coordinator/recovery/drill.py."""
 
 from __future__ import annotations
 

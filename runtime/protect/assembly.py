@@ -6,6 +6,7 @@ register the state ──▶ create the parts ──▶ agree on the newest step
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
@@ -16,26 +17,23 @@ from torch.nn.modules.module import register_module_module_registration_hook
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
+from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.global_batch import GlobalBatch
 from holdfast.proto.messages.rank import RetentionDecision
 from holdfast.proto.recovery.interval import Every, checked_every
 
+from .. import registry
 from ..base.compat import features
-from ..base.compat.framework_tables import MEGATRON
 from ..base.compat.torch_table import TORCH
 from ..base.device.backend import device_of
+from ..base.observer import ObservedLoop
 from ..base.rank.session import Session
 from ..base.repeat import setup
 from ..base.requirements import torch_classes_in
 from ..base.snapshot.commit_decision import SuddenEnds
 from ..base.snapshot.writer import Snapshots
 from ..base.state.optimizer_wrappers import layers_of
-from ..heuristics.drill.rehearsal import DrilledLoop, Rehearsal
-from ..heuristics.drill.trace import Tracer
-from ..heuristics.experiment.check import ExperimentCheck
-from ..heuristics.experiment.objects import of_own_loop, scheduler_settings
-from ..heuristics.search.observer import StateSearch
 from . import global_batch, startup
 from .commit_checks import CommitChecks
 from .data.loop_state import LoopState
@@ -44,11 +42,12 @@ from .guard.guard import Guard
 from .loop import ProtectedLoop
 from .loop_warnings import LoopWarnings, notify
 from .pace import ScriptPace
-from .refusal import refuse_unless_supported
+from .refusal import refuse, refuse_unless_supported
 from .restart.import_reporter import ImportReporter
 from .restart.keeper import RankKeeper
 from .restart.pipelining import schedules
 from .restorer import Restorer
+from .scope import LoopScope
 from .snapshot.checkpointing import CheckpointRequest
 from .snapshot.deferral import ScriptDeferrer
 from .snapshot.external_launcher import connect, launch_of
@@ -58,10 +57,8 @@ from .snapshot.retention import ScriptRetention
 from .snapshot.sequence import Turn
 from .snapshot.snapshotter import Snapshotter
 from .stage_rebuild import StageRebuild
-from .state import megatron_layout
 from .state.adapters import without_containers
-from .state.deepspeed_state import DeepSpeedState
-from .state.mastered_state import MasteredState
+from .state.forms.registry import state_forms
 from .state.objects import tensors_in
 from .state.registration import OWN_NAME, Registration, register, register_in_advance
 from .state.uneven_objects import UNEVEN, with_uneven
@@ -87,8 +84,7 @@ def start_loop(
     integration has, and calls end() after the last commit, before anything else changes the state. Under
     --keep-global-batch, a script passes its `accumulation`, and an integration the `kept_batch` that it has applied.
     """
-    if classes := megatron_layout.classes_in(given.values()):
-        refuse_unless_supported(features.FRAMEWORK_LOOP, MEGATRON, classes=classes)
+    _check_frameworks(list(given.values()))
     objects = without_containers({name: value for name, value in given.items() if value is not None})
     _check_torch(list(objects.values()))
     registered = with_uneven(objects) if by_script or startup.is_running() else objects
@@ -107,6 +103,14 @@ def start_loop(
     except ConfigError as error:
         turn.session.refuse(error)
     return loop
+
+
+def _check_frameworks(objects: list[object]) -> None:
+    try:
+        for form in state_forms():
+            form.check_version(objects)
+    except ConfigError as error:
+        refuse(str(error))
 
 
 def _check_torch(objects: list[Any]) -> None:
@@ -142,7 +146,6 @@ class _Assembly:
         self.modules = [value for value in self.objects if isinstance(value, Module)]
         self.keeper = RankKeeper(session)
         self.joins = JoinWatch(session)
-        self.other_loaders = OtherLoaders()
         self.imports = ImportReporter(session)
         self.release = ExitStack()  # The script's next loop releases everything but the final snapshot.
         turn.begin(self.objects, self.release.close)
@@ -154,7 +157,7 @@ class _Assembly:
         session.check_faults()
         self.registered = early or register(objects, session.identity, self.external.near if self.external else None)
         self.state = self.registered.state
-        self.progress = LoopState(self.device, session.identity.world_size, self.other_loaders)
+        self.progress = LoopState(self.device, session.identity.world_size, OtherLoaders())
         self.state.keep(OWN_NAME, self.progress)
         self.rebuild = StageRebuild(self.state, session)
         self.release.callback(self.rebuild.detach)
@@ -206,14 +209,8 @@ class _Assembly:
         send = session.send if self.external is None else self.external.send
         self.reporter = Reporter(state, session, self.device, send, passive=snapshots.schedule.auto)
         self.retention = ScriptRetention(session, snapshots, self.reporter)
-        self.search = StateSearch(
-            session=session,
-            state=state,
-            progress=self.progress,
-            schedule=snapshots.schedule,
-            turn=self.turn,
-            by_script=self.by_script,
-        )
+        self.scope = LoopScope(state=state, progress=self.progress, turn=self.turn, by_script=self.by_script)
+        self.observers = registry.loop_observers(self._observed_loop())
         deferrer = ScriptDeferrer(state, snapshots.deferrer)
         sudden_ends = SuddenEnds(
             resize=identity.elastic or identity.max_ranks > identity.world_size,
@@ -228,7 +225,7 @@ class _Assembly:
             reporter=self.reporter,
             deferrer=deferrer,
             sudden_ends=sudden_ends,
-            before_capture=self.search.catch_up,
+            observers=self.observers,
         )
         session.on_fence(self.snapshotter.on_fence)
         snapshots.arenas.reserve()
@@ -240,8 +237,7 @@ class _Assembly:
         session = self.session
         state = self.state
         comparison = self.reporter.comparison
-        self.tracer = Tracer.from_environment(state, self.snapshots, session.trainer)
-        comparison.attach(self.modules, self.search.protection)
+        comparison.attach(self.modules, self.scope.protection)
         pace = ScriptPace(session, self.modules, self.device.device)
         self.counter = StepCounter(session, state, self.snapshots, comparison, pace)
         wrapper_hook = register_module_module_registration_hook(partial(_refuse_later_wrapper, session, self.modules))
@@ -261,15 +257,13 @@ class _Assembly:
             guard=self.guard,
             keeper=self.keeper,
             rebuild=self.rebuild,
+            observers=self.observers,
             notify=self.notify,
         )
-        self.rehearsal = Rehearsal(session, self._drilled_loop())
-        self.restorer.on_entering = self.rehearsal.entering
-        if isinstance(state, DeepSpeedState):
-            self.keeper.refuse("trains with DeepSpeed")
-        self.keeper.attach(
-            state, self.snapshots, self.snapshotter, self.retention, self.objects, traced=self.tracer is not None
-        )
+        if state.restarts_because:
+            self.keeper.refuse(state.restarts_because)
+        is_traced = bool(os.environ.get(env.TRACE))
+        self.keeper.attach(state, self.snapshots, self.snapshotter, self.retention, self.objects, traced=is_traced)
         self.guard.interrupt = self.keeper.check
         session.on_retention(self._on_retention)
         if self.external is not None:
@@ -277,16 +271,19 @@ class _Assembly:
             self.external.copied = self.retention.copied
         session.begin()
 
-    def _drilled_loop(self) -> DrilledLoop:
-        return DrilledLoop(
+    def _observed_loop(self) -> ObservedLoop:
+        return ObservedLoop(
+            api="loop" if self.by_script else "framework",
+            session=self.session,
             snapshots=self.snapshots,
             device=self.device.device,
-            outside=lambda: self.state.outside,
-            protection=self.search.protection,
-            seal=self.snapshotter.complete,
+            findings=lambda: self.state.outside,
+            protection=self.scope.protection,
             snapshot=lambda: self.snapshotter.commit(self.state.step, must=True),
+            seal=lambda: self.snapshotter.complete(),
+            end=lambda: self.loop.end(),
             models=self.modules,
-            has_plain_weights=not isinstance(self.state, MasteredState),
+            has_plain_weights=self.state.has_plain_weights,
         )
 
     def _on_retention(self, decision: RetentionDecision) -> None:
@@ -295,8 +292,6 @@ class _Assembly:
         self.retention.apply(decision)
 
     def create_loop(self, loop_class: Callable[..., ProtectedLoop]) -> ProtectedLoop:
-        self.experiment = ExperimentCheck(self.session, lambda: of_own_loop(self.state.optimizers))
-        self.experiment.has_settings(lambda: scheduler_settings(self.state.setup().settings))
         warnings = LoopWarnings(self.state, self.device, self.notify)
         if not self.session.identity.incarnation:
             warnings.check_error_mode()
@@ -306,19 +301,18 @@ class _Assembly:
             joins=self.joins,
             keeper=self.keeper,
             restorer=self.restorer,
-            experiment=self.experiment,
+            observers=self.observers,
             imports=self.imports,
             warnings=warnings,
             modules=self.modules,
             by_script=self.by_script,
             has_hooks=bool(self.hooks.handles),
         )
-        loop = loop_class(
+        self.loop: ProtectedLoop = loop_class(
             session=self.session,
             state=self.state,
             device=self.device,
             progress=self.progress,
-            other_loaders=self.other_loaders,
             copy_hooks=self.hooks.handles,
             snapshots=self.snapshots,
             snapshotter=self.snapshotter,
@@ -327,28 +321,24 @@ class _Assembly:
             left=self.left,
             checks=checks,
             guard=self.guard,
-            search=self.search,
+            scope=self.scope,
             joins=self.joins,
-            experiment=self.experiment,
             restorer=self.restorer,
             keeper=self.keeper,
-            rehearsal=self.rehearsal,
-            tracer=self.tracer,
+            observers=self.observers,
         )
-        self.hooks.before_update = loop.wait_for_copy
-        return loop
+        self.hooks.before_update = self.loop.wait_for_copy
+        return self.loop
 
     def join(self) -> None:
         identity = self.session.identity
         self.restorer.join(self.external, self.imports)
         self._check_ranks()
         self._announce_batch()
-        self.experiment.restored(self.state.step)
+        for observer in self.observers:
+            observer.joined()
         if self.restorer.source == "disk" and identity.resume != self.launcher_resume:  # The launcher logs its own.
             self.notify(f"resuming from step {self.state.step} in {identity.checkpoints}")
-        if self.tracer is not None:
-            self.tracer.await_forward()
-        self.rehearsal.restored()
-        if self.by_script:
-            self.state.outside.setup_ends()
+        for observer in self.observers:
+            observer.restored()
         self.counter.start()

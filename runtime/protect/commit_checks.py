@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from torch.nn import Module
 
+from ..base.observer import LoopObserver
 from ..base.rank.session import Session
-from ..heuristics.experiment.check import ExperimentCheck
 from .loop_warnings import LoopWarnings
 from .restart.import_reporter import ImportReporter
 from .restart.keeper import RankKeeper
@@ -25,7 +26,7 @@ class CommitChecks:
     joins: JoinWatch
     keeper: RankKeeper
     restorer: Restorer
-    experiment: ExperimentCheck
+    observers: Sequence[LoopObserver]
     imports: ImportReporter
     warnings: LoopWarnings
     modules: list[Module]
@@ -54,7 +55,8 @@ class CommitChecks:
         if updated:
             self.restorer.check_rates()
         if is_first:
-            self.experiment.trains()
+            for observer in self.observers:
+                observer.admitted()
             self.imports.report()
             self.restorer.end_setup()
             self.warnings.check_devices(self.modules)

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, TypeVar
 
 import torch
@@ -26,22 +26,19 @@ from ..base.data.loaders import length_of
 from ..base.data.stream import END
 from ..base.device import rng
 from ..base.device.backend import Device
+from ..base.observer import Commit, LoopObserver
 from ..base.rank.session import Session
 from ..base.repeat import setup
 from ..base.snapshot.writer import Snapshots
-from ..heuristics.drill.rehearsal import Rehearsal
-from ..heuristics.drill.trace import Tracer
-from ..heuristics.experiment.check import ExperimentCheck
-from ..heuristics.search.observer import StateSearch
 from .commit_checks import CommitChecks
 from .data.loader import Batches
 from .data.loop_state import LoopState
 from .data.numbered_batches import NumberedBatches, Steps
-from .data.worker_seeds import OtherLoaders
 from .guard.guard import Guard
 from .loop_warnings import notify
 from .restart.keeper import RankKeeper
 from .restorer import Restorer
+from .scope import LoopScope
 from .snapshot.left_step import LeftStep
 from .snapshot.progress_reporter import Reporter
 from .snapshot.snapshotter import Snapshotter
@@ -63,7 +60,6 @@ class ProtectedLoop:
         state: ScriptState,
         device: Device,
         progress: LoopState,
-        other_loaders: OtherLoaders,
         copy_hooks: list[RemovableHandle],
         snapshots: Snapshots,
         snapshotter: Snapshotter,
@@ -72,20 +68,18 @@ class ProtectedLoop:
         left: LeftStep,
         checks: CommitChecks,
         guard: Guard,
-        search: StateSearch,
+        scope: LoopScope,
         joins: JoinWatch,
-        experiment: ExperimentCheck,
         restorer: Restorer,
         keeper: RankKeeper,
-        rehearsal: Rehearsal,
-        tracer: Tracer | None,
+        observers: Sequence[LoopObserver],
     ) -> None:
         """`copy_hooks` call wait_for_copy(). Code that removes them must call it before each update itself."""
         self._session = session
         self._state = state
         self._device = device
         self.progress = progress
-        self.other_loaders = other_loaders
+        self.other_loaders = progress.other_loaders
         self.copy_hooks = copy_hooks
         self._snapshots = snapshots
         self._snapshotter = snapshotter
@@ -94,13 +88,11 @@ class ProtectedLoop:
         self._left = left
         self._checks = checks
         self._guard = guard
-        self._search = search
+        self._scope = scope
         self._joins = joins
-        self.experiment = experiment
         self.restorer = restorer
         self.keeper = keeper
-        self._rehearsal = rehearsal
-        self._tracer = tracer
+        self._observers = observers
         self.keeps_batches_because = ""
         """See Parts. A framework sets it before track_position()."""
         self._has_explained = False
@@ -115,13 +107,19 @@ class ProtectedLoop:
         """Whether an optimizer has stepped since the last snapshot. Always true without optimizer hooks."""
 
     def cover(self, *objects: object) -> None:
-        """See StateSearch.cover()."""
-        self._search.cover(*objects)
+        """Declare objects that are protected, or that have no state of their own."""
+        self._scope.covered += objects
+
+    def configure(self, loader: object, settings: Mapping[str, object]) -> None:
+        """Declare the loader that the loop reads, and the settings of its framework."""
+        for observer in self._observers:
+            observer.configured(loader, settings)
 
     def first_step_begins(self) -> None:
-        """See StateSearch.first_step_begins()."""
+        """Call once the script has created its variables. Reports the values that a restart has lost."""
         self._guard.omission.check_loop()
-        self._search.first_step_begins()
+        for observer in self._observers:
+            self.restorer.report_lost(observer.first_step_begins())
 
     @property
     def step(self) -> int:
@@ -151,11 +149,11 @@ class ProtectedLoop:
         if until is None and self.epoch + 1 < self._epoch_count:
             self._joins.check_loader(loader)
         if loader is not self._loader:
-            self.experiment.reads(loader)
+            self.configure(loader, {})
         self._epoch_length = length_of(loader) if until is None else None
         steps = self._rest_of_epoch(loader) if until is None else self._until(loader, until)
         numbered = NumberedBatches(steps, loader, until, self._left.defer)
-        self._search.steps = numbered
+        self._scope.steps = numbered
         return numbered
 
     def _until(self, loader: Iterable[Any], until: int) -> Steps:
@@ -168,8 +166,8 @@ class ProtectedLoop:
         if self.progress.epoch_generators is not None:
             rng.restore(self.progress.epoch_generators, self._device.devices)
         self._epoch_count = until
-        self._rehearsal.epochs_begin()
-        self._search.epochs_begin()
+        for observer in self._observers:
+            observer.epochs_begin()
         self.other_loaders.loop_begins()
         for epoch in range(until):
             if epoch < self.epoch:
@@ -179,13 +177,12 @@ class ProtectedLoop:
             self._joins.epoch_begins()
             self.progress.epoch_generators = rng.capture(self._device.devices)
             yield epoch
-            self._search.epoch_ended(epoch)
+            for observer in self._observers:
+                observer.epoch_ended(epoch)
             if self._counter.is_first and epoch < self.epoch:
                 self.restorer.undo_empty_epoch()
-        self._search.close()
         self._explain_if_idle(f"the loop ends after {until} epochs")
-        self.keeper.refuse("has finished its loop")
-        self._session.done()
+        self._leave()
 
     def _rest_of_epoch(self, loader: Iterable[Any]) -> Steps:
         epoch = self._current_epoch()
@@ -232,9 +229,7 @@ class ProtectedLoop:
         if epoch + 1 < self._epoch_count:
             self._snapshotter.end_epoch()
         else:
-            self._rehearsal.ending()
-            self._guard.ends()
-            self._snapshotter.complete()
+            self._complete()
 
     def track_position(self, make: Callable[[], AnyBatches], batches_per_step: int = 1) -> AnyBatches:
         """Create the batch iterator with `make`, move it to the restored position, and snapshot its position."""
@@ -255,7 +250,8 @@ class ProtectedLoop:
     def note_batch(self, batch: Batch) -> Batch:
         """Include a batch of the current step in the step's fingerprint, and return it."""
         self._reporter.note_batch(batch)
-        self._rehearsal.note_batch(batch)
+        for observer in self._observers:
+            observer.note_batch(batch)
         self.batch_begins()
         return batch
 
@@ -278,9 +274,8 @@ class ProtectedLoop:
             self._guard.starts()
         if self.restorer.generators is not None:
             rng.restore(self.restorer.generators, self._device.devices)
-        if self._tracer is not None:
-            self._tracer.resumed()
-        self._rehearsal.watch_step()
+        for observer in self._observers:
+            observer.resumed()
 
     def wait_for_copy(self, *_: Any) -> None:
         """Wait until the snapshot copy is complete, because an optimizer is about to change the state."""
@@ -328,7 +323,6 @@ class ProtectedLoop:
         self.progress.announces_start = True
         self.restorer.generators = None
         self.keeper.loop_begins()
-        self._rehearsal.loop_begins()
         self.first_step_begins()
 
     def _run_step(self) -> Iterator[int]:
@@ -362,12 +356,22 @@ class ProtectedLoop:
     def end(self, *, why: str = "the script has ended its loop") -> None:
         """See Protected.end(). `why` is shown if this launch has trained no step."""
         self._explain_if_idle(why)
-        self._search.catch_up()
-        self._search.close()
-        self._rehearsal.ending()
+        for observer in self._observers:
+            observer.capturing()
+        self._complete()
+        self.keeper.check()
+        self._leave()
+
+    def _complete(self) -> None:
+        """Wait until all ranks have a snapshot of the last step."""
+        for observer in self._observers:
+            observer.ending()
         self._guard.ends()
         self._snapshotter.complete()
-        self.keeper.check()
+
+    def _leave(self) -> None:
+        for observer in self._observers:
+            observer.ended()
         self.keeper.refuse("has finished its loop")
         self._session.done()
 
@@ -390,7 +394,8 @@ class ProtectedLoop:
             state.reshard()
             self._snapshotter.wait_before_update()  # Normally already copied, unless no optimizer has stepped since.
         if self._guard.committing(loss, updated=updated):
-            self._search.updated()
+            for observer in self._observers:
+                observer.updated(state.step + 1)
         self._counter.count(loss, updated=updated)
         steps_left = self._steps_left()
         try:
@@ -399,10 +404,9 @@ class ProtectedLoop:
             self._session.refuse(error)
         if updated:
             self._updated = not self.copy_hooks
-        # `holdfast check` and the drill may end the process here.
-        if self._tracer is not None:
-            self._tracer.committed(loss, self.end, epoch=None if self.progress.batches is None else self.epoch)
-        self._rehearsal.committed(updated=updated, ends_epoch=lambda: steps_left == 0)
+        epoch = None if self.progress.batches is None else self.epoch
+        for observer in self._observers:
+            observer.committed(Commit(loss=loss, updated=updated, epoch=epoch, ends_epoch=steps_left == 0))
         self._counter.next_step(await_stop=self._snapshotter.between_steps)
 
     def _warn_of_loader(self) -> None:

@@ -6,7 +6,7 @@ the script's setup continues ──▶ undo_setup(): restore again what it has c
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -19,6 +19,7 @@ from holdfast.proto.messages.rank import Form, HeldBefore, Join, Participant, Re
 from ..base.device import rng
 from ..base.device.backend import Device, numerics_identity
 from ..base.device.determinism import is_repeatable
+from ..base.observer import LoopObserver
 from ..base.rank.session import Session
 from ..base.recovery.disk import Checkpoints
 from ..base.recovery.memory import Memory
@@ -66,13 +67,14 @@ class Restorer:
         guard: Guard,
         keeper: RankKeeper,
         rebuild: StageRebuild,
+        observers: Sequence[LoopObserver],
         notify: Callable[[str], None],
     ) -> None:
         self.source = "fresh"
         """Where the initial state came from: "fresh", "memory", "parity" (other hosts' memory) or "disk"."""
         self.generators: Any = None
         """The RNG state with which the loop must resume."""
-        self.on_entering: Callable[[Form], None] = lambda formed: None
+        self._observers = observers
         self._session = session
         self._state = state = registered.state
         self._built = registered.built
@@ -204,7 +206,8 @@ class Restorer:
 
     def enter(self, formed: Form, group: None) -> Restored:
         """Restore the state that the generation resumes from."""
-        self.on_entering(formed)
+        for observer in self._observers:
+            observer.entering(formed)
         self._keeper.connect(formed, self._device.device)
         self._snapshots.redundancy.placement = formed.placement
         self._snapshots.redundancy.keep(formed.fallback_step)
@@ -341,7 +344,7 @@ class Restorer:
         self.report_unprotected(self._state.outside.essential)
         self.report_lost([*self._state.outside.variables, *attributes])
 
-    def report_lost(self, names: list[str]) -> None:
+    def report_lost(self, names: Sequence[str]) -> None:
         """Report values that were not restored, and that may only feed a log."""
         self._session.lost_values(self.step, names)
 

@@ -86,7 +86,7 @@ class _FabricLoop(ProtectedLoop):
         if loader.device is None:
             return batches
         numbered = NumberedBatches(self._on_device(batches), loader, until, self._left.defer)
-        self._search.steps = numbered
+        self._scope.steps = numbered
         return numbered
 
     def _on_device(self, batches: Iterable[tuple[int, Any]]) -> Steps:

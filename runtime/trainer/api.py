@@ -37,7 +37,6 @@ from ..base.repeat import setup
 from ..base.requirements import require
 from ..base.state.owner import Entry, is_selection
 from .config import TrainerConfig
-from .experiment import check_of
 from .layers.optimizers import NamedParameters
 from .model.saving import copied_state, save_pretrained
 from .model.split import Collected
@@ -367,13 +366,14 @@ class Trainer:
                 ConfigError("trainer.steps() can be called only once: create another Trainer for another loop")
             )
         self._session.guarded(self._check_model)
-        tracer, wanted = self._worker.tracer, until
-        self._worker.until = until if tracer is None else min(until, tracer.last_step)
+        for observer in self._worker.observers:
+            until = observer.last_step(until)
+        self._worker.until = until
         self._session.guarded(self._session.begin)
         self._session.leave = self._break_off
-        self._experiment = check_of(self._worker.engine, self._session)
         self._session.guarded(self._join)
-        self._experiment.restored(self.step)
+        for observer in self._worker.observers:
+            observer.joined()
         self._worker.engine.loop.begin()
         atexit.register(_at_exit, weakref.ref(self._worker), os.getpid())
         runner = os.getpid(), threading.get_ident()
@@ -389,8 +389,8 @@ class Trainer:
             self._worker.early_end.leave(self.step)
             return
         self._finish()
-        if tracer is not None and self.step == tracer.last_step < wanted:
-            tracer.exit()
+        for observer in self._worker.observers:
+            observer.ended()
         self._session.lease.renew(Phase.USER)
 
     def _remaining_steps(self) -> Iterator[Step]:
@@ -406,11 +406,12 @@ class Trainer:
             yield Step(self, self.step)
         while self.step < worker.last_step:
             number = self.step + 1
-            self._experiment.trains()
+            for observer in worker.observers:
+                observer.admitted()
             self._session.lease.renew(Phase.USER)
             self._session.injector.at("user", number)
-            if worker.tracer is not None:
-                worker.tracer.resumed()
+            for observer in worker.observers:
+                observer.resumed()
             yield Step(self, number)
             if self.step < number:
                 self._session.refuse(ConfigError(f"step {number} was not run: call step.run() in the loop"))

@@ -17,18 +17,19 @@ from holdfast.proto.log import terminal
 from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition, Plan, Stage
 from holdfast.proto.recovery.skips import SkipLedger
 
+from .. import registry
 from ..base.data.microbatch import parameters_of
 from ..base.device import rng
 from ..base.device.backend import choose_device, numerics_identity
 from ..base.device.determinism import is_repeatable, make_repeatable
 from ..base.device.placement import on_devices, with_devices
+from ..base.objects.findings import Findings
 from ..base.rank.config import Identity
 from ..base.rank.fault_injection import Injector
 from ..base.rank.heartbeat import Lease
 from ..base.repeat import launch
 from ..base.state.inspection import declared
 from ..base.state.owner import Entry, Region, Tensors
-from ..heuristics.search.unprotected import UnprotectedState
 from .comm.group import Group
 from .config import TrainerConfig
 from .guard.suspicion import Judgement, judge
@@ -158,7 +159,8 @@ class Engine:
             shadows=self.layout.shadows,
         )
         self.ties, self._filled = self._builder.ties, filled
-        self.outside = UnprotectedState(self.state.modules if self.model is None else {"the model": self.model.module})
+        modules = self.state.modules if self.model is None else {"the model": self.model.module}
+        self.outside = registry.search(modules) or Findings()
         # An adapter's base weights are constant, and most of the state.
         adapted = declared(config.model, "peft_config") is not None
         self.state.shard(self.plan, self.rank, proven=identity.incarnation > 0, stage=config.zero or 0, frozen=adapted)

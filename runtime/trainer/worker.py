@@ -12,11 +12,13 @@ from __future__ import annotations
 
 import itertools
 import logging
+import os
 import time
 from collections.abc import Callable, Collection
 from dataclasses import replace
-from typing import Final, NoReturn
+from typing import NoReturn
 
+from holdfast.proto import env
 from holdfast.proto.errors import DeviceFault, Fenced, PeerLost
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase, StepValues
@@ -25,8 +27,10 @@ from holdfast.proto.messages.rank import Fetched, Form, HeldBefore, Join, Restor
 from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition
 from holdfast.proto.recovery.durability import Holdings
 
+from .. import registry
 from ..base.device.determinism import is_repeatable
 from ..base.objects.protection import Protection
+from ..base.observer import Commit, ObservedLoop
 from ..base.rank.step_timing import PaceWindow
 from ..base.recovery.disk import Checkpoints
 from ..base.recovery.memory import Memory
@@ -34,9 +38,6 @@ from ..base.snapshot.writer import Snapshots
 from ..base.state.optimizer_wrappers import layers_of
 from ..base.state.owner import Entry
 from ..base.state.skipped_updates import NEVER_UPDATED, collapse, skip_warning
-from ..heuristics.drill.rehearsal import DrilledLoop, Rehearsal
-from ..heuristics.drill.trace import Tracer
-from ..heuristics.search.unprotected import Advice
 from .comm.group import Group
 from .config import TrainerConfig
 from .early_end import EarlyEnd
@@ -68,12 +69,6 @@ from .step import StepRunner
 from .weight_sync import recall, refresh_weights, spread, sync_initial_weights
 
 log = logging.getLogger(__name__)
-UNPROTECTED: Final = Advice(
-    unprotected="{}: changed by training but not snapshotted, so a recovery may not be exact. In a layer, use a "
-    "persistent buffer or get_extra_state(); in an optimizer, its state[parameter]; elsewhere, use state= or "
-    "trainer.memory",
-    values="keep it in trainer.memory",
-)
 
 
 class Worker:
@@ -104,16 +99,17 @@ class Worker:
             self.gatherer = WeightGatherer(engine, engine.model)
         self.final_entries: list[Entry] | None = None
         """The state after the loop, if the model's parameters then no longer hold it."""
-        self.tracer = Tracer.from_environment(engine, self.snapshots, session.trainer)
-        drilled = DrilledLoop(
+        observed = ObservedLoop(
+            api="trainer",
+            session=session,
             snapshots=self.snapshots,
             device=engine.device.device,
-            outside=lambda: engine.outside,
+            findings=lambda: engine.outside,
             protection=self._protection,
-            seal=lambda: self._retention.finish(engine.group, self.step),
             snapshot=lambda: self._retention.begin(self.step, must=True),
+            seal=lambda: self._retention.finish(engine.group, self.step),
         )
-        self.rehearsal = Rehearsal(session, drilled)
+        self.observers = registry.loop_observers(observed)
         self._divisions: tuple[Partition, ...] = (INITIAL_PARTITION,)
         self._migration: Migration | None = None
         """Set until the optimizer state of migrated layers has arrived."""
@@ -179,16 +175,16 @@ class Worker:
         if self.gatherer is not None:
             self.gatherer.publish()
         if engine.report is not None and not engine.report.skipped:
-            engine.outside.report(session, step, self._protection, UNPROTECTED)
+            for observer in self.observers:
+                observer.updated(step)
         try:
             engine.prefetcher.begin(step + 1, engine.group)
         finally:  # The step is already reported, so snapshot it even if prefetching fails.
             self._retention.begin(step)
         if snapshots.settled:
             lease.set_snapshot_pending(False)
-        if self.tracer is not None:
-            self.tracer.committed(gathered.loss)
-        self.rehearsal.committed(loss=gathered.loss)
+        for observer in self.observers:
+            observer.committed(Commit(loss=gathered.loss))
         self._check_skips()
 
     def _compute(self) -> tuple[BarrierResult, Gradients, float]:
@@ -399,7 +395,8 @@ class Worker:
         """Restore the generation's resume state and attach to `group`, which is None if this rank is alone."""
         engine, session, snapshots = self.engine, self.session, self.snapshots
         self.early_end.enter(formed.last_step, group)
-        self.rehearsal.entering(formed)
+        for observer in self.observers:
+            observer.entering(formed)
         self._retention.formed(formed)
         self._divisions = tuple(dict.fromkeys((formed.kept, formed.partition)))
         restored = self._restore(formed, group)
@@ -435,14 +432,16 @@ class Worker:
         if snapshots.settled:
             session.lease.set_snapshot_pending(False)
         self.runner.connect()  # last, because it takes seconds in which the state should have a snapshot
-        self.rehearsal.restored()
+        for observer in self.observers:
+            observer.restored()
         session.announced = "; ".join(filter(None, (inexact, ahead)))
         note = "; ".join(filter(None, (restored.note, ahead)))
         starts_over = formed.fresh and not engine.deterministic_start
         compares = self._losses.resume(
             comparable=not starts_over and NOT_FINITE not in session.reason, replays=formed.replays
         )
-        lost = (*engine.outside.begin(self._protection), *engine.outside.variables)
+        values = [name for observer in self.observers for name in observer.first_step_begins()]
+        lost = (*values, *engine.outside.variables)
         return replace(restored, note=note, inexact_since=engine.lossy.since, compares=compares, lost=lost)
 
     def _restore(self, formed: Form, group: Group | None) -> Restored:
@@ -535,7 +534,8 @@ class Worker:
             self.advance(self.last_step)  # a failure here may have rolled all ranks back a step
             session.lease.renew(Phase.WAITING)
             self.early_end.meet()
-            self.rehearsal.ending()
+            for observer in self.observers:
+                observer.ending()
             self.settle()
             session.lease.renew(Phase.SNAPSHOT)
             self._state_check.check(scan=not (self.early_end.left_step and self._has_snapshot()))
@@ -553,7 +553,7 @@ class Worker:
 
         recovered = self.survive(attempt)
         # `holdfast check` or a `break` may leave only the first steps, in which a loss scale may still be falling.
-        is_complete = self.tracer is None and not self.early_end.left_step
+        is_complete = not os.environ.get(env.TRACE) and not self.early_end.left_step
         if engine.report is not None and engine.report.skipped_in_a_row == self.step and is_complete:
             session.fail(NEVER_UPDATED)
         session.goodbye(self.step, engine.report.ledger if engine.report is not None else 0)

@@ -31,7 +31,7 @@ from holdfast.runtime.protect.frameworks.lightning.table import LIGHTNING_PACKAG
 from holdfast.runtime.protect.frameworks.transformers.table import TRANSFORMERS, TRL
 from holdfast.runtime.protect.restart.groups.rebuildable import OPERATIONS
 from holdfast.runtime.protect.restart.keeper import RankKeeper
-from holdfast.runtime.protect.state.deepspeed_engine import engine_among
+from holdfast.runtime.protect.state.forms.deepspeed.engine import engine_among
 from holdfast.runtime.trainer.comm.backends import backends_of
 
 pytestmark = pytest.mark.slow("imports the frameworks")

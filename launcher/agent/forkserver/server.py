@@ -33,6 +33,7 @@ from holdfast.ckpt.ipc.sockets import readable
 from holdfast.ckpt.util.gc_pause import uncollected
 from holdfast.proto.linux import ProcessHandle
 from holdfast.proto.log import job_log
+from holdfast.runtime import registry
 from holdfast.runtime.base.repeat.code import watch_imports
 from holdfast.runtime.base.repeat.patches import search_in_advance
 
@@ -112,14 +113,14 @@ def _build_conversion_table() -> None:
 
 def _own_modules() -> list[str]:
     names: list[str] = []
-    for package in OWN_PACKAGES:
+    for package in (*OWN_PACKAGES, *registry.packages()):
         try:
             path = importlib.import_module(package).__path__
         except ImportError:
             continue
         found = pkgutil.walk_packages(path, package + ".", onerror=lambda name: None)
-        # Skip programs of other processes, and modules that import a framework.
-        skipped = r"\.(__main__|manager|(transformers|torchtitan)\.(integration|progress))$"
+        # Skip programs of other processes, modules that import a framework, and the forms of state of others.
+        skipped = r"\.(__main__|manager|(transformers|torchtitan)\.(integration|progress)|forms\..*)$"
         names += [module.name for module in found if not re.search(skipped, module.name)]
     return names
 

@@ -259,6 +259,8 @@ def _form(job: Job, now_ns: int, division: Division, *, solo: bool) -> list[Acti
     record = formed_event(membership.generation, membership.members, division, formation, solo=solo)
     if not membership.policy.owns_step and decision.step and not job.recoveries.in_progress:
         record["outcome"] = "restored"  # from another job's checkpoint, so there is nothing to compare with
+    if not job.recoveries.searches:
+        record["searched"] = False
     actions = [Record(record), *job.parity.on_formed(hosting, division.partition, present)]
     job.parity.choose_fallback(joins, division.partition.number, decision.step)
     handover_step = NO_STEP if job.planned.is_flushing else job.handover.on_formed(joins, division, decision.step)

@@ -1,4 +1,4 @@
-"""The progress and the verdict of `holdfast run --drill`. The ranks record and compare (runtime/base/drill/). No I/O.
+"""The progress and the verdict of `holdfast run --drill`. The ranks record and compare (heuristics/drill/). No I/O.
 
     Form(pass 1) ─▶ all report ─▶ all are replaced ─▶ Form(pass 2) ─▶ all report ─┬─ passed: the job starts over
                                          ▲                                        ├─ failed: exit code 2

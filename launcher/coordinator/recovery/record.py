@@ -65,6 +65,8 @@ class Recovery:
     """The values that a new process lacks, as the drill or the ranks have seen."""
     named_before: frozenset[str] = frozenset()
     """Those that the line of an earlier recovery has listed."""
+    has_searched: bool = True
+    """Whether the ranks have searched for state that no snapshot includes."""
 
     @property
     def outcome(self) -> str:
@@ -242,6 +244,8 @@ class Recovery:
             f"{f'step {step} committed' if step is not None else 'which was the last'}; "
             f"{self._verdict()}"
         )
+        if not self.has_searched:
+            line += " (other state was not searched for)"
         return event, line
 
 

@@ -42,8 +42,9 @@ from .record import Recovery, Resumed, span_ms
 class RecoveryTracker:
     """The recovery in progress, the exactness of the run, and the snapshots that a recovery would need."""
 
-    def __init__(self, membership: Membership) -> None:
+    def __init__(self, membership: Membership, *, searches: bool = True) -> None:
         self._membership = membership
+        self.searches = searches
         self.count = 0
         """Number of reported recoveries, without planned changes."""
         self.exactness = Exactness()
@@ -88,7 +89,7 @@ class RecoveryTracker:
     def on_loss(self, now_ns: int, cause: dict[str, object] | None) -> None:
         """Begin a recovery, or extend the one in progress. Nothing is lost before a generation has been formed."""
         if self._membership.members and self._recovery is None:
-            self._recovery = Recovery(step_before=self._membership.step)
+            self._recovery = Recovery(step_before=self._membership.step, has_searched=self.searches)
         if self._recovery is not None:
             self._recovery.begin_again(now_ns, cause)
 

@@ -299,13 +299,13 @@ _FRAMEWORKS: Final = (
         "unit/runtime/heuristics/attributes/test_flags.py",
     ),
     Patch(
-        "runtime/protect/state/deepspeed_state.py",
+        "runtime/protect/state/forms/deepspeed/state.py",
         "DeepSpeedEngine.backward DeepSpeedEngine._backward_prologue DeepSpeedEngine._take_model_step",
         "Wait for the snapshot before an update, and notice accumulated gradients.",
         "interop/test_recovery.py",
     ),
     Patch(
-        "runtime/protect/state/deepspeed_pipeline.py",
+        "runtime/protect/state/forms/deepspeed/pipeline.py",
         "PipelineEngine.data_iterator",
         "Count the batches of a loader that has no state_dict(), and return to its position.",
         "interop/test_pipelines.py",

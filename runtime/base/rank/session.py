@@ -48,6 +48,7 @@ from holdfast.proto.recovery.fallback import MODES, Mode
 from holdfast.proto.recovery.interval import AUTO, MTBF_S
 from holdfast.proto.trace import users_names
 
+from ... import registry
 from ..repeat import code, launch, setup
 from . import excepthook, rank_process
 from .api_options import as_implemented, ignored_options
@@ -76,6 +77,10 @@ MIXED = (
 NEW_RUNS = (
     "these trackers have started new runs, because protect() names the checkpoint folder only after their start: {}. "
     "To continue a run, pass --checkpoint-dir and --resume latest to `holdfast run`, or give the run a fixed id"
+)
+NO_HEURISTICS = (
+    "heuristics are off: only the state that the script has passed, or that its framework declares, is protected. "
+    "Holdfast does not search for other state, guard files, continue trackers or compare experiments"
 )
 
 
@@ -259,6 +264,8 @@ class Session:
         """Connect to the agent, if there is one. See Identity for `own_loop`. Raises ConfigError."""
         apply_level()
         identity = identity_from_environment(own_loop=own_loop)
+        if not registry.has_heuristics() and cls.latest is None and not identity.rank and not identity.incarnation:
+            terminal.warning(NO_HEURISTICS)
         try:
             faults = parse_faults(identity.faults)
         except ValueError as error:

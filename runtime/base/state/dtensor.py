@@ -167,3 +167,9 @@ def like(local: torch.Tensor, model: torch.Tensor) -> torch.Tensor:
         local, model.device_mesh, model.placements, run_check=False, shape=model.shape, stride=model.stride()
     )
     return made
+
+
+def stored(parameter: torch.Tensor) -> torch.Tensor:
+    """The tensor that holds a parameter's weights between steps: under ZeRO-3, this rank's padded shard."""
+    shard: torch.Tensor = getattr(parameter, "ds_tensor", parameter)
+    return shard

@@ -18,7 +18,7 @@ def dropped(names: Sequence[str]) -> list[str]:
     """
     if names and os.environ.get(env.HEURISTICS) != "drop":
         raise ConfigError(
-            f"the checkpoint has state that only the heuristics can restore: {listed(names)}. Resume with "
+            f"the checkpoint has inferred state, which only the heuristics restore: {listed(names)}. Resume with "
             "--heuristics on, or with --heuristics drop to continue without that state"
         )
     return list(names)

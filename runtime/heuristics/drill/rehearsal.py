@@ -14,34 +14,29 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
-import math
 import os
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final
-
-import torch
+from typing import Final
 
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.lease import Word
 from holdfast.proto.log import terminal
-from holdfast.proto.messages.drill import REPEATED_UPDATES, WARM_UP_UPDATES, Api, DrillReport, DrillState, listed
+from holdfast.proto.messages.drill import REPEATED_UPDATES, WARM_UP_UPDATES, DrillReport, DrillState, listed
 from holdfast.proto.messages.rank import Form
 from holdfast.proto.trace import TraceRecord
 
 from ...base.compat.own_code import is_own
 from ...base.device.determinism import is_repeatable
 from ...base.objects.contained import Contained
-from ...base.objects.protection import Protection
 from ...base.objects.walk import Place
-from ...base.rank.session import Session
+from ...base.observer import Commit, LoopObserver, ObservedLoop
 from ...base.repeat import code, setup
-from ...base.snapshot.writer import Snapshots
 from ...base.state.model_inputs import ModelInputs
+from ..search.observer import search_of
 from ..search.places import Inventory
-from ..search.unprotected import UnprotectedState
 from ..search.variables import script_variables
 from .compare import BATCH, LOSS, Pass, is_deterministic, judge, loses_only_values
 from .file_watch import FileWatch
@@ -62,28 +57,11 @@ DATABASE: Final = (
 )
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DrilledLoop:
-    """What the drill needs of either API's loop."""
+class Rehearsal(LoopObserver):
+    """Does nothing unless a generation is formed for a drill. See LoopObserver for the public methods."""
 
-    snapshots: Snapshots
-    device: torch.device
-    outside: Callable[[], UnprotectedState]
-    protection: Callable[[], Protection]
-    seal: Callable[[], None]
-    """Waits until all ranks have a snapshot of the committed step."""
-    snapshot: Callable[[], None]
-    """Starts a snapshot of the committed step."""
-    models: Sequence[Any] | None = None
-    """The modules that the script calls. None for a Trainer, which knows its batches and its loss."""
-    has_plain_weights: bool = False
-    """Whether no master copy or gathered copy would have to follow a change to the owner's weights."""
-
-
-class Rehearsal:
-    """Does nothing unless a generation is formed for a drill. Main thread only."""
-
-    def __init__(self, session: Session, loop: DrilledLoop) -> None:
+    def __init__(self, loop: ObservedLoop) -> None:
+        session = loop.session
         self._session = session
         self._loop = loop
         self._number = 0  # of the pass, from 1; 0 outside a drill
@@ -109,7 +87,6 @@ class Rehearsal:
             session.recorded_drill = read_pass(identity.checkpoints, self._layout)
 
     def entering(self, formed: Form) -> None:
-        """Call before the state of a new generation is restored."""
         self._leave()
         if formed.drill is None:
             return
@@ -123,60 +100,67 @@ class Rehearsal:
         if self._number > 1:
             self._earlier = [self._read(number) for number in range(1, self._number)]
             self._starts_alike = self._launch is None or self._launch.is_reproducible()
-            self._loop.outside().on_trial = True
+            search_of(self._loop).on_trial = True
             self._session.withheld_notes = []
         elif not self._number:
             self._session.lease.page.set(Word.NOTES, 0)
             self._passed = formed.drill if formed.drill.passed else None
 
     def restored(self) -> None:
-        """Call when the state is complete."""
         if (self._passed is not None or self._number > 1) and not self._has_stepped:
             self._check_code()
         if self._passed is not None and not self._has_stepped:
-            self._loop.outside().values_on_trial = True
+            search_of(self._loop).values_on_trial = True
             with contextlib.suppress(FileNotFoundError):  # The rank may have moved to another host.
                 passes = self._read(1), self._read(2)
-                self._loop.outside().on_trial = loses_only_values(*passes)
+                search_of(self._loop).on_trial = loses_only_values(*passes)
                 self._checks_update = is_deterministic(*passes)
-                self._loop.outside().is_noisy = not self._checks_update
-        self._before_step_one(is_final=self._loop.models is None)
+                search_of(self._loop).is_noisy = not self._checks_update
+        self._before_step_one(is_final=self._loop.api == "trainer")
         if not self._number or self._has_stepped:
             return
         self._start = self._variables()
         if self._number > 1:
             self._begin_recording(self._start)
-        models = self._loop.models or ()
+        models = self._loop.models
         self._steady_hooks = self._steady_hooks or ModelInputs(models, lambda inputs: None)
         # A loop that does not announce its start has created its variables by its first forward pass.
-        self._first_forward = ModelInputs(models, lambda inputs: self.loop_begins())
+        self._first_forward = ModelInputs(models, lambda inputs: self._loop_begins())
 
     def epochs_begin(self) -> None:
-        """Call before a loop over epochs."""
         if self._number == 1 and not self._has_stepped:
             self._outer = list(self._variables().variables)
 
-    def loop_begins(self) -> None:
-        """Call before the first step. If this is called several times, the last call counts."""
+    def first_step_begins(self) -> Sequence[str]:
+        if self._loop.api == "loop":
+            self._loop_begins()
+        return ()
+
+    def _loop_begins(self) -> None:
+        """If this is called several times, the last call counts."""
         if self._number and not self._has_stepped:
             self._stop_awaiting_forward()
             self._end_setup()
             self._start = self._variables()
 
-    def note_batch(self, batch: Any) -> None:
-        """Include a batch in the record of the current step."""
+    def note_batch(self, batch: object) -> None:
         if self._watch is not None:
             self._watch.note_batch(batch)
 
-    def watch_step(self) -> None:
+    def resumed(self) -> None:
+        if self._loop.api != "trainer":
+            self._watch_step()
+
+    def _watch_step(self) -> None:
         """Call when a step begins, so that the code before it does not count as a part of it."""
         self._before_step_one(is_final=True)
-        if self._pass is not None and self._loop.models is not None:
+        if self._pass is not None and self._loop.api != "trainer":
             self._end_watch()
             self._watch = StepWatch(self._loop.models)
 
-    def committed(self, *, updated: bool = True, ends_epoch: Callable[[], bool] = bool, loss: float = math.nan) -> None:
-        """Call after each commit. After the last step of a pass, this returns only if training continues."""
+    def committed(self, commit: Commit) -> None:
+        """After the last step of a pass, this returns only if training continues."""
+        updated = commit.updated
         if self._passed is not None:
             self._after_start(self._passed, updated=updated)
         self._has_stepped = True
@@ -188,17 +172,17 @@ class Rehearsal:
         self._updates += updated
         if self._pass is None:
             # Most failures come in the middle of an epoch, and lose more there.
-            if updated and self._updates >= WARM_UP_UPDATES + ends_epoch():
+            if updated and self._updates >= WARM_UP_UPDATES + commit.ends_epoch:
                 self._loop.seal()
                 self._begin_recording(self._variables())
             return
-        self._pass.steps.append(self._step(updated=updated, loss=loss))
+        self._pass.steps.append(self._step(updated=updated, loss=commit.loss))
         if self._is_complete(self._pass):
             self._conclude(self._pass)
-        self.watch_step()
+        self._watch_step()
 
     def ending(self) -> None:
-        """Call when training ends, before its last snapshot. A pass then has fewer steps than usual."""
+        """A pass that ends with the training has fewer steps than usual."""
         if self._pass is not None and (self._pass.steps or self._earlier):
             self._conclude(self._pass)
         elif self._number:
@@ -225,9 +209,9 @@ class Rehearsal:
             self._checks_update = False
             if not self._launch.repeats_first_update():
                 self._session.inexact(0, f"the first update after the drill differs from the one before it. {REMEDY}")
-        if self._loop.outside().updates >= WARM_UP_UPDATES:
-            self._loop.outside().on_trial = False
-            self._loop.outside().values_on_trial = False
+        if search_of(self._loop).updates >= WARM_UP_UPDATES:
+            search_of(self._loop).on_trial = False
+            search_of(self._loop).values_on_trial = False
             self._passed = None
 
     def _record_pass(self, lost: Sequence[str]) -> None:
@@ -239,7 +223,7 @@ class Rehearsal:
             return
         if self._number and self._files is None:
             self._files = FileWatch(RehearsedFiles(os.environ), list(watch.logs), watch.created)
-        if not self._number or self._session.identity.incarnation or self._loop.models is None:
+        if not self._number or self._session.identity.incarnation or self._loop.api == "trainer":
             watch.close()
 
     def _end_setup(self) -> None:
@@ -271,7 +255,7 @@ class Rehearsal:
         self._pass = Pass(start=base, base=replace(base, tensors=entry_digests(snapshots.owner.entries())))
         self._updates = 0
         snapshots.paused = True
-        self.watch_step()
+        self._watch_step()
 
     def _step(self, *, updated: bool, loss: float) -> TraceRecord:
         seen = self._end_watch()
@@ -279,7 +263,7 @@ class Rehearsal:
             return replace(self._record(), logged=seen)
         owner = self._loop.snapshots.owner
         state, _ = split_metadata(owner.metadata())
-        if self._loop.models is None:
+        if self._loop.api == "trainer":
             seen = {BATCH: str(state["ledger"]), LOSS: repr(loss)}
         tensors = entry_digests(owner.entries()) | object_tensors(state)
         return replace(self._variables(), tensors=tensors, state=leaf_digests(state), logged=seen)
@@ -307,7 +291,7 @@ class Rehearsal:
         current.start = self._start or current.start
         current.outer = self._outer or list(current.start.variables)
         passes = [*self._earlier, current]
-        report = judge(passes, deterministic=is_repeatable(loop.device), by_script=loop.protection().by_script)
+        report = judge(passes, deterministic=is_repeatable(loop.device), by_script=loop.api == "loop")
         self._write(self._number, current.encode())
         if not self._earlier and (obstacle := self._obstacle()):
             report = DrillReport(outcome="skipped", difference=obstacle)
@@ -344,7 +328,7 @@ class Rehearsal:
             self._files.flush()
             if report.outcome == "passed" and not self._session.identity.rank and (paths := self._files.unseen()):
                 terminal.warning(f"the drill cannot undo what its steps have written to {listed(paths)}")
-        if not self._session.report_drill(replace(report, api=self._api())):
+        if not self._session.report_drill(replace(report, api=self._loop.api)):
             return
         if self._files is not None:
             self._files.close()
@@ -352,20 +336,16 @@ class Rehearsal:
         if report.outcome == "passed":
             self._record_pass(())
 
-    def _api(self) -> Api:
-        if self._loop.models is None:
-            return "trainer"
-        return "loop" if self._loop.protection().by_script else "framework"
-
     def _leave(self) -> None:
         if not self._number:
             return
         self._end_watch()
         self._stop_awaiting_forward()
         self._loop.snapshots.unpause()
-        self._loop.outside().on_trial = False
+        search_of(self._loop).on_trial = False
         self._session.withheld_notes = None
-        self._number = self._updates = 0
+        self._number = 0
+        self._updates = 0
         self._earlier = []
         self._pass = None
 

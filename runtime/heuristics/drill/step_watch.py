@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
-from collections.abc import Iterable, Iterator
-from typing import Any, ClassVar
+from collections.abc import Iterable
+from typing import Any
 
 import torch
 
 from ...base.state.digest import digest
 from ...base.state.inspection import all_items, instances_in
 from ...base.state.model_inputs import ModelInputs
+from ...protect.restart.pipelining import ShapeInference
 from ..search.digests import combined, plain_tensor
 from .compare import BATCH, LOSS
 
@@ -22,18 +22,6 @@ class StepWatch:
     torch has no hook for the start of a backward pass, so torch.autograd.backward() is wrapped until its next call.
     """
 
-    _is_looking: ClassVar[bool] = True
-
-    @classmethod
-    @contextlib.contextmanager
-    def looking_away(cls) -> Iterator[None]:
-        """Ignore the backward passes of code that only a process's first step runs."""
-        cls._is_looking = False
-        try:
-            yield
-        finally:
-            cls._is_looking = True
-
     def __init__(self, models: Iterable[Any]) -> None:
         self._batches: list[int] = []
         self._loss: torch.Tensor | None = None
@@ -42,7 +30,7 @@ class StepWatch:
 
         @functools.wraps(self._backward)
         def backward(tensors: Any, *given: Any, **named: Any) -> None:
-            if not torch.compiler.is_compiling() and self._is_looking:
+            if not torch.compiler.is_compiling() and not ShapeInference.is_running:  # A chunked loss calls it.
                 self._unwrap()
                 self._loss = plain_tensor(tensors)
             self._backward(tensors, *given, **named)

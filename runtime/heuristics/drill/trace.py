@@ -1,7 +1,6 @@
 """Writes a rank's trace for `holdfast check`, and ends the script after the requested number of steps.
 
 Tracing only reads: it draws no random numbers and changes no state, so a traced run computes what any other run does.
-Without HOLDFAST_TRACE there is no Tracer.
 
 The first training that reaches that step ends the script, so the code after its loop does not run.
 """
@@ -13,7 +12,7 @@ import functools
 import os
 import sys
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final, Literal, NoReturn
 
@@ -27,10 +26,10 @@ from holdfast.proto.trace import GENERATORS_NAME, MEMORY_NAME, TraceRecord
 
 from ...base.data.anchors.trainer_stream import is_anchored
 from ...base.objects.protection import Protection
+from ...base.observer import Commit, LoopObserver, ObservedLoop
 from ...base.recovery.restaged import REBUILDS
-from ...base.snapshot.writer import Snapshots
 from ...base.state.inspection import all_items, instances_in
-from ...base.state.owner import MODEL_STATES, Entry, StateOwner
+from ...base.state.owner import MODEL_STATES, Entry
 from ..search.digests import combined, simple_digest, tensor_digest
 from ..search.variables import script_variables
 from .file_watch import FileWatch
@@ -64,15 +63,21 @@ _POSITION: Final = ("epoch", "taken", "samples", "own", "generators", "stream")
 _LABELS: Final = {"groups": "param_groups", "scalars": "optimizer state", "data": "data position"}
 
 
-class Tracer:
-    """The trace of one StateOwner. Main thread only."""
+class Tracer(LoopObserver):
+    """The trace of one loop. See LoopObserver for the public methods."""
 
-    def __init__(self, owner: StateOwner, request: str, snapshot_every: int, trainer: int) -> None:
+    def __init__(self, loop: ObservedLoop, request: str) -> None:
         """`request` is the value of HOLDFAST_TRACE."""
         steps, _, folder = request.partition(":")
-        self.last_step: Final = int(steps)
-        self._owner, self._snapshot_every, self._trainer = owner, snapshot_every, trainer
-        self._rank, self._incarnation = int(os.environ.get("RANK", "0")), int(os.environ.get(env.INCARNATION, "0"))
+        schedule = loop.snapshots.schedule
+        self._loop = loop
+        self._owner = loop.snapshots.owner
+        self._last_step = int(steps)
+        self._ends_early = False
+        self._snapshot_every = schedule.every if loop.snapshots.enabled and not schedule.auto else 1
+        self._trainer = loop.session.trainer
+        self._rank = int(os.environ.get("RANK", "0"))
+        self._incarnation = int(os.environ.get(env.INCARNATION, "0"))
         self._path = Path(folder) / f"{self._rank}.{self._incarnation}.jsonl"
         self._path.touch()  # Distinguishes a script that never commits from one that protects nothing.
         self._has_committed = False
@@ -81,15 +86,14 @@ class Tracer:
         self._hook: RemovableHandle | None = None
         self._files: FileWatch | None = None
 
-    @staticmethod
-    def from_environment(owner: StateOwner, snapshots: Snapshots, trainer: int = 1) -> Tracer | None:
-        """A Tracer if `holdfast check` has started this job."""
-        request = os.environ.get(env.TRACE)
-        every = snapshots.schedule.every if snapshots.enabled and not snapshots.schedule.auto else 1
-        return Tracer(owner, request, every, trainer) if request else None
+    def last_step(self, until: int) -> int:
+        self._ends_early = self._last_step < until
+        return min(until, self._last_step)
 
-    def await_forward(self) -> None:
+    def joined(self) -> None:
         """Take the first forward pass as the moment of resuming, for a loop that does not announce its start."""
+        if self._loop.api == "trainer":
+            return
         self._restored = entry_digests(self._owner.entries())
         self._hook = register_module_forward_pre_hook(self._on_forward)
 
@@ -105,23 +109,27 @@ class Tracer:
         if not self._has_committed:
             self._start = self._line("resume", tensors=self._restored or entry_digests(self._owner.entries()))
 
-    def committed(self, loss: float, finish: Callable[[], None] | None = None, *, epoch: int | None = None) -> None:
-        """Record a committed step. After the last step to trace, call `finish` and exit the process."""
+    def committed(self, commit: Commit) -> None:
+        """Record the step. After the last one to trace, end a script's loop and exit the process."""
         self._remove_hook()
         self._has_committed = True
         tensors = entry_digests(self._owner.entries())
         state, logged = map(leaf_digests, split_metadata(self._owner.metadata()))
-        logged["loss"] = repr(float(loss))
-        has_saved = self._files is not None and self._files.has_saved
-        line = self._line("commit", tensors=tensors, state=state, logged=logged, epoch=epoch, has_saved=has_saved)
+        logged["loss"] = repr(float(commit.loss))
+        saved = self._files is not None and self._files.has_saved
+        line = self._line("commit", tensors=tensors, state=state, logged=logged, epoch=commit.epoch, has_saved=saved)
         with self._path.open("a", encoding="ascii") as file:
             file.write(self._start + line)
         self._start = ""
-        if finish is not None and self._owner.step >= self.last_step:
-            finish()
-            self.exit()
+        if self._loop.end is not None and self._owner.step >= self._last_step:
+            self._loop.end()
+            self._exit()
 
-    def exit(self) -> NoReturn:
+    def ended(self) -> None:
+        if self._ends_early and self._owner.step == self._last_step:
+            self._exit()
+
+    def _exit(self) -> NoReturn:
         """End the process without the rest of the script, which would save a barely trained model over a real one."""
         for stream in filter(None, (sys.stdout, sys.stderr)):
             with contextlib.suppress(OSError, ValueError):

@@ -1,94 +1,71 @@
-"""Runs the search for a script's unprotected state (unprotected.py) at the right points of its loop."""
+"""Runs the search for unprotected state at the right points of a loop."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import Final
 
-from ...base.objects.protection import Protection
-from ...base.rank.session import Session
-from ...base.snapshot.schedule import Schedule
-from ...protect.data.loop_state import LoopState
-from ...protect.snapshot.sequence import Turn
-from ...protect.state.script_state import ScriptState
-from .unprotected import Advice
+from holdfast.proto.messages.drill import Api
 
-NOT_GIVEN: Final = Advice(
-    unprotected="protect() was not given {}: this state resets after a failure, which can change the results",
-    values="keep it in run.memory",
-)
-NOT_FOUND: Final = Advice(
-    unprotected="no snapshot has {}: this state resets after a failure, which can change the results. Keep it in an "
-    "attribute of a callback or of the model, as plain values or as an object with state_dict() and load_state_dict()",
-    values="keep it as plain values in an attribute of a callback or of the model",
-)
-"""For a framework's loop, whose script has neither protect() nor run.memory."""
+from ...base.observer import LoopObserver, ObservedLoop
+from .unprotected import Advice, UnprotectedState
+
+ADVICE: Final[dict[Api, Advice]] = {
+    "loop": Advice(
+        unprotected="protect() was not given {}: this state resets after a failure, which can change the results",
+        values="keep it in run.memory",
+    ),
+    "framework": Advice(
+        unprotected="no snapshot has {}: this state resets after a failure, which can change the results. Keep it in "
+        "an attribute of a callback or of the model, as plain values or as an object with state_dict() and "
+        "load_state_dict()",
+        values="keep it as plain values in an attribute of a callback or of the model",
+    ),
+    "trainer": Advice(
+        unprotected="{}: changed by training but not snapshotted, so a recovery may not be exact. In a layer, use a "
+        "persistent buffer or get_extra_state(); in an optimizer, its state[parameter]; elsewhere, use state= or "
+        "trainer.memory",
+        values="keep it in trainer.memory",
+    ),
+}
 
 
-class StateSearch:
-    """Knows what a loop protects. `by_script` is false if a framework's integration has chosen that."""
+def search_of(loop: ObservedLoop) -> UnprotectedState:
+    """The loop's findings, which the registry has created. A Trainer gets new ones with each set of layers."""
+    findings = loop.findings()
+    assert isinstance(findings, UnprotectedState)
+    return findings
 
-    def __init__(
-        self,
-        *,
-        session: Session,
-        state: ScriptState,
-        progress: LoopState,
-        schedule: Schedule,
-        turn: Turn,
-        by_script: bool,
-    ) -> None:
-        self.steps: Iterator[object] | None = None
-        """The iterator that run.batches() has returned."""
-        self._session = session
-        self._state = state
-        self._progress = progress
-        self._schedule = schedule
-        self._turn = turn
-        self._by_script = by_script
-        self._advice = NOT_GIVEN if by_script else NOT_FOUND
-        self._covered: list[object] = []
 
-    def cover(self, *objects: object) -> None:
-        """Declare objects that are protected, or that have no state of their own."""
-        self._covered += objects
+class StateSearch(LoopObserver):
+    """See LoopObserver for the methods."""
 
-    def protection(self) -> Protection:
-        """Describe what is protected now."""
-        batches = self._progress.batches
-        protection = Protection(
-            objects=[*self._covered, *self._turn.trained_with],
-            memory=self._progress.memory,
-            is_alone=self._session.managed,
-            by_script=self._by_script,
-            reads=lambda dataset: batches is not None and batches.may_read(dataset),
-            steps=self.steps,
-        )
-        return self._state.protection(protection)
+    def __init__(self, loop: ObservedLoop) -> None:
+        self._loop = loop
+        self._advice = ADVICE[loop.api]
 
-    def first_step_begins(self) -> None:
-        """Note the script's values, and report those that a restart has lost. Only the first call has an effect."""
-        self._session.lost_values(self._state.step, self._state.outside.begin(self.protection))
-
-    def updated(self) -> None:
-        """Call before an update is counted. The search waits while no recovery could resume from the steps."""
-        if self._schedule.is_deferring:
-            self._state.outside.report(self._session, self._state.step + 1, self.protection, self._advice)
-        else:
-            self._state.outside.postpone()
-
-    def catch_up(self) -> None:
-        """Run the search if it has waited."""
-        self._state.outside.catch_up(self._session, self._state.step, self.protection, self._advice)
+    def joined(self) -> None:
+        if self._loop.api == "loop":
+            search_of(self._loop).setup_ends()
 
     def epochs_begin(self) -> None:
-        """Call before a loop over epochs."""
-        self._state.outside.epochs_begin()
+        search_of(self._loop).epochs_begin()
 
     def epoch_ended(self, epoch: int) -> None:
-        """Call after the code that follows an epoch's batches."""
-        self._state.outside.epoch_ended(epoch)
+        search_of(self._loop).epoch_ended(epoch)
 
-    def close(self) -> None:
-        """Call when the loop has ended."""
-        self._state.outside.close()
+    def first_step_begins(self) -> list[str]:
+        return search_of(self._loop).begin(self._loop.protection)
+
+    def updated(self, step: int) -> None:
+        loop = self._loop
+        if loop.api == "trainer" or loop.snapshots.schedule.is_deferring:
+            search_of(loop).report(loop.session, step, loop.protection, self._advice)
+        else:  # No recovery could resume from this step.
+            search_of(loop).postpone()
+
+    def capturing(self) -> None:
+        loop = self._loop
+        search_of(loop).catch_up(loop.session, loop.snapshots.owner.step, loop.protection, self._advice)
+
+    def ended(self) -> None:
+        search_of(self._loop).close()

@@ -37,6 +37,7 @@ from holdfast.proto.messages.drill import listed
 from holdfast.proto.trace import IN_LIBRARY, UNREAD, users_names
 
 from ...base.objects.contained import Contained
+from ...base.objects.findings import VARIABLE, Findings
 from ...base.objects.ownership import place_mark
 from ...base.objects.parts import declares_state, parts_of, transient_buffers
 from ...base.objects.protection import Protection
@@ -57,7 +58,6 @@ CHANGED: Final = "training has changed {}, which a restart loses. If later steps
 _HEAP: Final = "heap"
 _ANY_LOADER: Final = "the position of a DataLoader (use run.batches)"
 _UNSEARCHED: Final = f"any state that a failed search has missed{IN_LIBRARY}"
-_VARIABLE: Final = "a variable: "
 _CLEARED: Final = "cleared: "
 _CHANGED: Final = "changed: "
 _JUDGED: Final = "judged: "
@@ -100,25 +100,21 @@ class _Seen:
     changes: int = 0
 
 
-class UnprotectedState:
+class UnprotectedState(Findings):
     """The searches of one process. Main thread only."""
 
     def __init__(self, modules: Mapping[Any, nn.Module]) -> None:
         """`modules` are the protected ones, by layer number or by name."""
-        self.names: list[str] = []
-        """What has been found in this process or an earlier one, such as "layer 3: calls of gate (Gate)"."""
+        super().__init__()
         self.on_trial = False
         """Whether a drill decides if what is found now is lost. It is then recorded as cleared, and not reported."""
         self.values_on_trial = False
         """The same for plain values alone."""
-        self.is_noisy = False
-        """Whether a drill has shown that the updates are not deterministic, whatever torch's settings promise."""
         self.updates = 0
         self.late_values: list[str] = []
         """The values whose first change the last search has seen, if that came after the first updates."""
         self._modules = {f"layer {key}" if isinstance(key, int) else key: module for key, module in modules.items()}
         self._cleared: set[str] = set()
-        self._variables: set[str] = set()
         self._not_given = NotGiven()
         self._seen: dict[str, _Seen] = {}
         self._values = ChangedValues()
@@ -133,40 +129,28 @@ class UnprotectedState:
         self._carried = CarriedTensors()
         self._searches_heap = True  # That is too slow to repeat in every recovery.
 
-    @property
-    def essential(self) -> list[str]:
-        """Those of `names` without which a recovery is not exact."""
-        return [name for name in self.names if name not in self._variables]
-
-    @property
-    def variables(self) -> list[str]:
-        """The other `names`."""
-        return [name for name in self.names if name in self._variables]
-
     def stored(self) -> list[str]:
-        """The findings, for a snapshot."""
-        names = [_VARIABLE + name if name in self._variables else name for name in self.names]
-        return [*names, *(_CLEARED + name for name in sorted(self._cleared)), *self._stored_values]
+        """See Findings."""
+        return [*super().stored(), *(_CLEARED + name for name in sorted(self._cleared)), *self._stored_values]
 
     def load(self, stored: Iterable[str]) -> None:
-        """Add the result of stored()."""
-        for entry in stored:
-            text = entry.removeprefix(_VARIABLE)
-            if text != entry:
-                self._variables.add(text)
-            if text.startswith(_CHANGED):
-                change = Change.decode(text.removeprefix(_CHANGED))
-                self._values.changes.setdefault(change.place, change)
-            elif text == _NOISY:
-                self.is_noisy = True
-            elif text.startswith(_JUDGED):
-                if env.DRILL in os.environ:  # Otherwise no verdict repeats what the drill has found.
-                    self._values.cleared.add(text.removeprefix(_JUDGED))
-            elif self.on_trial or text.startswith(_CLEARED):
-                self._cleared.add(text.removeprefix(_CLEARED))
-            elif text not in self.names:
-                self.names.append(text)
+        """See Findings."""
+        super().load(stored)
         self._store_values()
+
+    def _add(self, text: str) -> None:
+        if text.startswith(_CHANGED):
+            change = Change.decode(text.removeprefix(_CHANGED))
+            self._values.changes.setdefault(change.place, change)
+        elif text == _NOISY:
+            self.is_noisy = True
+        elif text.startswith(_JUDGED):
+            if env.DRILL in os.environ:  # Otherwise no verdict repeats what the drill has found.
+                self._values.cleared.add(text.removeprefix(_JUDGED))
+        elif self.on_trial or text.startswith(_CLEARED):
+            self._cleared.add(text.removeprefix(_CLEARED))
+        elif text not in self.names:
+            self.names.append(text)
 
     def _store_values(self) -> None:
         values = self._values
@@ -208,7 +192,7 @@ class UnprotectedState:
             yield
             self.names = [name for name in self.names if name != _UNSEARCHED]
             return
-        self.load([_VARIABLE + _UNSEARCHED])
+        self.load([VARIABLE + _UNSEARCHED])
 
     def _begin(self, inventory: Inventory, places: Sequence[Place]) -> None:
         self._has_begun = True
@@ -290,7 +274,7 @@ class UnprotectedState:
         return [name for name in users_names(names) if name.startswith(tuple(self._modules))]
 
     def locate(self, protection: Protection) -> UnverifiedState:
-        """Find the state in `names` among the variables of this process."""
+        """See Findings."""
         with Contained():
             return self._locate(protection)
         return UnverifiedState()

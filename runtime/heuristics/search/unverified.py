@@ -19,6 +19,7 @@ import torch
 from torch.optim.lr_scheduler import LRScheduler
 
 from ...base.objects.contained import Contained
+from ...base.objects.findings import DoubtedState
 from ...base.objects.ownership import Program
 from ...base.objects.parts import container_items, parts_of
 from ...base.objects.walk import Place, reachable
@@ -32,11 +33,10 @@ _COUNTERS: Final = (itertools.count, type(iter(range(0))))
 
 
 @dataclass(slots=True)
-class UnverifiedState:
+class UnverifiedState(DoubtedState):
     """What a comparison can see of the unprotected state."""
 
     data_sources: tuple[str, ...] = ()
-    """The names of the state that shows in the model's inputs."""
     protected: frozenset[int] = frozenset()
     """The ids of the protected objects."""
     program: Program = field(default_factory=Program)
@@ -50,7 +50,7 @@ class UnverifiedState:
                 self._readers[name] = readers
 
     def digests(self) -> dict[str, int]:
-        """The current digest of each name that has one."""
+        """See DoubtedState."""
         return {name: found for name, readers in self._readers.items() if (found := self._digest(readers)) is not None}
 
     def _digest(self, readers: Sequence[Callable[[], Any]]) -> int | None:

@@ -22,7 +22,7 @@ class LoopState:
     def __init__(self, device: Device, ranks: int, other_loaders: OtherLoaders) -> None:
         self._device = device
         self._ranks = ranks
-        self._other_loaders = other_loaders
+        self.other_loaders = other_loaders
         self.memory: dict[str, Any] = {}
         """Values that the user's loop carries from step to step."""
         self.initial_memory: dict[str, Any] = {}  # `memory` when the loop began.
@@ -63,7 +63,7 @@ class LoopState:
             "told": self.announces_start,
             "turn": self.epoch_generators,
             "inexact_since": self.inexact_since,
-            "worker_seeds": self._other_loaders.state_dict(),
+            "worker_seeds": self.other_loaders.state_dict(),
             "nonfinite": self.by_design,
             "replaced": [name for name, first in self.initial_memory.items() if self.memory.get(name) is not first],
         }
@@ -77,7 +77,7 @@ class LoopState:
         """Restore the result of state_dict()."""
         for name, kept in state["memory"].items():
             self.memory[name] = kept if name in state.get("replaced", ()) else refill(self.memory.get(name), kept)
-        self._other_loaders.load_state_dict(state.get("worker_seeds"))
+        self.other_loaders.load_state_dict(state.get("worker_seeds"))
         self.announces_start = state.get("told", False)
         self.epoch_generators = state.get("turn")
         self.position = state["data"]

@@ -104,8 +104,7 @@ class Driver:
             kept_batch=parts.global_batch,
         )
         run.cover(*self._readers)
-        run.experiment.reads(parts.loader)
-        run.experiment.has_settings(lambda: parts.settings)
+        run.configure(parts.loader, parts.settings)
         if restarts_because:
             run.keeper.refuse(restarts_because)
         if self._settings.announces and run.is_first_process:

@@ -26,7 +26,7 @@ from holdfast.proto.errors import ConfigError
 from ...base import torch_compat
 from ...base.objects.protection import Protection
 from ...base.state.digest import MIN_SAMPLES, sample
-from ...base.state.dtensor import local_of
+from ...base.state.dtensor import local_of, stored
 from ...base.state.inspection import CONTAINERS, attributes_of, few_items, is_of
 from ...base.state.plain_data import SCALARS
 from ...heuristics.attributes.flags.decision import Training
@@ -34,7 +34,6 @@ from ...heuristics.attributes.program_attributes import ProgramAttributes
 from ...heuristics.attributes.program_objects import Owners, ProgramObjects, is_stateful, is_stateful_type
 from ..data.path_attributes import is_in_position
 from ..state.adapters import Implicit, bare, parameters_of, trained_bytes
-from ..state.deepspeed_layout import stored
 from ..state.objects import labelled
 from ..state.values import Packer, Unpacker, is_empty, is_storable
 

@@ -8,15 +8,20 @@ from __future__ import annotations
 
 import sys
 from functools import partial
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
 from ...base.device import rng
 from ...base.device.backend import Devices
 from ...base.state.inspection import living
 from ...base.state.owner import StateOwner
-from ...heuristics.drill.step_watch import StepWatch
 
 _INITIALIZERS: Final = {"PipelineScheduleSingle": "_initialize_stage", "PipelineScheduleMulti": "_initialize_stages"}
+
+
+class ShapeInference:
+    """Tells the forward and backward passes that only a process's first step runs from those of the training."""
+
+    is_running: ClassVar[bool] = False
 
 
 def schedules() -> list[tuple[Any, str]]:
@@ -32,8 +37,12 @@ def hide_shape_inference(owner: StateOwner, devices: Devices) -> None:
     def once(schedule: Any, method: str, *args: Any, **kwargs: Any) -> None:
         delattr(schedule, method)
         before = {one.name: one.tensor.clone() for one in owner.entries() if one.state == "buffer"}
-        with rng.preserved(devices), StepWatch.looking_away():  # A chunked loss calls backward() itself.
-            getattr(schedule, method)(*args, **kwargs)
+        ShapeInference.is_running = True
+        try:
+            with rng.preserved(devices):
+                getattr(schedule, method)(*args, **kwargs)
+        finally:
+            ShapeInference.is_running = False
         for one in owner.entries():
             if one.name in before and one.tensor.shape == before[one.name].shape:
                 one.tensor.detach().copy_(before[one.name])

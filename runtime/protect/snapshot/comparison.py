@@ -25,11 +25,11 @@ from holdfast.proto.messages.rank import Form
 
 from ...base.device.backend import Device
 from ...base.device.determinism import is_repeatable
+from ...base.objects.findings import DoubtedState
 from ...base.objects.protection import Protection
 from ...base.rank.session import Session
 from ...base.snapshot.fingerprints import sample_data, settings_digest
 from ...base.snapshot.step_notes import StepNotes
-from ...heuristics.search.unverified import UnverifiedState
 from ..state.script_state import ScriptState
 from .input_hooks import watch_inputs
 
@@ -57,7 +57,7 @@ class StepComparison:
         self._thread = ThreadPoolExecutor(1, "holdfast-notes") if waits else None
         self._hooks: list[RemovableHandle] = []
         self._protection: Callable[[], Protection] = Protection
-        self._doubted = UnverifiedState()
+        self._doubted = DoubtedState()
         self._located: list[str] = []
         self._calls = Counter[str]()
         self._announced = (

@@ -9,13 +9,14 @@ import multiprocessing
 import signal
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
 from holdfast.proto.lease import Word
 
 from ...base.device.backend import Device
+from ...base.observer import LoopObserver
 from ...base.rank.session import Session
 from ...base.snapshot.commit_decision import (
     COPIES,
@@ -55,9 +56,8 @@ class Snapshotter:
         reporter: Reporter,
         deferrer: ScriptDeferrer,
         sudden_ends: SuddenEnds,
-        before_capture: Callable[[], None],
+        observers: Sequence[LoopObserver],
     ) -> None:
-        """`before_capture` is called before a snapshot, and before a deferred step that follows counted ones."""
         self._state = state
         self._session = session
         self._page = session.lease.page
@@ -69,7 +69,7 @@ class Snapshotter:
         self._reporter = reporter
         self._deferrer = deferrer
         self._sudden_ends = sudden_ends
-        self._before_capture = before_capture
+        self._observers = observers
         self._proposal = CountOnlyProposal()
         self._watched: LiveState | None = None
         self._updated_at = 0
@@ -171,7 +171,8 @@ class Snapshotter:
 
     def _copy(self, step: int) -> None:
         began_s = time.perf_counter()
-        self._before_capture()
+        for observer in self._observers:
+            observer.capturing()
         if not self._schedule.is_deferring:
             self._schedule.charge_search(time.perf_counter() - began_s)
         self._retention.submit(self._snapshots.describe(self._capture(step)))
@@ -180,7 +181,8 @@ class Snapshotter:
         """Returns None if the state is too large."""
         if not self._schedule.is_deferring:
             self._schedule.is_deferring = True
-            self._before_capture()
+            for observer in self._observers:
+                observer.capturing()
             self._deferrer.resumed(step)
         deferred = None
         if action in DEFERS:

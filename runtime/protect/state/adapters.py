@@ -24,7 +24,7 @@ from ...base.state.dtensor import local_of
 from ...base.state.optimizer import local_optimizer
 from ...base.state.optimizer_wrappers import layers_of
 from ...base.state.plain_data import GENERATORS
-from .megatron import SchedulerState, parts_of_optimizer
+from .forms.registry import state_forms
 from .param_names import is_a
 from .values import Packer, Unpacker
 
@@ -104,8 +104,9 @@ def adapted(thing: Any) -> Any:
         return nn.ParameterDict({"value": thing})
     if isinstance(thing, torch.Tensor):
         return _TensorState(thing)
-    if is_a(thing, "OptimizerParamScheduler", "megatron"):
-        return SchedulerState(thing)
+    for form in state_forms():
+        if (adapter := form.adapter_of(thing)) is not None:
+            return adapter
     return _GeneratorState(thing) if isinstance(thing, GENERATORS) else thing
 
 
@@ -152,8 +153,9 @@ class TrackedGenerators(Implicit):
 
 def members_of(thing: Any) -> list[Any]:
     """The objects that have the state of an optimizer of torchtitan or Megatron. Otherwise just `thing`."""
-    if is_a(thing, "MegatronOptimizer", "megatron"):
-        return parts_of_optimizer(thing)
+    for form in state_forms():
+        if (members := form.members_of(thing)) is not None:
+            return members
     return list(thing.optimizers) if is_a(thing, "OptimizersContainer", "torchtitan") else [thing]
 
 

@@ -14,15 +14,14 @@ from typing import Any, Final
 import numpy as np
 import torch
 
-from ...base.objects.parts import ZERO_COUNTERS
 from ...base.state.dtensor import like, local_of
-from ...base.state.extra_state import is_derived_flag
+from ...base.state.inferred import dropped
 from ...base.state.optimizer import MASTER_MARK, OptimizerState
 from ...base.state.subclasses import plain_like
 from .adapters import parameters_of
 
 Tensors = Mapping[str, torch.Tensor]
-_NUMBERS: Final = (bool, int, float, np.float64)
+NUMBERS: Final = (bool, int, float, np.float64)
 PROBES: Final = 16
 
 
@@ -60,60 +59,37 @@ class Flags:
                 setattr(owner, self._attribute, wanted)
 
 
-class Attributes:
-    """Public numeric attributes of modules that changed since protect(), such as a dropout rate or a temperature.
+class ModuleAttributes:
+    """The numeric attributes of modules, such as a dropout rate. Only a heuristic stores and restores any."""
 
-    Floats are restored, and so are all such attributes of torch's own modules. Any other integer or flag may describe a
-    cache that no longer exists, so it is only compared.
-    """
+    def __init__(self, modules: Sequence[torch.nn.Module]) -> None:
+        self._modules = modules
 
-    def __init__(self, modules: Iterable[torch.nn.Module]) -> None:
-        self._first = {
-            f"{key} of module {number} ({type(module).__name__})": (module, key, value)
-            for number, module in enumerate(modules)
-            for key, value in vars(module).items()
-            if type(value) in _NUMBERS and key not in ("training", *ZERO_COUNTERS) and not key.startswith("_")
-            if not is_derived_flag(module, key)
-        }
-        self._ordered = list(self._first.items())
-
-    def are_as(self, captured: Mapping[str, Any], turn: int) -> bool:
+    def are_as(self, captured: Mapping[str, float], turn: int) -> bool:
         """Whether a few attributes, chosen by `turn`, are as in a result of capture()."""
-        for name, (module, key, first) in self._ordered[probed(len(self._ordered), turn)]:
-            now = module.__dict__.get(key)
-            if (now is not first or name in captured) and not (
-                type(now) in _NUMBERS and now == captured.get(name, first)
-            ):
-                return False
         return True
 
     def restored(self) -> set[tuple[int, str]]:
         """The attributes that restore() would set to the values that they have now, each with its module's id."""
-        numbers = [(module, key) for module, key, _ in self._first.values() if type(vars(module).get(key)) in _NUMBERS]
-        return {(id(module), key) for module, key in numbers if is_restored(module, vars(module)[key])}
+        return set()
 
-    def capture(self) -> dict[str, Any]:
-        """The attributes that have changed."""
-        return {
-            name: float(now) if isinstance(now, float) else now
-            for name, (module, key, first) in self._first.items()
-            if (now := module.__dict__.get(key)) is not first and type(now) in _NUMBERS and now != first
-        }
+    def capture(self) -> dict[str, float]:
+        """The attributes that have changed since protect()."""
+        return {}
 
     def restore(self, kept: Mapping[str, float], left_alone: Collection[tuple[int, str]] = ()) -> list[str]:
         """Restore the result of capture(), and return the names of the attributes that differ unintentionally."""
-        for name in (kept.keys() | self.capture().keys()) & self._first.keys():
-            module, key, first = self._first[name]
-            if is_restored(module, kept.get(name, first)):
-                setattr(module, key, kept.get(name, first))
-        now = self.capture()
-        names = [name for name, (module, key, _) in self._first.items() if (id(module), key) not in left_alone]
-        return [name for name in names if repr(now.get(name)) != repr(kept.get(name))]
+        now = self._numbers() if kept else {}
+        return dropped([name for name, value in kept.items() if name not in now or now[name][2] != value])
 
-
-def is_restored(module: torch.nn.Module, value: Any) -> bool:
-    """Whether Attributes restores a numeric attribute of `module` that has this value."""
-    return isinstance(value, float) or type(module).__module__.startswith("torch.nn.")
+    def _numbers(self) -> dict[str, tuple[torch.nn.Module, str, float]]:
+        """Each attribute's module, key and value, by its stored name."""
+        return {
+            f"{key} of module {number} ({type(module).__name__})": (module, key, value)
+            for number, module in enumerate(self._modules)
+            for key, value in vars(module).items()
+            if type(value) in NUMBERS
+        }
 
 
 def _has_dense_gradient(parameter: torch.Tensor) -> bool:

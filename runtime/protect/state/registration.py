@@ -9,21 +9,14 @@ from typing import Any, Final
 
 from torch import nn
 
-from holdfast.proto.errors import ConfigError
-
 from ...base.device.backend import device_of
 from ...base.rank.config import Identity
 from ...base.rank.session import identity_from_environment
 from .build import Built, claim
-from .deepspeed_engine import engine_among
-from .deepspeed_state import DeepSpeedState
 from .earlier_parts import as_resumed
-from .megatron import gathers_late
-from .megatron_layout import is_model
-from .megatron_state import MegatronState
+from .forms.registry import state_forms
 from .objects import tensors_in
 from .script_state import ScriptState
-from .stages import PIPELINE
 
 log = logging.getLogger(__name__)
 OWN_NAME: Final = "run"
@@ -53,18 +46,14 @@ def register(objects: Mapping[str, Any], identity: Identity, near: Collection[in
 
 def state_of(objects: Mapping[str, Any], **options: Any) -> ScriptState:
     """The state of the arguments of protect(). See ScriptState for the options and errors."""
-    if (engine := engine_among(objects)) is not None:
-        return DeepSpeedState(engine, objects, **options)
-    if PIPELINE in objects and any(map(is_model, objects.values())):
-        return MegatronState(objects, **options)
-    if any(map(gathers_late, objects.values())):
-        raise ConfigError(
-            "Megatron's overlap_param_gather needs a model that its sharded_state_dict() describes, in plain tensors, "
-            "and no checkpoint of separate parts to resume from: turn that option off"
-        )
+    for form in state_forms():
+        if (state := form.state_of(objects, **options)) is not None:
+            return state
     return ScriptState(objects, **options)
 
 
 def register_in_advance(objects: Mapping[str, Any]) -> Registration | None:
-    """Register `objects` in a warm standby. Returns None for a DeepSpeed engine, whose groups must be connected."""
-    return register(objects, identity_from_environment(own_loop=True)) if engine_among(objects) is None else None
+    """Register `objects` in a warm standby. Returns None if that needs connected process groups."""
+    if any(form.needs_groups(objects) for form in state_forms()):
+        return None
+    return register(objects, identity_from_environment(own_loop=True))

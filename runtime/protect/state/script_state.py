@@ -33,10 +33,12 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.planning.plan import Partition
 
+from ... import registry
 from ...base import torch_compat
 from ...base.device import rng
 from ...base.device.backend import Devices, numerics_identity
 from ...base.device.placement import on_devices, with_devices
+from ...base.objects.findings import Findings
 from ...base.objects.protection import Protection
 from ...base.recovery.restaged import NamedSettings
 from ...base.repeat import launch
@@ -49,12 +51,11 @@ from ...base.state.optimizer import is_frozen, local_optimizer
 from ...base.state.owner import MODEL_STATES, Entry, Region, Tensors, needed
 from ...base.state.script import OPTIMIZER, InitialSettings, ScriptSetup
 from ...base.state.subclasses import drop_derived, is_of_other_shard
-from ...heuristics.search.unprotected import UnprotectedState
-from .adapters import FrameworkRecord, HookStates, Implicit, TrackedGenerators, follows_role
+from .adapters import FrameworkRecord, HookStates, Implicit, follows_role
 from .changes import ParameterChanges, SetupChanges
-from .megatron import tracker_of
+from .forms.registry import state_forms
 from .modes import Modes
-from .module_flags import Attributes, Flags, WaitingGradients, probed
+from .module_flags import Flags, ModuleAttributes, WaitingGradients, probed
 from .objects import ScriptObjects
 from .param_names import Named, Registered, named
 from .parameter_part import ParameterPart
@@ -85,6 +86,11 @@ class ScriptState:
     Raises:
         ConfigError: An object cannot be snapshotted.
     """
+
+    has_plain_weights = True
+    """Whether no master copy or gathered copy would have to follow a change to the weights."""
+    restarts_because = ""
+    """Why --keep-ranks cannot apply to this form of state; empty if it can."""
 
     def __init__(
         self,
@@ -124,16 +130,16 @@ class ScriptState:
         self._register()
         self._frozen = [p for wrapper in self.replicated for p in wrapper.parameters() if not p.requires_grad]
         found.others = {**found.extras, "DDP hooks": HookStates(self.replicated), **found.others}
-        if (tracker := tracker_of(self._named.modules)) is not None:
-            found.others["Megatron generators"] = TrackedGenerators(tracker)
+        for form in state_forms():
+            found.others.update(form.global_state(self._named.modules))
         self.others = found.others  # the objects with state_dict(), by name
-        self.outside = UnprotectedState(self.objects.modules)
+        self.outside = registry.search(self.objects.modules) or Findings()
         self.gradients = WaitingGradients(list(self.objects.optimizers.values()))
         self._flags = [Flags(self._named.modules, "training"), Flags(self._found.by_name.values(), "requires_grad")]
         # DDP skips the buffer broadcast after a no-grad forward, such as a validation before the loop.
         self._flags.append(Flags(self.replicated, "require_forward_param_sync"))
         self.modes = Modes(self._named)
-        self._attributes = Attributes(self._named.modules)
+        self._attributes = registry.module_attributes(self._named.modules) or ModuleAttributes(self._named.modules)
         self._kept_attributes: dict[str, float] = {}
         self._first_groups = self.objects.group_counts()
         self._loaded: SetupChanges | None = None

@@ -1,8 +1,8 @@
 """The stages of a script's own pipeline, which declare that the ranks' modules are disjoint parts of one model.
 
     holdfast.Stage, torch's PipelineStage    names that are unique across stages, and DTensors
-    a model of Megatron's                    its sharded_state_dict() (megatron_layout.py)
-    DeepSpeed's PipelineEngine               its layers' numbers and its tied layers (deepspeed_pipeline.py)
+    a model of Megatron's                    its sharded_state_dict() (forms/megatron/layout.py)
+    DeepSpeed's PipelineEngine               its layers' numbers and its tied layers (forms/deepspeed/pipeline.py)
 
 The ranks exchange their names once, as a part of the setup. Names that collide and stages that no rank has are thus
 refused before anything is restored or saved. base/recovery/restaged.py maps the state of other stages onto these.
@@ -28,7 +28,7 @@ from holdfast.proto.errors import ConfigError
 
 from ...base.rank.api_options import REBUILDING
 from ...base.state.dtensor import LocalShard
-from . import deepspeed_pipeline, megatron_layout
+from .forms.registry import state_forms
 from .param_names import is_a, named
 from .stage import Declaration, Stage
 from .stage_layers import Layer, kinds_of
@@ -172,8 +172,15 @@ def _declaration_of(value: Any) -> Declaration | None:
         return value
     if is_a(value, "_PipelineStageBase"):
         return Declaration(Stage(value.submod, index=value.stage_index, count=value.num_stages))
-    if not isinstance(value, Stage):
-        return megatron_layout.declaration_of(value) or deepspeed_pipeline.declaration_of(value)
+    if isinstance(value, Stage):
+        _check_stage(value)
+    for form in state_forms():
+        if (declaration := form.declaration_of(value)) is not None:
+            return declaration
+    return Declaration(value) if isinstance(value, Stage) else None
+
+
+def _check_stage(value: Stage) -> None:
     if not isinstance(value.module, nn.Module):
         raise ConfigError(f"holdfast.Stage needs a module, got a {type(value.module).__name__}")
     if not 0 <= value.index < value.count:
@@ -181,7 +188,6 @@ def _declaration_of(value: Any) -> Declaration | None:
     contents = named({"": value.module})
     if unknown := sorted(value.names.keys() - {*contents.paths, *contents.parameters, *contents.buffers}):
         raise ConfigError(f"the names of stage {value.index} have {unknown[0]!r}, which is none of its submodules")
-    return megatron_layout.declaration_of(value.module) or Declaration(value)  # Only Megatron knows its slices.
 
 
 def _module_or_itself(value: Any) -> Any:

@@ -14,7 +14,7 @@ from holdfast.proto.errors import ConfigError
 from ...base import torch_compat
 from ...base.state.optimizer import is_partitioned
 from .adapters import active_layers
-from .megatron import unsupported_option
+from .forms.registry import state_forms
 
 _SHARDED_OPTIMIZERS: Final = {
     ("fairscale", "OSS"): "FairScale's OSS",
@@ -33,8 +33,9 @@ def refuse_unsupported(objects: Mapping[str, Any]) -> None:
 
 
 def _of_optimizer(thing: Any) -> str:
-    if option := unsupported_option(thing):
-        return f"is one of Megatron's optimizers with {option}=True, which cannot be snapshotted: turn that option off"
+    for form in state_forms():
+        if reason := form.refusal(thing):
+            return reason
     layers = active_layers(thing) if isinstance(thing, Optimizer) else [thing]
     for kind in (kind for layer in layers for kind in type(layer).__mro__):
         if known := _SHARDED_OPTIMIZERS.get((kind.__module__.partition(".")[0], kind.__name__)):

@@ -14,7 +14,7 @@ PATCHES = (*patch_table.PATCHES, *tables.PATCHES)
 NOT_PATCHES = {
     # General functions, whose callers are checked.
     "runtime/protect/frameworks/framework_state.py": {ANY},
-    "runtime/protect/state/deepspeed_engine.py": {ANY},
+    "runtime/protect/state/forms/deepspeed/engine.py": {ANY},
     # Values of Holdfast's own objects, of parsed options, of public settings, or of the script's restored state.
     "ckpt/cli/arguments.py": {ANY},
     "ckpt/universal/files.py": {ANY},
@@ -31,7 +31,7 @@ NOT_PATCHES = {
     "runtime/protect/frameworks/lightning/checkpoint_hooks.py": {ANY},
     "runtime/protect/frameworks/transformers/integration.py": {"should_training_stop"},
     "runtime/protect/restart/groups/rebuildable.py": {ANY},
-    "runtime/protect/state/megatron.py": {ANY},
+    "runtime/protect/state/forms/megatron/parts.py": {ANY},
     "runtime/protect/state/module_flags.py": {ANY},
     "runtime/trainer/layers/tied_weights.py": {ANY},
     "runtime/trainer/model/partial_model_guard.py": {ANY},

@@ -30,9 +30,8 @@ from ....base.compat.torch_table import TORCH
 from ....base.rank.session import Session
 from ....base.repeat import setup
 from ....base.requirements import warn_at_start
-from ....base.state.dtensor import local_of
+from ....base.state.dtensor import local_of, stored
 from ...restart import deferred_load
-from ...state.deepspeed_layout import stored
 from ...state.value_guard import guard_of
 from ..driver import Driver
 from ..framework_state import replace_until

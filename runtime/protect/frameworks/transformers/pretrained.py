@@ -21,10 +21,10 @@ from holdfast.proto import env
 
 from ....base.compat.import_hooks import after_import
 from ....base.repeat import setup
+from ....base.state.dtensor import stored
 from ....base.state.inspection import declared
 from ...restart import deferred_load
 from ...snapshot.sequence import repeats_script
-from ...state.deepspeed_layout import stored
 from ...state.value_guard import ValueGuard
 from .skip_permission import SkipPermission, is_switched_off
 from .table import TRANSFORMERS

@@ -347,7 +347,7 @@ def snapshot_parts(state, session):
         reporter=reporter,
         deferrer=ScriptDeferrer(state, snapshots.deferrer),
         sudden_ends=SuddenEnds(),
-        before_capture=lambda: None,
+        observers=(),
     )
     return snapshots, retention, snapshotter
 

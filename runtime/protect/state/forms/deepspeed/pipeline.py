@@ -10,15 +10,15 @@ import torch
 
 from holdfast.proto.errors import ConfigError
 
-from ...base.compat.features import PIPELINING
-from ...base.compat.framework_tables import DEEPSPEED
-from ...base.device import rng
-from ...base.objects.protection import Protection
-from ...base.recovery.restorable import SavedProgress
-from ...base.requirements import require
-from .adapters import Implicit
-from .deepspeed_engine import is_deepspeeds
-from .stage import Declaration, Stage
+from .....base.compat.features import PIPELINING
+from .....base.compat.framework_tables import DEEPSPEED
+from .....base.device import rng
+from .....base.objects.protection import Protection
+from .....base.recovery.restorable import SavedProgress
+from .....base.requirements import require
+from ...adapters import Implicit
+from ...stage import Declaration, Stage
+from .engine import is_deepspeeds
 
 
 def declaration_of(engine: Any) -> Declaration | None:

@@ -1,4 +1,4 @@
-"""The protected state of a script whose Megatron model has declared its slices (megatron_layout.py).
+"""The protected state of a script whose Megatron model has declared its slices (layout.py).
 
 With the distributed optimizer, a rank stores only the ranges of the weights that it updates. Those are final after its
 step, whereas `overlap_param_gather` fetches the others in the next forward pass.
@@ -14,13 +14,13 @@ from torch import nn
 
 from holdfast.proto.errors import ConfigError
 
-from ...base.objects.protection import Protection
-from .mastered_state import MasteredState
-from .megatron import Masters
-from .megatron_layout import is_model, optimizers_in, parts_of, sharded_parameters
-from .param_names import Named
-from .parameter_part import ParameterPart
-from .stages import PIPELINE
+from .....base.objects.protection import Protection
+from ...param_names import Named
+from ...parameter_part import ParameterPart
+from ...stages import PIPELINE
+from ..mastered_state import MasteredState
+from .layout import is_model, optimizers_in, parts_of, sharded_parameters
+from .parts import Masters
 
 _MICROBATCH_NUMBERS: Final = ("current_microbatch", "te_cuda_graph_current_microbatch")
 """The attribute's name in Megatron 0.16 and in 0.21."""

@@ -23,11 +23,11 @@ from torch.optim import Optimizer
 from holdfast.ckpt.snapshot_metadata import MASTER, SnapshotMetadata
 from holdfast.proto.errors import ConfigError
 
-from ...base.state.optimizer import OptimizerState
-from ...base.state.owner import Entry, Region, Tensors, needed
-from .param_names import Named
-from .parameter_part import MOMENTUM, ParameterPart
-from .script_state import ScriptState
+from ....base.state.optimizer import OptimizerState
+from ....base.state.owner import Entry, Region, Tensors, needed
+from ..param_names import Named
+from ..parameter_part import MOMENTUM, ParameterPart
+from ..script_state import ScriptState
 
 _OWN_STATES: Final = ("weight", MASTER)
 
@@ -44,6 +44,7 @@ class MasteredState(ScriptState, ABC):
     """A ScriptState with inner optimizers, which are not among its objects. Their groups come last."""
 
     is_predictable = False
+    has_plain_weights = False
     framework = ""
 
     def __init__(self, objects: Mapping[str, Any], inner: Sequence[Optimizer], **options: Any) -> None:

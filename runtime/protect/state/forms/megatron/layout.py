@@ -18,10 +18,10 @@ from torch import nn
 
 from holdfast.ckpt.selection import Window
 
-from ...base.state.dtensor import LocalShard
-from .param_names import is_a, named
-from .parameter_part import ParameterPart
-from .stage import Declaration, Stage
+from .....base.state.dtensor import LocalShard
+from ...param_names import is_a, named
+from ...parameter_part import ParameterPart
+from ...stage import Declaration, Stage
 
 _GROUPS: Final = "megatron.core.parallel_state"
 

@@ -19,7 +19,8 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from .parameter_part import ParameterPart
+from .....base.state.dtensor import stored
+from ...parameter_part import ParameterPart
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,9 +123,3 @@ def _end_to_end(parameters: Iterable[nn.Parameter]) -> Iterator[tuple[nn.Paramet
     for parameter in parameters:
         yield parameter, offset
         offset += stored(parameter).numel()
-
-
-def stored(parameter: torch.Tensor) -> torch.Tensor:
-    """The tensor that holds a parameter's weights between steps: under ZeRO-3, this rank's padded shard."""
-    shard: torch.Tensor = getattr(parameter, "ds_tensor", parameter)
-    return shard

@@ -1,8 +1,8 @@
 """The protected state of a script that trains with a DeepSpeed engine.
 
-weights, masters, optimizer state    this rank's parts (deepspeed_layout.py), stored by mastered_state.py
-counters, loss scale, scheduler      deepspeed_engine.py
-a pipeline's position in its data    deepspeed_pipeline.py
+weights, masters, optimizer state    this rank's parts (layout.py), stored by ../mastered_state.py
+counters, loss scale, scheduler      engine.py
+a pipeline's position in its data    pipeline.py
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from torch.utils.hooks import RemovableHandle
 
 from holdfast.proto.errors import ConfigError
 
-from .deepspeed_engine import EngineProgress, call_before, is_deepspeeds, rounds_differently
-from .deepspeed_layout import flat_groups, parts_of
-from .deepspeed_pipeline import PipelineProgress
-from .mastered_state import MasteredState
-from .param_names import Named
-from .parameter_part import ParameterPart
+from ...param_names import Named
+from ...parameter_part import ParameterPart
+from ..mastered_state import MasteredState
+from .engine import EngineProgress, call_before, is_deepspeeds, rounds_differently
+from .layout import flat_groups, parts_of
+from .pipeline import PipelineProgress
 
 log = logging.getLogger(__name__)
 UNALIGNED: Final = 20
@@ -32,6 +32,7 @@ class DeepSpeedState(MasteredState):
     """A ScriptState whose `objects` include `engine`. They may also include the engine's module and optimizer."""
 
     framework = "DeepSpeed"
+    restarts_because = "trains with DeepSpeed"
 
     def __init__(self, engine: Any, objects: Mapping[str, Any], **options: Any) -> None:
         self._engine, self._progress = engine, EngineProgress(engine)

@@ -1,18 +1,19 @@
 """Presents the state of Megatron Core as the modules, torch optimizers and state dicts that protect() understands.
 
 Megatron's optimizers wrap a torch optimizer, which trains master copies or this rank's ranges of the weights. Unless
-the model declares where they belong (megatron_state.py), they are snapshotted as they are, as the rank's part.
+the model declares where they belong (state.py), they are snapshotted as they are, as the rank's part.
 """
 
 from __future__ import annotations
 
 import sys
+from collections.abc import Sequence
 from typing import Any, Final
 
 from torch import nn
 
-from ...base.state.optimizer import MASTER_MARK
-from .param_names import is_a
+from .....base.state.optimizer import MASTER_MARK
+from ...param_names import is_a
 
 _UNSUPPORTED: Final = ("use_megatron_fsdp", "optimizer_cpu_offload", "use_precision_aware_optimizer")
 """Options with which the weights change outside the optimizer's step, or the inner optimizer lacks some state."""
@@ -52,7 +53,7 @@ def parts_of_optimizer(optimizer: Any) -> list[Any]:
     return [one for one in found if one is not None]
 
 
-def tracker_of(modules: list[nn.Module]) -> Any:
+def tracker_of(modules: Sequence[nn.Module]) -> Any:
     """Return the tracker of the generators for dropout in parallel regions, or None without a module of Megatron's."""
     random = sys.modules.get("megatron.core.tensor_parallel.random")
     if random is None or not any(is_a(module, "MegatronModule", "megatron") for module in modules):

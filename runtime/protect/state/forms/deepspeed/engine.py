@@ -16,12 +16,12 @@ from torch.utils.hooks import RemovableHandle
 
 from holdfast.proto.errors import ConfigError
 
-from ...base.compat.features import FRAMEWORK_LOOP
-from ...base.compat.framework_tables import DEEPSPEED
-from ...base.objects.protection import Protection
-from ...base.recovery.restorable import SavedProgress
-from ...base.requirements import require
-from .adapters import Implicit
+from .....base.compat.features import FRAMEWORK_LOOP
+from .....base.compat.framework_tables import DEEPSPEED
+from .....base.objects.protection import Protection
+from .....base.recovery.restorable import SavedProgress
+from .....base.requirements import require
+from ...adapters import Implicit
 
 _COUNTERS: Final = ("global_steps", "global_samples", "micro_steps", "skipped_steps", "_step_applied")
 _SCALE: Final = ("cur_scale", "cur_iter", "last_overflow_iter", "cur_hysteresis")

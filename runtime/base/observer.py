@@ -1,0 +1,109 @@
+"""How the loop of either API tells the heuristics what happens. ../registry.py creates the observers.
+
+    entering ▸ restored ▸ joined ▸ resumed ▸ first_step_begins
+        each step:  note_batch ▸ admitted ▸ updated ▸ capturing ▸ committed
+    ending ▸ ended
+
+Invariant: a loop without observers trains, snapshots and recovers the same declared state.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+
+import torch
+
+from holdfast.proto.messages.drill import Api
+from holdfast.proto.messages.rank import Form
+
+from .objects.findings import Findings
+from .objects.protection import Protection
+from .rank.session import Session
+from .snapshot.writer import Snapshots
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ObservedLoop:
+    """What an observer may use of a loop."""
+
+    api: Api
+    session: Session
+    snapshots: Snapshots
+    device: torch.device
+    findings: Callable[[], Findings]
+    protection: Callable[[], Protection]
+    snapshot: Callable[[], None]
+    """Starts a snapshot of the committed step."""
+    seal: Callable[[], None]
+    """Waits until all ranks have a snapshot of the committed step."""
+    end: Callable[[], None] | None = None
+    """Ends a script's loop after the committed step. A Trainer asks last_step() instead."""
+    models: Sequence[torch.nn.Module] = ()
+    """The modules that a script calls. A Trainer calls its own."""
+    has_plain_weights: bool = False
+    """Whether no master copy or gathered copy would have to follow a change to the weights."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Commit:
+    """A step that has been counted. Unless it has `updated` the weights, it has only accumulated gradients."""
+
+    loss: float
+    updated: bool = True
+    epoch: int | None = None
+    ends_epoch: bool = False
+
+
+class LoopObserver:
+    """The events of a loop, on the main thread. By default, an observer ignores each."""
+
+    def entering(self, formed: Form) -> None:
+        """The state of a new generation is about to be restored."""
+
+    def restored(self) -> None:
+        """That state is complete."""
+
+    def joined(self) -> None:
+        """The process has joined the job with this loop for the first time."""
+
+    def configured(self, loader: object, settings: Mapping[str, object]) -> None:
+        """The loop reads this loader, and its framework has these settings."""
+
+    def last_step(self, until: int) -> int:
+        """Return the step at which a Trainer is to end, whose script has asked for `until`."""
+        return until
+
+    def epochs_begin(self) -> None:
+        """A loop over epochs begins."""
+
+    def epoch_ended(self, epoch: int) -> None:
+        """The code that follows an epoch's batches has run."""
+
+    def resumed(self) -> None:
+        """The state and the generators are those with which the next step begins. This may be repeated."""
+
+    def first_step_begins(self) -> Sequence[str]:
+        """The script has created its variables. Return the names of the values that a restart has lost."""
+        return ()
+
+    def note_batch(self, batch: object) -> None:
+        """The current step has read a batch."""
+
+    def admitted(self) -> None:
+        """The current step will count, unless something fails."""
+
+    def updated(self, step: int) -> None:
+        """The update of `step` is complete, and no snapshot has it yet."""
+
+    def capturing(self) -> None:
+        """A script's state is about to be captured, perhaps after steps that were only counted."""
+
+    def committed(self, commit: Commit) -> None:
+        """The commit is complete. The observer may end the process here."""
+
+    def ending(self) -> None:
+        """The last step is committed, and its snapshot follows."""
+
+    def ended(self) -> None:
+        """The loop has ended."""

@@ -1,0 +1,1 @@
+"""The state of Megatron Core's models and optimizers."""
