@@ -46,7 +46,7 @@ class ObservedLoop:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Commit:
+class CommittedStep:
     """A step that has been counted. Unless it has `updated` the weights, it has only accumulated gradients."""
 
     loss: float
@@ -99,7 +99,7 @@ class LoopObserver:
     def capturing(self) -> None:
         """A script's state is about to be captured, perhaps after steps that were only counted."""
 
-    def committed(self, commit: Commit) -> None:
+    def committed(self, commit: CommittedStep) -> None:
         """The commit is complete. The observer may end the process here."""
 
     def ending(self) -> None:

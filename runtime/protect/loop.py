@@ -26,7 +26,7 @@ from ..base.data.loaders import length_of
 from ..base.data.stream import END
 from ..base.device import rng
 from ..base.device.backend import Device
-from ..base.observer import Commit, LoopObserver
+from ..base.observer import CommittedStep, LoopObserver
 from ..base.rank.session import Session
 from ..base.repeat import setup
 from ..base.snapshot.writer import Snapshots
@@ -406,7 +406,7 @@ class ProtectedLoop:
             self._updated = not self.copy_hooks
         epoch = None if self.progress.batches is None else self.epoch
         for observer in self._observers:
-            observer.committed(Commit(loss=loss, updated=updated, epoch=epoch, ends_epoch=steps_left == 0))
+            observer.committed(CommittedStep(loss=loss, updated=updated, epoch=epoch, ends_epoch=steps_left == 0))
         self._counter.next_step(await_stop=self._snapshotter.between_steps)
 
     def _warn_of_loader(self) -> None:

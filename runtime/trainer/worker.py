@@ -30,7 +30,7 @@ from holdfast.proto.recovery.durability import Holdings
 from .. import registry
 from ..base.device.determinism import is_repeatable
 from ..base.objects.protection import Protection
-from ..base.observer import Commit, ObservedLoop
+from ..base.observer import CommittedStep, ObservedLoop
 from ..base.rank.step_timing import PaceWindow
 from ..base.recovery.disk import Checkpoints
 from ..base.recovery.memory import Memory
@@ -184,7 +184,7 @@ class Worker:
         if snapshots.settled:
             lease.set_snapshot_pending(False)
         for observer in self.observers:
-            observer.committed(Commit(loss=gathered.loss))
+            observer.committed(CommittedStep(loss=gathered.loss))
         self._check_skips()
 
     def _compute(self) -> tuple[BarrierResult, Gradients, float]:

@@ -32,7 +32,7 @@ from ...base.compat.own_code import is_own
 from ...base.device.determinism import is_repeatable
 from ...base.objects.contained import Contained
 from ...base.objects.walk import Place
-from ...base.observer import Commit, LoopObserver, ObservedLoop
+from ...base.observer import CommittedStep, LoopObserver, ObservedLoop
 from ...base.repeat import code, setup
 from ...base.state.model_inputs import ModelInputs
 from ..search.observer import search_of
@@ -158,7 +158,7 @@ class Rehearsal(LoopObserver):
             self._end_watch()
             self._watch = StepWatch(self._loop.models)
 
-    def committed(self, commit: Commit) -> None:
+    def committed(self, commit: CommittedStep) -> None:
         """After the last step of a pass, this returns only if training continues."""
         updated = commit.updated
         if self._passed is not None:

@@ -26,7 +26,7 @@ from holdfast.proto.trace import GENERATORS_NAME, MEMORY_NAME, TraceRecord
 
 from ...base.data.anchors.trainer_stream import is_anchored
 from ...base.objects.protection import Protection
-from ...base.observer import Commit, LoopObserver, ObservedLoop
+from ...base.observer import CommittedStep, LoopObserver, ObservedLoop
 from ...base.recovery.restaged import REBUILDS
 from ...base.state.inspection import all_items, instances_in
 from ...base.state.owner import MODEL_STATES, Entry
@@ -109,7 +109,7 @@ class Tracer(LoopObserver):
         if not self._has_committed:
             self._start = self._line("resume", tensors=self._restored or entry_digests(self._owner.entries()))
 
-    def committed(self, commit: Commit) -> None:
+    def committed(self, commit: CommittedStep) -> None:
         """Record the step. After the last one to trace, end a script's loop and exit the process."""
         self._remove_hook()
         self._has_committed = True

@@ -63,4 +63,6 @@ def trainer_steps(until):
 
 steps = list((protected_steps if sys.argv[1] == "protect" else trainer_steps)(int(sys.argv[2])))
 found = {"modules": list(sys.modules), "patched": list(patched()), "had Trainer": HAD_TRAINER}
+sources = [module.__file__ for name, module in sys.modules.items() if name.startswith("holdfast")]
+found["lines"] = sum(Path(source).read_text().count("\n") for source in sources)
 Path(f"rank-{RANK}-{INCARNATION}.json").write_text(json.dumps({**found, "first step": min(steps, default=0)}))

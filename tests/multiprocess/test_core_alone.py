@@ -1,0 +1,85 @@
+"""The quickstart's scripts recover exactly from declared state alone: without runtime/heuristics, or with it off."""
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+
+import holdfast.runtime
+
+from support import manual, stacks, warm
+from support.jobs import DEADLINE_S
+
+SAVING = {
+    "finetune.py": "torch.save(model.state_dict(), 'weights.pt') if arguments.process_index == 0 else None",
+    "train.py": "torch.save(model.state_dict(), 'weights.pt') if os.environ['RANK'] == '0' else None",
+    "pipeline.py": "torch.save(weights, 'weights.pt') if (weights := trainer.state_dict()) else None",
+}
+PLAIN_LOOP = """\
+batches = (batch for epoch in range(2) for batch in (loader.sampler.set_epoch(epoch), loader)[1])
+for step, (x, y) in zip(range(30), batches):
+"""
+
+
+@pytest.fixture(scope="module")
+def core(tmp_path_factory):
+    """A folder for PYTHONPATH with all of the package but its heuristics."""
+    package = tmp_path_factory.mktemp("core") / "holdfast"
+    runtime = Path(holdfast.runtime.__path__[0])
+    (package / "runtime").mkdir(parents=True)
+    for source, target in ((runtime.parent, package), (runtime, package / "runtime")):
+        for entry in source.iterdir():
+            if entry.name not in ("runtime", "heuristics"):
+                (target / entry.name).symlink_to(entry)
+    return package.parent
+
+
+def launch(folder, name, source, launcher, *, first_on_path=None, code=0):
+    folder.mkdir(exist_ok=True)
+    (folder / name).write_text(f"import os\n{source}{SAVING[name]}\n")
+    variables = stacks.environment(stacks.TRANSFORMERS) if name == "finetune.py" else {**os.environ}
+    if first_on_path:
+        variables["PYTHONPATH"] = os.pathsep.join([str(first_on_path), os.environ.get("PYTHONPATH", "")])
+    command = [sys.executable, "-m", *launcher, "--standalone", "--nproc-per-node", "2", name]
+    streams = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+    with warm.Popen(command, cwd=folder, env=variables, **streams) as job:
+        try:
+            output, _ = job.communicate(timeout=DEADLINE_S)
+        finally:
+            job.kill()
+    assert job.returncode == code, output
+    return output
+
+
+@pytest.mark.slow("imports torch and transformers for another package")
+@pytest.mark.parametrize("name", SAVING)
+def test_a_script_keeps_its_bits_through_a_kill_without_the_folder_and_a_requeue_with_the_switch(name, core, tmp_path):
+    source = manual.scripts(manual.QUICKSTART)[name]
+    holdfast_run = ["holdfast.launcher.cli", "run"]
+    plain = source.replace("run = holdfast.protect(model, optimizer)\n", "")
+    plain = plain.replace("for step, (x, y) in run.batches(loader, until=30):\n", PLAIN_LOOP)
+    launch(tmp_path / "plain", name, plain, holdfast_run if name == "pipeline.py" else ["torch.distributed.run"])
+
+    folder = tmp_path / "protected"
+    command = [*holdfast_run, "--checkpoint-dir", "saved", "--resume", "latest"]
+    command += ["--protect"] if name == "finetune.py" else []
+    faults = ["--max-restarts", "1", "--faults", "rank=1,step=6;rank=0,step=18"]
+    first = launch(folder, name, source, [*command, *faults], first_on_path=core, code=1)
+    second = launch(folder, name, source, [*command, "--heuristics", "off"])
+
+    expected = torch.load(tmp_path / "plain" / "weights.pt")
+    torch.testing.assert_close(torch.load(folder / "weights.pt"), expected, rtol=0, atol=0)
+    assert [output.count("heuristics are off") for output in (first, second)] == [1, 1], first + second
+    assert first.count("(other state was not searched for)") == 1, first
+    logs = folder.glob("holdfast-runs/*/events.jsonl")
+    events = [json.loads(line) for log in logs for line in log.read_text().splitlines()]
+    (recovery,) = [event for event in events if event["event"] == "recovery"]
+    assert recovery["exact"]
+    assert recovery["resume_step"] > 0
+    formed = [event for event in events if event["event"] == "formed"]
+    assert {event["searched"] for event in formed} == {False}
+    assert max(event["resume_step"] for event in formed) > 12
