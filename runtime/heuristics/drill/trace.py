@@ -201,20 +201,20 @@ def _users_position(position: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def leaf_digests(values: Mapping[str, Any]) -> dict[str, str]:
-    """Digests by path. All items of a list share one path, so that a growing log of times is one differing value."""
+    """Digests by expression. All items of a list share one, so that a growing log of times is one differing value."""
     found = defaultdict[str, list[str]](list)
     for name, value in values.items():
-        for path, digest in _leaves(name, value):
-            found[path].append(digest)
-    return {path: digests[0] if len(digests) == 1 else combined(digests) for path, digests in found.items()}
+        for expression, digest in _leaves(name, value):
+            found[expression].append(digest)
+    return {expression: digests[0] if len(digests) == 1 else combined(digests) for expression, digests in found.items()}
 
 
-def _leaves(path: str, value: Any) -> Iterator[tuple[str, str]]:
+def _leaves(expression: str, value: Any) -> Iterator[tuple[str, str]]:
     if isinstance(value, Mapping):
         for key, item in value.items():
-            yield from _leaves(f"{path}.{key}" if isinstance(key, str) else f"{path}[*]", item)
+            yield from _leaves(f"{expression}.{key}" if isinstance(key, str) else f"{expression}[*]", item)
     elif isinstance(value, (list, tuple)):
         for item in value:
-            yield from _leaves(f"{path}[*]", item)
+            yield from _leaves(f"{expression}[*]", item)
     else:
-        yield path, simple_digest(value) or combined([type(value).__qualname__])
+        yield expression, simple_digest(value) or combined([type(value).__qualname__])

@@ -1,7 +1,7 @@
 """Lists the script's variables and what they hold, and classifies each.
 
 The search starts at stack frames and modules, and follows attributes, containers, closures and classes. It is bounded,
-so it can miss state. A place's name is "scope:path". Only digest() reads the values of tensors.
+so it can miss state. A place's name is "scope:expression". Only digest() reads the values of tensors.
 """
 
 from __future__ import annotations

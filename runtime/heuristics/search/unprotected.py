@@ -397,22 +397,22 @@ class UnprotectedState(Findings):
         return self.updates <= FIRST_UPDATES or not is_data
 
     def _described(self, place: Place) -> str:
-        scope, _, path = place.name.partition(":")
+        scope, _, expression = place.name.partition(":")
         if scope == _HEAP:
             return _ANY_LOADER
         if place.kind == "scheduler":
             return type(place.value).__name__
         if scope in self._modules:
-            inner, _, attribute = path.removeprefix(".").rpartition(".")
+            inner, _, attribute = expression.removeprefix(".").rpartition(".")
             where = f" of {inner}" if inner else ""
             return f"{scope}: {attribute}{where} ({type(place.holder).__name__})"
-        if path.startswith("."):
-            path = scope + path
+        if expression.startswith("."):
+            expression = scope + expression
         if is_of(place.value, nn.Module):
-            return f"the module {path} ({type(place.value).__name__})"
+            return f"the module {expression} ({type(place.value).__name__})"
         if place.kind == "stateful":
-            return f"the object {path} ({type(place.value).__name__})"
-        return f"{_NOUNS.get(place.kind, 'the variable')} {path}"
+            return f"the object {expression} ({type(place.value).__name__})"
+        return f"{_NOUNS.get(place.kind, 'the variable')} {expression}"
 
 
 def _tensors_of_optimizers(protection: Protection) -> list[Place]:

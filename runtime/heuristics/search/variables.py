@@ -17,7 +17,7 @@ from .places import Inventory
 
 
 def script_variables(protection: Protection) -> dict[str, Variable]:
-    """The variables of the calling script, keyed by "scope:path"."""
+    """The variables of the calling script, keyed by "scope:expression"."""
     variables = {}
     with Contained():
         inventory = Inventory(replace(protection, variables=True, is_alone=True))
