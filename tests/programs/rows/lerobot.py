@@ -11,7 +11,7 @@ BATCHES = "for _, batch in run.batches(dataloader, until=cfg.steps):"
 UNLESS_REQUEUED = 'if os.path.isdir(self.output_dir or "") and not (self.resume or "HOLDFAST_RESUME" in os.environ):'
 """A requeue sees the folder, as under torchrun. The check stays in force after the kill."""
 ARGUMENTS = """--dataset.repo_id=local/reach --dataset.root=data --output_dir=out --steps=60 --save_freq=10
-    --batch_size=4 --num_workers=0 --policy.type=act --policy.device=cpu --policy.push_to_hub=false
+    --batch_size=4 --num_workers=1 --policy.type=act --policy.device=cpu --policy.push_to_hub=false
     --policy.dim_model=16 --policy.dim_feedforward=16 --policy.n_heads=2 --policy.n_encoder_layers=1
     --policy.n_vae_encoder_layers=1 --policy.chunk_size=4 --policy.n_action_steps=4"""
 
