@@ -22,7 +22,7 @@ import tempfile
 from pathlib import Path
 
 from holdfast.examples.curve import Line, svg
-from holdfast.launcher.check.runs import RUN_COMMAND
+from holdfast.launcher.check.command import RUN_COMMAND
 from holdfast.launcher.cli.demo import SCRIPT
 
 RANKS = 4

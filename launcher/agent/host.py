@@ -27,6 +27,7 @@ from holdfast.proto.net.channel import verified
 from holdfast.proto.net.tls.credentials import check_accepted, check_tls, tls_options
 from holdfast.proto.recovery.save_duty import SaveDuty
 from holdfast.proto.slow_storage import StorageQueue
+from holdfast.runtime import registry
 
 from .. import job_registry
 from ..coordinator_client import ControlClient
@@ -38,7 +39,7 @@ from .control.client import CoordinatorSession, Hooks
 from .control.liveness_port import Ending, LivenessPort, farewell
 from .control.protocol import OwnWait
 from .event_loop import Loop
-from .forkserver.standby_pool import StandbyPool
+from .forkserver.standby_pool import StandbyPool, heuristics_variable
 from .forkserver.warm_standbys import WarmStandbys
 from .gpus import gpu_names, nccl_variables
 from .host_daemons import HostDaemons
@@ -117,6 +118,7 @@ class HostServices:
             if why and site.index < 0:
                 raise ConfigError(why)
             self._start()
+            run.hooks = registry.agent_hooks(os.environ | self.environment(0))
             run.host = self
             if why:
                 self.supervisor.refuse(why)
@@ -352,7 +354,7 @@ class HostServices:
                 preload=options.preload,
                 settings=supervisor.spawner.settings or {},
                 argv=self.site.argv,
-                environment={**os.environ},
+                environment=os.environ | heuristics_variable(options.heuristics),
                 on_ready=self._parts.daemons.manager.rank_started,
                 on_change=supervisor.on_pool_change,
                 early=self.run.fork_server,

@@ -15,7 +15,7 @@ from typing import Any, Protocol
 
 from holdfast.proto.errors import ConfigError, HoldfastError, refusal_for
 from holdfast.proto.log import job_log
-from holdfast.runtime.heuristics.experiment.ending import LaunchNotes
+from holdfast.runtime.base.repeat.hooks import AgentHook
 
 from ..options import JobOptions
 from .control.protocol import OwnWait
@@ -87,8 +87,8 @@ class LocalRun:
     folder: Path | None = None
     default_folder: bool = False
     """None of --log-dir, --events and --job-id was given, so `folder` has a random name that this host chose."""
-    notes: LaunchNotes = field(default_factory=LaunchNotes)
-    """What rank 0 has noted of its trainings, once its host has closed."""
+    hooks: list[AgentHook] = field(default_factory=list)
+    """The heuristics' part in the end of the newest host."""
     host: RunningHost | None = None
     """Set once the host's services have started."""
     end_time: float = float("inf")

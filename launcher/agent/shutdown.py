@@ -17,7 +17,6 @@ from typing import Final
 
 from holdfast.ckpt.memory.deadlines import allowance_s
 from holdfast.ckpt.universal.errors import CheckpointError
-from holdfast.proto import env
 from holdfast.proto.errors import TransientError
 from holdfast.proto.faults import parse_faults
 from holdfast.proto.ids import NO_STEP
@@ -25,8 +24,6 @@ from holdfast.proto.lease import Word
 from holdfast.proto.log import job_log
 from holdfast.proto.messages.drill import DrillPhase
 from holdfast.proto.messages.rank import PlannedEnd
-from holdfast.runtime.heuristics.drill.rehearsed import RehearsedFiles
-from holdfast.runtime.heuristics.experiment.ending import LaunchNotes
 
 from .. import job_registry
 from ..options import GRACE_S
@@ -159,7 +156,8 @@ class HostShutdown:
         daemons, session, supervisor = parts.daemons, parts.session, parts.supervisor
         idle = self._site.index < 0 and supervisor is not None and not supervisor.has_ranks
         finished = supervisor is None or supervisor.status.finished
-        self._run.notes = LaunchNotes.read(daemons.local.directory)
+        for hook in self._run.hooks:
+            hook.host_closes()
         with contextlib.ExitStack() as stack:
             # The callbacks run in reverse order, and each runs even if an earlier one raised.
             stack.callback(self._close_recorder, finished)  # last, so that saving never waits for the report
@@ -172,7 +170,8 @@ class HostShutdown:
             if self._run.options.drill and session is not None:
                 # A host that is cut off may not have heard that the drill is over, and that the files are training's.
                 is_informed = not self._site.several or session.silence_s < self._run.options.host_lease_s
-                stack.callback(self._settle_rehearsed_files, undoes=is_informed and self._discards())
+                for hook in self._run.hooks:
+                    stack.callback(hook.drill_ended, discards=is_informed and self._discards())
             if daemons.parity_service is not None:  # the last checkpoint may need parity
                 stack.callback(daemons.parity_service.close)
             # A stopped host leaves the job only after it has saved. The other hosts, which may be stopped later or not
@@ -257,13 +256,6 @@ class HostShutdown:
         if session is None or supervisor is None or supervisor.status.finished:
             return False
         return session.cluster.drill.phase in (DrillPhase.REPEATING, DrillPhase.STARTING_OVER)
-
-    def _settle_rehearsed_files(self, *, undoes: bool) -> None:
-        private = self._parts.daemons.local.directory
-        files = RehearsedFiles({env.SETUP_RECORDS: str(private), env.RUN_DIR: str(self._run.folder or "")})
-        if undoes:
-            files.undo()
-        files.keep()
 
     def _has_other_hosts(self) -> bool:
         session = self._parts.session

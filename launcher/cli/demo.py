@@ -25,7 +25,7 @@ from holdfast.proto.errors import ConfigError, PeerLost
 
 from .. import job_registry as registry
 from ..check import survival
-from ..check.runs import RUN_COMMAND
+from ..check.command import RUN_COMMAND
 from ..coordinator_client import client_of
 from ..event_log import claim
 from ..observe.report import write_report

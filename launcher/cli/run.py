@@ -249,8 +249,9 @@ def launch(arguments: argparse.Namespace, run: LocalRun, early: Sequence[int] = 
                 signal.raise_signal(number)
             _take_part(arguments, run)
         code, reason = after_finish(run.disk)
-        if not code and (refusal := run.notes.conclude(is_named=run.saving.is_named)):
-            raise ConfigError(refusal)
+        if not code:
+            for hook in run.hooks:
+                hook.job_succeeded(is_resume_named=run.saving.is_named)
         if run.options.drill and run.local and not (run.host and run.host.protects):
             job_log.warning("warning: the drill did not run, because the script has protected nothing")
     except _expected_errors() as error:

@@ -23,7 +23,7 @@ from holdfast.proto.redaction import redacted
 from holdfast.runtime.base.compat import features
 
 from ..agent import memlock, oom_group
-from ..check.runs import RUN_COMMAND, complete_lines, started
+from ..check.command import RUN_COMMAND, complete_lines, started
 from . import collectives, jobs, machine, network, storage, verdicts
 from .peers import POLL_S, Peers
 from .settings import Settings

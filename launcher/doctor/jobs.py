@@ -14,7 +14,7 @@ from holdfast.proto import env
 from holdfast.proto.net.address import join
 
 from ..agent.rendezvous.loopback import LOOPBACK
-from ..check.runs import RUN_COMMAND, log_tail, started
+from ..check.command import RUN_COMMAND, log_tail, started
 from ..check.survival import compare, survived
 from ..records.files import EVENTS, RunRecords
 from .peers import Peers

@@ -25,8 +25,8 @@ from holdfast.proto.unfinished_line import watch_pipe
 
 from ..base.device.backend import host_memory, uses_gpu
 from ..base.rank.excepthook import excuse_setup
+from ..base.repeat import setup
 from ..base.state.optimizer import reserve_state
-from ..heuristics.trackers.csv_logs import continue_csv_logs
 from .restart import deferred_load, precompile
 from .restart.groups.registry import ProcessGroups
 from .restart.groups.setup_record import NotRecorded, SetupRecord
@@ -64,8 +64,8 @@ def end_setup(objects: Collection[Any] = (), prepare: Callable[[], Prepared | No
     """
     watch_pipe()  # A framework draws its progress bar before the loop joins the job.
     deferred_load.finish()
-    if repeats_script():  # A repeated setup gives Lightning's loggers their previous folder.
-        continue_csv_logs()
+    if repeats_script():
+        setup.continues_outputs()
     groups = ProcessGroups.installed
     if groups is None or not groups.in_setup:
         return None

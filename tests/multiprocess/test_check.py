@@ -53,7 +53,7 @@ def check(tmp_path, monkeypatch, capsys):
     """Run the command in this process, and its jobs as forks of a warm process."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path))
-    monkeypatch.setattr("holdfast.launcher.check.runs.Popen", warm.Popen)
+    monkeypatch.setattr("holdfast.launcher.check.command.Popen", warm.Popen)
 
     def run(*words):
         code = cli.main(["check", "--keep", "kept", *map(str, words)])

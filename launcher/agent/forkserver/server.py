@@ -33,6 +33,7 @@ from holdfast.ckpt.ipc.sockets import readable
 from holdfast.ckpt.util.gc_pause import uncollected
 from holdfast.proto.linux import ProcessHandle
 from holdfast.proto.log import job_log
+from holdfast.runtime import registry
 from holdfast.runtime.base.repeat.code import watch_imports
 from holdfast.runtime.base.repeat.patches import search_in_advance
 
@@ -112,7 +113,8 @@ def _build_conversion_table() -> None:
 
 def _own_modules() -> list[str]:
     names: list[str] = []
-    for package in OWN_PACKAGES:
+    optional = ["holdfast.runtime.heuristics"] if registry.has_heuristics() else []
+    for package in (*OWN_PACKAGES, *optional):
         try:
             path = importlib.import_module(package).__path__
         except ImportError:

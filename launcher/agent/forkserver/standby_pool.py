@@ -177,7 +177,13 @@ def early_environment(argv: Sequence[str], environment: Mapping[str, str]) -> di
     count = options.get("--nproc-per-node", "1")
     several = count.isdecimal() and int(count) > 1
     # torchrun's rule: with several ranks on a host, each gets one thread unless the user sets the variable.
-    return {**({"OMP_NUM_THREADS": "1"} if several else {}), **environment}
+    threads = {"OMP_NUM_THREADS": "1"} if several else {}
+    return {**threads, **environment, **heuristics_variable(options.get("--heuristics", "on"))}
+
+
+def heuristics_variable(option: str) -> dict[str, str]:
+    """Passes --heuristics to the fork server, which must not preload what its forks may not load."""
+    return {} if option == "on" else {env.HEURISTICS: option}
 
 
 @dataclass(slots=True)

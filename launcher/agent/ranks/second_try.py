@@ -49,11 +49,19 @@ class SecondTries:
             self._of_all = now if is_second_try else None
 
     def on_lost(
-        self, local_rank: int, incarnation: int, now: float, *, failure: str, has_joined: bool, progress: object
+        self,
+        local_rank: int,
+        incarnation: int,
+        now: float,
+        *,
+        failure: str,
+        has_joined: bool,
+        progress: object,
+        may_hide: bool = True,
     ) -> NextTry:
         """Decide on the next process. `failure` is what this one's setup has raised or exited with, if anything.
 
-        `progress` changes whenever the job has trained further.
+        `progress` changes whenever the job has trained further. Without the heuristics, no rank `may_hide` files.
         """
         was_second_try = self.ordered_at(local_rank) is not None and incarnation >= self._restart
         self._of_place.pop(local_rank, None)
@@ -67,7 +75,7 @@ class SecondTries:
         needed = REFUSALS if failure.startswith(FileExistsError.__name__) else PLAIN_FAILURES
         if not was_second_try and self._failures[local_rank, progress] < needed:
             return NextTry.AS_IT_IS
-        if not was_second_try and _OF_NETWORK.match(failure):
+        if not may_hide or (not was_second_try and _OF_NETWORK.match(failure)):
             return NextTry.ORDINARY
         self._of_place[local_rank] = now
         return NextTry.HIDING

@@ -28,8 +28,8 @@ from holdfast.proto.messages.drill import DrillPhase
 from holdfast.proto.messages.rank import RestartPolicy
 from holdfast.proto.net.address import join, split
 from holdfast.proto.slow_storage import StorageQueue
+from holdfast.runtime import registry
 from holdfast.runtime.base.repeat import setup
-from holdfast.runtime.heuristics.file_guard.set_aside import SetAside
 
 from ...processes import RankHandler, can_start_python, has_descriptors, spawn_rank
 from ..forkserver.fresh import fresh_start
@@ -369,8 +369,9 @@ class Spawner:
             if part is not None:
                 part.close()
         for program in list(self.programs.values())[:1]:
-            if env.SETUP_RECORDS in program.environment:  # The job may have ended during a repeated setup.
-                SetAside(program.environment).put_back()
+            if env.SETUP_RECORDS in program.environment:
+                for hook in registry.agent_hooks(program.environment):
+                    hook.standbys_ended()
 
 
 def import_patience_s(started_at: float | None, first_hello: float | None) -> float:

@@ -142,7 +142,7 @@ _REPEATED_SETUP: Final = (
         "unit/runtime/heuristics/test_repeat.py",
     ),
     Patch(
-        "runtime/base/repeat/setup.py",
+        "runtime/heuristics/file_guard/hook.py",
         "torch.save",
         "A kill must not leave half a file.",
         "unit/runtime/heuristics/test_repeat.py",

@@ -11,6 +11,7 @@ import threading
 from holdfast.proto.lease import FLUSH_S, LeasePage, Word
 
 from ..repeat import setup
+from ..repeat.hooks import Flush
 
 log = logging.getLogger(__name__)
 
@@ -23,11 +24,20 @@ class TrackerFlush:
         """Whether the runs have been closed, so that the script may fail when it logs to them."""
         self._page = page
         self._closes = closes
+        self._is_armed = False
+        self._flush_trackers: Flush | None = None
+        setup.when_tracking(self._on_tracker)
+
+    def _on_tracker(self, flush: Flush) -> None:
+        self._flush_trackers = flush
+        if self._is_armed:
+            self._page.set(Word.UNFLUSHED, 1)
 
     def arm(self) -> None:
         """Call when a generation begins."""
-        if (trackers := setup.trackers()) is not None:
-            trackers.when_started(lambda: self._page.set(Word.UNFLUSHED, 1))
+        self._is_armed = True
+        if self._flush_trackers is not None:
+            self._page.set(Word.UNFLUSHED, 1)
 
     def begin(self) -> threading.Thread:
         """Flush in a new thread, because the main thread may wait for a lost rank for ever."""
@@ -41,9 +51,9 @@ class TrackerFlush:
 
     def _flush(self) -> None:
         try:
-            if (trackers := setup.trackers()) is not None and trackers.has_started:
+            if self._flush_trackers is not None:
                 self.has_closed = self._closes
-                trackers.flush(closes=self._closes)
+                self._flush_trackers(self._closes)
         except Exception as error:  # A tracker may raise anything, which must not delay the recovery.
             log.info("cannot flush the trackers: %r", error)
         finally:

@@ -1,16 +1,16 @@
 """The life cycle of a script's setup, which is the code before protect() or Trainer.steps(), in one process.
 
-    begin() ──▶ the setup ──▶ joining(): the journal is saved ──▶ resumed(): the earlier files are put back
+    begin() ──▶ the setup ──▶ joining(): the choices are saved ──▶ resumed(): the job continues
                     └──▶ ended_by(): a repeated setup leaves a note for the agent, which reads it with failure_of()
 
-The launcher calls begin() and ended_by(), and the runtime calls the others.
+The launcher calls begin() and ended_by(), and the runtime calls the others. Whatever the heuristics do in a setup
+is behind the protocol in hooks.py.
 """
 
 from __future__ import annotations
 
 import contextlib
 import os
-import sys
 import sysconfig
 import time
 import traceback
@@ -21,24 +21,9 @@ from typing import Any, Final
 from holdfast.proto import env
 from holdfast.proto.lost_peer import news_patience_s
 
-from ...heuristics.drill.first_reads import FirstReads
-from ...heuristics.drill.rehearsed import RehearsedFiles
-from ...heuristics.drill.setup_watch import SetupWatch
-from ...heuristics.file_guard import atomic_save
-from ...heuristics.file_guard.guard import FileGuard, FolderRecorder
-from ...heuristics.file_guard.journal import SetupJournal
-from ...heuristics.file_guard.ownership import Repetition, is_below
-from ...heuristics.file_guard.real_paths import real_path
-from ...heuristics.file_guard.set_aside import SetAside
-from ...heuristics.stream_seeds import StreamSeeds
-from ...heuristics.trackers import frameworks
-from ...heuristics.trackers.csv_logs import continue_csv_logs
-from ...heuristics.trackers.output_folders import OutputFolders
-from ...heuristics.trackers.runs import Trackers
-from ..compat.import_hooks import after_import
-from . import launch
+from ... import registry
 from .choices import Choices
-from .patches import replace_everywhere
+from .hooks import Flush, Setup, SetupHook
 
 NOTE_LIMIT: Final = 400
 
@@ -47,103 +32,43 @@ class SetupRun:
     """The setup of this process. `since` is None in a rank's first process, else when training began."""
 
     def __init__(self, folder: Path, since: float | None, *, waits: bool) -> None:
-        self._folder, self._repeats, self._pid = folder, since is not None, os.getpid()
-        self._alone = os.environ.get(env.SETUP_ALONE) == "1"
-        self._journal = SetupJournal(
-            folder / f"journal-{os.environ.get('RANK', '0')}", repeats=self._repeats, alone=self._alone
-        )
-        self.joined = self._saves_atomically = False
-        if self._repeats:
-            atomic_save.remove_torn(folder)
-            self._make_saves_atomic()
-        self.choices = Choices(os.environ)
-        self._outputs = OutputFolders(self.choices, on_merge=self._merged)
-        self.trackers = Trackers(self.choices, self._outputs, waits=waits)
-        continues = launch.resumes_in_own_folder() and os.environ.get(env.SAME_RUN) != "off"
-        after_import(frameworks.hooks(self.choices.first_value, repeats=self._repeats, continues=continues))
-        if continues:
-            continue_csv_logs()
-        after_import(StreamSeeds(self.choices, os.environ).hooks())
-        if os.environ.get(env.SAME_RUN) != "off":
-            after_import(frameworks.folder_hooks(self._outputs, self.choices.first_value) | self.trackers.hooks())
-        self.at_joining: list[Callable[[], None]] = []
-        self._at_resumed: list[Callable[[], None]] = []
-        self.at_success: Callable[[], None] = lambda: None
+        self._folder = folder
+        self._repeats = since is not None
+        self._pid = os.getpid()
         self._in_setup = True
-        self._guard = self._new_guard(since)
-        self.watch = SetupWatch() if self._guard is not None and os.environ.get(env.DRILL) == "1" else None
-        is_drilled = self.watch is not None or (self._guard is not None and starts_over())
-        self._reads = FirstReads(os.environ, repeats=self._repeats) if is_drilled else None
-
-    def _new_guard(self, since: float | None) -> FileGuard | FolderRecorder | None:
-        if os.environ.get(env.FILE_GUARD) == "off":
-            return None
-        named = [os.environ.get(name) for name in (env.RUN_DIR, env.CHECKPOINTS, env.MEMORY)]
-        # A first setup resolves them too, for the later ones.
-        folders = [real_path(one, self._folder) for one in (*named, *self._journal.checkpoint_folders) if one]
-        if since is None:
-            return FolderRecorder(self._journal)
-        busy = tuple(folder for folder in folders if not is_below(os.getcwd(), [folder]))
-        repetition = Repetition(
+        self._at_resumed: list[Callable[[], None]] = []
+        self.joined = False
+        self.choices = Choices(os.environ)
+        self.at_joining: list[Callable[[], None]] = []
+        self.at_success: Callable[[], None] = lambda: None
+        setup = Setup(
+            choices=self.choices,
+            folder=folder,
             training_since=since,
-            began=time.time(),
-            alone=self._alone,
-            busy_folders=busy,
+            is_standby=waits,
             starts_over=starts_over(),
-            second_try_at=float(os.environ[env.SECOND_TRY]) if env.SECOND_TRY in os.environ else None,
+            at_joining=self.at_joining,
         )
-        return FileGuard(self._journal, SetAside(os.environ), str(self._folder), repetition)
-
-    def _merged(self, folder: str, suffix: str) -> None:
-        if isinstance(self._guard, FileGuard):
-            self._guard.merged(folder, suffix)
-
-    def starts_child(self, command: Any, folder: Any) -> None:
-        """See starts_child()."""
-        if isinstance(self._guard, FileGuard):
-            self._guard.starts_child(command, folder)
+        self.hooks = registry.setup_hooks(setup)
 
     def joining(self) -> None:
         """See joining()."""
         self.joined = True
-        self.trackers.promoted()
         while self.at_joining:
             self.at_joining.pop(0)()
-        self._make_saves_atomic()
-        is_reseeded = self._reads is not None and self._has_new_seed()
-        if isinstance(self._guard, FileGuard):
-            if is_reseeded and starts_over():
-                self._guard.supersede()
-            self._guard.joining()
+        for hook in self.hooks:
+            hook.joining()
         self.choices.save()
-        self._journal.save()
-
-    def _has_new_seed(self) -> bool:
-        """If so, a job that starts over does not get the first process's weights and random numbers."""
-        torch = sys.modules.get("torch")
-        return torch is not None and self.choices.first_value("seed", torch.initial_seed) != torch.initial_seed()
-
-    def checkpoints_to(self, folder: str) -> None:
-        """See checkpoints_to()."""
-        if folder not in self._journal.checkpoint_folders:
-            real_path(folder, self._folder)
-        self._journal.checkpoint_folders.add(folder)
-        self._journal.save()
 
     def resumed(self) -> None:
         """See resumed()."""
-        if self._in_setup:
-            self._in_setup = False
-            if self._reads is not None:
-                self._reads.close()
-            if self.watch is not None:
-                self.watch.setup_ends()
-            if self._guard is not None:
-                self._guard.close()
-            self._journal.finish()
-            self._outputs.resumed()
-            while self._at_resumed:
-                self._at_resumed.pop(0)()
+        if not self._in_setup:
+            return
+        self._in_setup = False
+        for hook in self.hooks:
+            hook.resumed()
+        while self._at_resumed:
+            self._at_resumed.pop(0)()
 
     def with_earlier_files(self, call: Callable[[], None]) -> None:
         """See with_earlier_files()."""
@@ -161,14 +86,6 @@ class SetupRun:
             with contextlib.suppress(OSError, ValueError):
                 (self._folder / f"failed-{self._pid}").write_text(describe(error))
 
-    def _make_saves_atomic(self) -> None:
-        def patch(torch: Any) -> None:
-            replace_everywhere({torch.save: atomic_save.atomic(torch.save, self._folder)})
-
-        if not self._saves_atomically and os.environ.get(env.FILE_GUARD) != "off":
-            self._saves_atomically = True
-            after_import({"torch": patch})
-
 
 _exit_codes: list[int] = []
 _current: SetupRun | None = None
@@ -178,10 +95,14 @@ def begin(*, waits: bool = False) -> None:
     """Call before the script runs, in the environment of a rank. `waits` is true in a warm standby."""
     global _current
     if folder := os.environ.get(env.SETUP_RECORDS):
-        if starts_over():
-            RehearsedFiles(os.environ).undo()
         since = os.environ.get(env.TRAINING_SINCE)
         _current = SetupRun(Path(folder), None if since is None else float(since), waits=waits)
+
+
+def _hooks() -> list[SetupHook]:
+    if _current is None:  # As under torchrun.
+        return registry.setup_hooks(Setup(choices=Choices(os.environ)))
+    return _current.hooks
 
 
 def joining() -> None:
@@ -192,10 +113,10 @@ def joining() -> None:
         _current.joining()
 
 
-def starts_child(command: Any, folder: Any) -> None:
+def starts_child(command: object, folder: object) -> None:
     """The setup is about to run a command, given as for subprocess.Popen, in this folder or else the current one."""
-    if _current is not None:
-        _current.starts_child(command, folder)
+    for hook in _hooks():
+        hook.starts_child(command, folder)
 
 
 def at_joining(call: Callable[[], None]) -> None:
@@ -212,14 +133,21 @@ def with_earlier_files(call: Callable[[], None]) -> None:
         _current.with_earlier_files(call)
 
 
-def trackers() -> Trackers | None:
-    """The experiment trackers of this process."""
-    return None if _current is None else _current.trackers
+def when_tracking(call: Callable[[Flush], None]) -> None:
+    """Make this call whenever an experiment tracker starts, and now if one has."""
+    for hook in _hooks():
+        hook.when_tracking(call)
 
 
-def watched() -> SetupWatch | None:
-    """What has been observed of the setup under --drill."""
-    return None if _current is None else _current.watch
+def continues_outputs() -> None:
+    """This process protects a training whose outputs an earlier process has begun."""
+    for hook in _hooks():
+        hook.continues_outputs()
+
+
+def is_continued(folder: str) -> bool:
+    """Whether an earlier launch is known to have created this folder for this job alone."""
+    return any(hook.is_continued(folder) for hook in _hooks())
 
 
 def starts_over() -> bool:
@@ -234,8 +162,8 @@ def has_joined() -> bool:
 
 def checkpoints_to(folder: str) -> None:
     """The script has asked for checkpoints in this folder, which the saver also uses during a repeated setup."""
-    if _current is not None:
-        _current.checkpoints_to(folder)
+    for hook in _hooks():
+        hook.checkpoints_to(folder)
 
 
 def resumed() -> None:

@@ -48,6 +48,7 @@ from .file_watch import FileWatch
 from .launch_start import REMEDY, LaunchStart
 from .pass_record import read_pass, write_pass
 from .rehearsed import RehearsedFiles
+from .setup_watch import watched
 from .step_watch import StepWatch
 from .trace import entry_digests, leaf_digests, object_tensors, split_metadata
 
@@ -235,7 +236,7 @@ class Rehearsal:
             write_pass(self._session.identity.checkpoints, self._layout, lost)
 
     def _watch_files(self) -> None:
-        if (watch := setup.watched()) is None:
+        if (watch := watched()) is None:
             return
         if self._number and self._files is None:
             self._files = FileWatch(RehearsedFiles(os.environ), list(watch.logs), watch.created)
@@ -244,7 +245,7 @@ class Rehearsal:
 
     def _end_setup(self) -> None:
         """A script that asks whether this is its first process may not repeat the code between protect() and here."""
-        if (watch := setup.watched()) is not None:
+        if (watch := watched()) is not None:
             watch.close()
             if self._files is not None and not self._session.identity.incarnation and any(map(is_own, watch.askers)):
                 self._files.accept()
@@ -338,7 +339,7 @@ class Rehearsal:
     def _report(self, report: DrillReport) -> None:
         """Returns only if this process is not replaced."""
         self._leave()
-        if (watch := setup.watched()) is not None:
+        if (watch := watched()) is not None:
             watch.close()
         if self._files is not None:
             self._files.flush()

@@ -36,7 +36,7 @@ class Trackers:
         self._postponed: list[Callable[[], None]] = []
         self._mlflow_params: dict[str, dict[str, str]] = {}  # of the continued runs
         self._writers = weakref.WeakSet[Any]()
-        self.has_started = False
+        self._has_started = False
         self._on_start: Callable[[], None] = lambda: None
 
     def hooks(self) -> dict[str, Hook]:
@@ -53,10 +53,10 @@ class Trackers:
     def when_started(self, call: Callable[[], None]) -> None:
         """Make this call whenever a tracker starts, and now if one has."""
         self._on_start = call
-        if self.has_started:
+        if self._has_started:
             call()
 
-    def flush(self, *, closes: bool) -> None:
+    def flush(self, closes: bool) -> None:
         """Write what the trackers have buffered (any thread). wandb can do that only by closing its run."""
         for writer in list(self._writers):
             writer.flush()
@@ -67,7 +67,7 @@ class Trackers:
 
     def _starting(self, tracker: str) -> launch.Run | None:
         """The run's record across launches. One that is started inside the loop belongs to a part of the training."""
-        self.has_started = True
+        self._has_started = True
         self._on_start()
         return None if self._choices.in_loop else launch.Run(tracker)
 

@@ -13,6 +13,7 @@ import functools
 import importlib
 import os
 import sys
+import traceback
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -28,7 +29,6 @@ from ...base.compat.import_hooks import after_import
 from ...base.device import rng
 from ...base.rank.excepthook import FENCE_S
 from ...base.rank.session import Session
-from ...heuristics.file_guard.interceptor import calling_modules
 from ..refusal import refuse
 from .import_check import check_imports
 from .lightning import hooks as lightning_hooks
@@ -98,10 +98,11 @@ class AutomaticProtection:
             allowed, used = (
                 int(os.environ.get(f"TORCHELASTIC_{name}", 0)) for name in ("MAX_RESTARTS", "RESTART_COUNT")
             )
+            callers = {str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_stack(sys._getframe())}
             self._warn(
                 f"{type(optimizer).__name__}.step() was called outside the Trainer of {FRAMEWORKS}, so "
                 f"this training is NOT protected: {after_failure(allowed - used)}. To protect its loop, write "
-                f"(docs/guides/protect.md):{lines_to_add(set(calling_modules()))}"
+                f"(docs/guides/protect.md):{lines_to_add(callers)}"
             )
 
     def _at_exit(self) -> None:

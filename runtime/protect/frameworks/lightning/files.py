@@ -16,7 +16,6 @@ from typing import Any, Final
 from fsspec.core import url_to_fs
 
 from ....base.repeat import launch, setup
-from ....heuristics.trackers.frameworks import is_in_continued_version
 from ...snapshot.sequence import repeats_script
 from ..framework_state import replace_until
 
@@ -63,7 +62,7 @@ class CheckpointFiles:
             return  # A new launch resumes, and has chosen another folder.
         callback.dirpath, saved = folder, json.loads(state["saved"])
         vars(callback).update(zip(_LAST_SAVED, saved, strict=True))
-        if is_same_job or is_in_continued_version(folder):  # Elsewhere, a later file may be another job's.
+        if is_same_job or setup.is_continued(folder):  # Elsewhere, a later file may be another job's.
             self._listed = saved, state["files"]
             setup.with_earlier_files(self._find_later)
 

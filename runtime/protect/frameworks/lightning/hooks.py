@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from ....base.children import sitecustomize as children
 from ....base.compat.import_hooks import after_import
-from ....heuristics.trackers.csv_logs import continue_csv_logs
+from ....base.repeat import setup
 from ...refusal import refuse
 from ...snapshot.sequence import repeats_script
 
@@ -24,7 +24,7 @@ def install(protected: Callable[[Any, str], Any]) -> None:
     modules = (f"{package}.trainer.trainer" for package in ("lightning.pytorch", "pytorch_lightning"))
     after_import(dict.fromkeys(modules, functools.partial(_wrap, protected)))
     if repeats_script():
-        continue_csv_logs()
+        setup.continues_outputs()
 
 
 def _wrap(protected: Callable[[Any, str], Any], module: ModuleType) -> None:

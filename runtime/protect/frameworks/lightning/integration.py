@@ -22,10 +22,9 @@ from holdfast.proto.global_batch import GlobalBatch
 
 from ....base.compat import features
 from ....base.recovery.restorable import SavedProgress
-from ....base.repeat import launch
+from ....base.repeat import launch, setup
 from ....base.state.inspection import attributes_of, is_of
 from ....heuristics.experiment.objects import numbers_in
-from ....heuristics.trackers.csv_logs import continue_csv_logs
 from ...data.epoch_loader import Epochs
 from ...refusal import refuse, refuse_unless_supported
 from ...snapshot.sequence import repeats_script
@@ -69,7 +68,7 @@ def protecting(trainer: Trainer, settings: Settings, *, calls_hooks: bool = True
     package = package_of(trainer)
     refuse_unless_supported(features.FRAMEWORK_TRAINER, LIGHTNING_PACKAGES[package.__name__])
     if repeats_script():
-        continue_csv_logs()
+        setup.continues_outputs()
     searches = (package.callbacks.LearningRateFinder, package.callbacks.BatchSizeFinder)
     finders = [callback for callback in trainer.callbacks if isinstance(callback, searches)]
     # The Tuner's fit() exits after its search and resets the state, so a restarted script simply repeats it.

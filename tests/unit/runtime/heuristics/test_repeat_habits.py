@@ -21,6 +21,7 @@ from holdfast.launcher.agent.forkserver.early_children import watch_children
 from holdfast.proto import env
 from holdfast.runtime.base.repeat import launch, setup
 from holdfast.runtime.heuristics.trackers import frameworks
+from holdfast.runtime.heuristics.trackers.hook import ContinuedRuns
 from holdfast.runtime.protect.frameworks.lightning import files as lightning_files
 
 from support.repeated_files import Processes, tree
@@ -234,7 +235,8 @@ def test_what_a_child_has_moved_to_a_wiped_path_is_not_overwritten(job):
 def name_folder(name=""):
     folder = Path("runs", name or str(time.time_ns()))
     folder.mkdir(parents=True, exist_ok=True)
-    setup._current._outputs.named("output", folder)
+    (runs,) = (hook for hook in setup._current.hooks if isinstance(hook, ContinuedRuns))
+    runs.outputs.named("output", folder)
     return folder
 
 

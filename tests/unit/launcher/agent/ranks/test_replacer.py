@@ -148,6 +148,14 @@ def test_a_failed_setup_is_tried_as_it_is_and_then_gets_one_complete_second_try(
     assert started == expected
 
 
+def test_without_the_heuristics_a_failed_setup_is_only_tried_as_it_is():
+    tries = SecondTries()
+    lost = {"failure": "FileExistsError", "has_joined": False, "progress": 0, "may_hide": False}
+    decided = [tries.on_lost(0, incarnation, 5.0, **lost) for incarnation in (1, 2, 3)]
+    assert decided == [NextTry.AS_IT_IS, NextTry.ORDINARY, NextTry.ORDINARY]
+    assert tries.ordered_at(0) is None
+
+
 def test_a_late_exit_of_the_first_try_is_not_a_failure_of_the_second():
     tries = SecondTries()
     tries.on_restart(2, 5.0, is_second_try=True)

@@ -1,0 +1,74 @@
+"""How the heuristics take part in a script's setup, and in the agent's end. runtime/registry.py creates the hooks.
+
+A hook acts from its creation on. It inherits from its protocol, whose methods do nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Protocol
+
+from .choices import Choices
+
+Flush = Callable[[bool], None]
+"""Writes what the experiment trackers have buffered (any thread). Its argument says whether it may close their runs."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Setup:
+    """What is known when the setup of a process begins."""
+
+    choices: Choices
+    folder: Path | None = None
+    """The host's private folder. None if no launcher of ours follows the setup, as under torchrun."""
+    training_since: float | None = None
+    """When training began. None in a rank's first process."""
+    is_standby: bool = False
+    starts_over: bool = False
+    """Whether a drill has ended, and this process must begin as the launch's first one did."""
+    at_joining: list[Callable[[], None]] = field(default_factory=list)
+    """The calls that precede SetupHook.joining(), in order."""
+
+
+class SetupHook(Protocol):
+    """Follows the setup of one process. setup.py calls all hooks in the registry's order."""
+
+    def starts_child(self, command: object, folder: object) -> None:
+        """The setup is about to run a command, given as for subprocess.Popen."""
+
+    def checkpoints_to(self, folder: str) -> None:
+        """The script has asked for checkpoints in this folder."""
+
+    def continues_outputs(self) -> None:
+        """This process protects a training whose outputs an earlier process has begun."""
+
+    def is_continued(self, folder: str) -> bool:
+        """Whether an earlier launch has created this folder for this job alone."""
+        return False
+
+    def when_tracking(self, call: Callable[[Flush], None]) -> None:
+        """Make this call whenever an experiment tracker starts, and now if one has."""
+
+    def joining(self) -> None:
+        """The script is about to join the job."""
+
+    def resumed(self) -> None:
+        """The setup has ended."""
+
+
+class AgentHook(Protocol):
+    """Finishes what the ranks of one host have left. The methods are listed in the order of their calls."""
+
+    def host_closes(self) -> None:
+        """The ranks have exited, and the host's private folder still exists."""
+
+    def standbys_ended(self) -> None:
+        """No process can repeat the setup any more."""
+
+    def drill_ended(self, *, discards: bool) -> None:
+        """The job had --drill. With `discards`, it has ended among steps that do not count."""
+
+    def job_succeeded(self, *, is_resume_named: bool) -> None:
+        """The job is about to exit with code 0. Raises ConfigError to refuse its result."""
