@@ -37,12 +37,15 @@ class SetupHook(Protocol):
 
     def starts_child(self, command: object, folder: object) -> None:
         """The setup is about to run a command, given as for subprocess.Popen."""
+        return
 
     def checkpoints_to(self, folder: str) -> None:
         """The script has asked for checkpoints in this folder."""
+        return
 
     def continues_outputs(self) -> None:
         """This process protects a training whose outputs an earlier process has begun."""
+        return
 
     def is_continued(self, folder: str) -> bool:
         """Whether an earlier launch has created this folder for this job alone."""
@@ -50,12 +53,15 @@ class SetupHook(Protocol):
 
     def when_tracking(self, call: Callable[[Flush], None]) -> None:
         """Make this call whenever an experiment tracker starts, and now if one has."""
+        return
 
     def joining(self) -> None:
         """The script is about to join the job."""
+        return
 
     def resumed(self) -> None:
         """The setup has ended."""
+        return
 
 
 class AgentHook(Protocol):
@@ -63,12 +69,16 @@ class AgentHook(Protocol):
 
     def host_closes(self) -> None:
         """The ranks have exited, and the host's private folder still exists."""
+        return
 
     def standbys_ended(self) -> None:
         """No process can repeat the setup any more."""
+        return
 
     def drill_ended(self, *, discards: bool) -> None:
         """The job had --drill. With `discards`, it has ended among steps that do not count."""
+        return
 
     def job_succeeded(self, *, is_resume_named: bool) -> None:
         """The job is about to exit with code 0. Raises ConfigError to refuse its result."""
+        return
