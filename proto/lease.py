@@ -152,6 +152,9 @@ class Word(IntEnum):
     STEADY_NS = 54  # a silence that each of the last steps may have had; 0 until there are enough of them
     WATCHED_STEP = 55  # the last step in which the rank looks for the batch of a device's error; written by the agent
     MARKS_COLLECTIVES = 56  # 1: the rank records which collectives its GPU has reached; written by the agent
+    # Two fields of ScriptJoin, as trainer << 40 | step. The agent passes them on from the previous page.
+    EPOCH_END = 57
+    POSSIBLE_EPOCH_END = 58
     REJOINING = 118  # 1: the rank is recovering, or has only waited for peers since it was
     EXIT_LOCKED = 119  # 1: the monitor thread holds EXIT_LOCK
     EXIT_LOCK = 120  # the first of 8 words that hold a mutex (exit_lock.py)
@@ -187,6 +190,15 @@ class LeasePage:
     def set(self, word: Word, value: int) -> None:
         """Store one word (a single 8-byte store)."""
         self._words[word] = value & 0xFFFF_FFFF_FFFF_FFFF
+
+    def mark_step(self, word: Word, trainer: int, step: int) -> None:
+        """Store a step of one of the script's trainers."""
+        self._words[word] = trainer << 40 | step
+
+    def marked_step(self, word: Word, trainer: int) -> int:
+        """The step that mark_step() has stored; 0 if it is another trainer's."""
+        owner, step = divmod(self._words[word], 1 << 40)
+        return step if owner == trainer else 0
 
     @property
     def step_ns(self) -> int:

@@ -27,7 +27,6 @@ from holdfast.proto.messages.rank import (
     CannotStay,
     CanStay,
     Committed,
-    EpochEnd,
     Goodbye,
     Join,
     NonFinite,
@@ -90,7 +89,7 @@ def on_rank_message(  # noqa: C901
             return rank_events.redo_if_due(job, now_ns)
         case CanStay() | CannotStay():
             return rank_events.on_keep_report(job, now_ns, rank, incarnation, message)
-        case DrillReport() | EpochEnd() | ReplayDiffers():
+        case DrillReport() | ReplayDiffers():
             return _on_notice(job, rank, message, now_ns)
         case Ready():
             return elastic.on_ready(job, now_ns, rank)
@@ -110,8 +109,6 @@ def _on_notice(job: Job, rank: int, message: RankMessage, now_ns: int) -> list[A
     match message:
         case DrillReport():
             return rank_events.on_drill_report(job, now_ns, rank, message)
-        case EpochEnd():
-            job.recoveries.epoch_end = message.step
         case ReplayDiffers(generation, step) if job.membership.is_running(generation):
             return start.replace_all(job, now_ns, f"step {step} differs when it is repeated without its loop's body")
     return []

@@ -6,7 +6,7 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class RankMessage(_message.Message):
-    __slots__ = ("hello", "join", "address", "restored", "committed", "suspect", "goodbye", "holds", "ready", "where_are", "pace", "fingerprint", "compared", "step_redone", "non_finite", "step_failed", "can_stay", "cannot_stay", "drill_report", "epoch_end", "replay_differs")
+    __slots__ = ("hello", "join", "address", "restored", "committed", "suspect", "goodbye", "holds", "ready", "where_are", "pace", "fingerprint", "compared", "step_redone", "non_finite", "step_failed", "can_stay", "cannot_stay", "drill_report", "replay_differs")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     JOIN_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -26,7 +26,6 @@ class RankMessage(_message.Message):
     CAN_STAY_FIELD_NUMBER: _ClassVar[int]
     CANNOT_STAY_FIELD_NUMBER: _ClassVar[int]
     DRILL_REPORT_FIELD_NUMBER: _ClassVar[int]
-    EPOCH_END_FIELD_NUMBER: _ClassVar[int]
     REPLAY_DIFFERS_FIELD_NUMBER: _ClassVar[int]
     hello: Hello
     join: Join
@@ -47,9 +46,8 @@ class RankMessage(_message.Message):
     can_stay: CanStay
     cannot_stay: CannotStay
     drill_report: DrillReport
-    epoch_end: EpochEnd
     replay_differs: ReplayDiffers
-    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., join: _Optional[_Union[Join, _Mapping]] = ..., address: _Optional[_Union[Address, _Mapping]] = ..., restored: _Optional[_Union[Restored, _Mapping]] = ..., committed: _Optional[_Union[Committed, _Mapping]] = ..., suspect: _Optional[_Union[Suspect, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., holds: _Optional[_Union[SnapshotReport, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., where_are: _Optional[_Union[WhereAre, _Mapping]] = ..., pace: _Optional[_Union[Pace, _Mapping]] = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ..., compared: _Optional[_Union[Compared, _Mapping]] = ..., step_redone: _Optional[_Union[StepRedone, _Mapping]] = ..., non_finite: _Optional[_Union[NonFinite, _Mapping]] = ..., step_failed: _Optional[_Union[StepFailed, _Mapping]] = ..., can_stay: _Optional[_Union[CanStay, _Mapping]] = ..., cannot_stay: _Optional[_Union[CannotStay, _Mapping]] = ..., drill_report: _Optional[_Union[DrillReport, _Mapping]] = ..., epoch_end: _Optional[_Union[EpochEnd, _Mapping]] = ..., replay_differs: _Optional[_Union[ReplayDiffers, _Mapping]] = ...) -> None: ...
+    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., join: _Optional[_Union[Join, _Mapping]] = ..., address: _Optional[_Union[Address, _Mapping]] = ..., restored: _Optional[_Union[Restored, _Mapping]] = ..., committed: _Optional[_Union[Committed, _Mapping]] = ..., suspect: _Optional[_Union[Suspect, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., holds: _Optional[_Union[SnapshotReport, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., where_are: _Optional[_Union[WhereAre, _Mapping]] = ..., pace: _Optional[_Union[Pace, _Mapping]] = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ..., compared: _Optional[_Union[Compared, _Mapping]] = ..., step_redone: _Optional[_Union[StepRedone, _Mapping]] = ..., non_finite: _Optional[_Union[NonFinite, _Mapping]] = ..., step_failed: _Optional[_Union[StepFailed, _Mapping]] = ..., can_stay: _Optional[_Union[CanStay, _Mapping]] = ..., cannot_stay: _Optional[_Union[CannotStay, _Mapping]] = ..., drill_report: _Optional[_Union[DrillReport, _Mapping]] = ..., replay_differs: _Optional[_Union[ReplayDiffers, _Mapping]] = ...) -> None: ...
 
 class HostMessages(_message.Message):
     __slots__ = ("messages",)
@@ -231,7 +229,7 @@ class TrainerJoin(_message.Message):
     def __init__(self, ready_step: _Optional[int] = ..., partial_step: _Optional[int] = ..., reported_step: _Optional[int] = ..., layers: _Optional[_Mapping[int, str]] = ..., all_layers: _Optional[_Mapping[int, str]] = ..., recovery: _Optional[str] = ..., stages: _Optional[_Iterable[_Union[Stage, _Mapping]]] = ..., costs: _Optional[_Mapping[int, LayerCost]] = ..., replicates: bool = ..., sharded: bool = ..., by_hand: _Optional[str] = ..., has_initial: bool = ..., rejected: _Optional[_Union[RebuildChoice, _Mapping]] = ..., tensor_parallel: _Optional[int] = ..., one_stage: bool = ..., loop_step: _Optional[int] = ..., left_step: _Optional[int] = ..., passed_step: _Optional[int] = ..., can_start: bool = ..., fewest_ranks: _Optional[int] = ..., address: _Optional[bytes] = ..., links: _Optional[_Iterable[int]] = ..., address_since: _Optional[int] = ..., last_form: _Optional[int] = ...) -> None: ...
 
 class ScriptJoin(_message.Message):
-    __slots__ = ("snapshot_every", "layers", "sharded", "global_batch")
+    __slots__ = ("snapshot_every", "layers", "sharded", "epoch_end", "possible_epoch_end", "global_batch")
     class LayersEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -242,12 +240,16 @@ class ScriptJoin(_message.Message):
     SNAPSHOT_EVERY_FIELD_NUMBER: _ClassVar[int]
     LAYERS_FIELD_NUMBER: _ClassVar[int]
     SHARDED_FIELD_NUMBER: _ClassVar[int]
+    EPOCH_END_FIELD_NUMBER: _ClassVar[int]
+    POSSIBLE_EPOCH_END_FIELD_NUMBER: _ClassVar[int]
     GLOBAL_BATCH_FIELD_NUMBER: _ClassVar[int]
     snapshot_every: int
     layers: _containers.ScalarMap[int, str]
     sharded: bool
+    epoch_end: int
+    possible_epoch_end: int
     global_batch: GlobalBatch
-    def __init__(self, snapshot_every: _Optional[int] = ..., layers: _Optional[_Mapping[int, str]] = ..., sharded: bool = ..., global_batch: _Optional[_Union[GlobalBatch, _Mapping]] = ...) -> None: ...
+    def __init__(self, snapshot_every: _Optional[int] = ..., layers: _Optional[_Mapping[int, str]] = ..., sharded: bool = ..., epoch_end: _Optional[int] = ..., possible_epoch_end: _Optional[int] = ..., global_batch: _Optional[_Union[GlobalBatch, _Mapping]] = ...) -> None: ...
 
 class GlobalBatch(_message.Message):
     __slots__ = ("ranks", "accumulation", "microbatch_size", "epoch_batches", "trainer")
@@ -583,14 +585,6 @@ class DrillState(_message.Message):
     passed: bool
     lost: _containers.RepeatedScalarFieldContainer[str]
     def __init__(self, phase: _Optional[int] = ..., version: _Optional[int] = ..., number: _Optional[int] = ..., base_step: _Optional[int] = ..., hosts: _Optional[int] = ..., passed: bool = ..., lost: _Optional[_Iterable[str]] = ...) -> None: ...
-
-class EpochEnd(_message.Message):
-    __slots__ = ("generation", "step")
-    GENERATION_FIELD_NUMBER: _ClassVar[int]
-    STEP_FIELD_NUMBER: _ClassVar[int]
-    generation: int
-    step: int
-    def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ...) -> None: ...
 
 class PlannedEnd(_message.Message):
     __slots__ = ("generation",)

@@ -158,6 +158,10 @@ class ScriptJoin:
     """Whether it has only a part of those layers' state."""
     global_batch: GlobalBatch | None = None
     """The batch that it keeps under --keep-global-batch."""
+    epoch_end: int = 0
+    """The last step of the newest epoch that this rank has finished, in any of its processes; 0 for none."""
+    possible_epoch_end: int = 0
+    """The last step that it has begun, if its epoch is not known to have another batch; otherwise 0."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -414,17 +418,6 @@ class CannotStay:
 
 
 @dataclass(frozen=True, slots=True)
-class EpochEnd:
-    """An epoch ends with `step`, so a recovery should resume from an earlier one.
-
-    Otherwise the code after the epoch would run without the variables that the loop's body sets.
-    """
-
-    generation: int
-    step: int
-
-
-@dataclass(frozen=True, slots=True)
 class PlannedEnd:
     """The generation is about to end without a failure, so all ranks must snapshot their last step and each later one.
 
@@ -443,7 +436,7 @@ class ReplayDiffers:
     step: int
 
 
-_Notice = DrillReport | EpochEnd | ReplayDiffers
+_Notice = DrillReport | ReplayDiffers
 _Progress = (
     Restored
     | Committed

@@ -21,7 +21,7 @@ by all or redone by all. Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import groupby
 
@@ -123,6 +123,16 @@ def decide_resume(
             return Resume(step, sources=choose_sources(reports, step, reachable, solo=solo))
     newest = max(steps)
     return Impossible(newest, ranks_without_source(reports, newest, reachable, solo=solo))
+
+
+def epoch_ends(reports: Collection[Join]) -> set[int]:
+    """The steps that may end an epoch. From those, the code after it would lack the variables of the loop's body.
+
+    Only the newest begun step is in doubt: a rank that is past an older one knows whether that has ended an epoch.
+    """
+    known = {report.of_script.epoch_end for report in reports}
+    possible = max(report.of_script.possible_epoch_end for report in reports)
+    return {*known, possible} - {0}
 
 
 def decide_before(step: int, reports: Sequence[Join], partition: int, reachable: Reachable) -> Resume | None:

@@ -20,7 +20,7 @@ from torch.utils.hooks import RemovableHandle
 
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.global_batch import cannot_keep
-from holdfast.proto.messages.rank import EpochEnd
+from holdfast.proto.lease import Word
 
 from ..base.data.loaders import length_of
 from ..base.data.stream import END
@@ -206,6 +206,7 @@ class ProtectedLoop:
         while True:
             self.recover(epoch)
             while (batch := self._session.guarded(batches.within)) is not END:
+                self._mark_possible_end()
                 for step in self._run_step():
                     yield step, self.note_batch(batch)
                 self.recover(epoch)
@@ -223,12 +224,19 @@ class ProtectedLoop:
         """In an epoch of epochs(), as far as the loader's length shows."""
         return None if self._epoch_length is None else self._epoch_length - self.batch - 1
 
+    def _mark_possible_end(self) -> None:
+        """Call before a step, which may be recoverable before the loader is found empty. The page outlives a kill."""
+        steps_left = self._steps_left()
+        step = self.step + 1 if steps_left is None or steps_left <= 0 else 0
+        self._session.lease.page.mark_step(Word.POSSIBLE_EPOCH_END, self._session.trainer, step)
+
     def _end_epoch(self, epoch: int) -> None:
-        self._session.send(EpochEnd(self._session.generation, self.step))
         if self._counter.is_first:
             self.notify(
                 f"epoch {epoch} has no batch left, so the code after its loop lacks any sums outside run.memory"
             )
+        else:
+            self._session.lease.page.mark_step(Word.EPOCH_END, self._session.trainer, self.step)
         if epoch + 1 < self._epoch_count:
             self._snapshotter.end_epoch()
         else:

@@ -13,7 +13,7 @@ from typing import Any, Final
 from holdfast.ckpt.step_evidence import epoch_conflict
 from holdfast.proto.errors import ConfigError, Fenced, PeerLost, SnapshotError
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.lease import Phase
+from holdfast.proto.lease import Phase, Word
 from holdfast.proto.messages.rank import Form, HeldBefore, Join, Participant, Restored, ScriptJoin, Source
 
 from ..base.device import rng
@@ -178,6 +178,7 @@ class Restorer:
         snapshots = self._snapshots
         begins = not self._keeper.lost and identity.incarnation == 0 and not self._checkpoints.resumes
         held = snapshots.arenas.held()
+        page = self._session.lease.page
         return Join(
             rank=identity.rank,
             live_step=self.step if begins else NO_STEP,
@@ -196,6 +197,8 @@ class Restorer:
                 layers=self._rebuild.layers,
                 sharded=bool(self._rebuild.layers) and self._is_sharded(),
                 global_batch=self._loop.global_batch,
+                epoch_end=page.marked_step(Word.EPOCH_END, self._session.trainer),
+                possible_epoch_end=page.marked_step(Word.POSSIBLE_EPOCH_END, self._session.trainer),
             ),
         )
 

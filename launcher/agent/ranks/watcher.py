@@ -204,11 +204,14 @@ class Slot:
         self.close()
         fired = self.page.lease.get(Word.FIRED_MASK)
         notes = self.page.lease.notes()
+        epoch_ends = {word: self.page.lease.get(word) for word in (Word.EPOCH_END, Word.POSSIBLE_EPOCH_END)}
         self.page.close()
         self.incarnation += 1
         self.page, self.proc = Page.create(time.monotonic_ns(), fired), proc
         for note in notes:
             self.page.lease.add_note(note)
+        for word, value in epoch_ends.items():
+            self.page.lease.set(word, value)
         self.open(clock_ns)
         self.state, self.repeats = SlotState.RUNNING, True
 

@@ -24,7 +24,7 @@ from holdfast.proto.messages.rank import (
 from holdfast.proto.messages.skips import StepFailed
 from holdfast.proto.recovery.fallback import INEXACT, stages
 from holdfast.proto.recovery.interval import Burst
-from holdfast.proto.recovery.resume_step import Reachable, Resume, decide_before
+from holdfast.proto.recovery.resume_step import Reachable, Resume, decide_before, epoch_ends
 from holdfast.proto.trace import users_names
 
 from ..placement.repartition import Division
@@ -52,8 +52,6 @@ class RecoveryTracker:
         self.redo = ScriptRedo()
         self.burst = Burst()
         self._ending = 0  # the last generation whose end was announced
-        self.epoch_end: int | None = None
-        """The last step of the newest epoch that a rank has finished."""
         self.held_steps: dict[int, int] = {}
         """For each loop of a `protect()` script, the newest step that all ranks are known to have held."""
         self._recovery: Recovery | None = None
@@ -114,7 +112,6 @@ class RecoveryTracker:
         self.redo = ScriptRedo()
         self._recovery, self.by_hand = None, ()
         self._every = 0
-        self.epoch_end = None
         self.exactness = self.exactness.next_trainer()
         return reported
 
@@ -123,24 +120,25 @@ class RecoveryTracker:
         self._verifier = Verifier()
         self.redo = ScriptRedo()
         self.exactness = Exactness()
-        self.epoch_end = None
         self.by_hand = ()
 
     def prepare_verification(self, division: Division, reachable: Callable[[int], Reachable]) -> Resume:
         """Choose the step that a `protect()` script resumes from, and expect the steps that it will recompute.
 
         That is the newest snapshot, unless only the one before it leaves a recorded step to compare, or it ends an
-        epoch (see EpochEnd).
+        epoch.
         """
         joins, verifier = self._membership.joins, self._verifier
         newest = division.decision
         assert isinstance(newest, Resume)
         chosen, planned = newest, self._recovery is None or self._recovery.planned
-        ends = newest.step == self.epoch_end and not self._membership.finished()
+        avoided = set() if self._membership.finished() else epoch_ends(joins.values())
+        ends = newest.step in avoided
         if not planned and division.kept == division.partition and (ends or verifier.wants_earlier(newest.step)):
             kept = division.kept.number
             earlier = decide_before(newest.step, list(joins.values()), kept, reachable(kept))
-            chosen = earlier if earlier is not None and (ends or verifier.accepts(earlier.step)) else newest
+            if earlier is not None and earlier.step not in avoided and (ends or verifier.accepts(earlier.step)):
+                chosen = earlier
         if any(source.kind in INEXACT for source in chosen.sources.values()):
             verifier.invalid_from(chosen.step + 1)  # The recorded steps are not those that will follow.
         verifier.formed(tuple(sorted(joins)), chosen.step, newest.step)

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import itertools
+from dataclasses import replace
 
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.messages.rank import Join, Source
-from holdfast.proto.recovery.resume_step import Impossible, Resume, decide_resume
+from holdfast.proto.messages.rank import Join, ScriptJoin, Source
+from holdfast.proto.recovery.resume_step import Impossible, Resume, decide_resume, epoch_ends
 
 
 def report(rank: int, live: int, held: dict[int, set[int]] | None = None, peers: tuple[int, ...] | None = None) -> Join:
@@ -37,6 +38,17 @@ def test_each_rank_gets_the_cheapest_source_and_replicas_serve_in_turn() -> None
         2: Source("live"),
         3: Source("snapshot"),
     }
+
+
+def test_a_step_may_end_an_epoch_until_some_rank_has_begun_the_next() -> None:
+    def ends(*marks: tuple[int, int]) -> set[int]:
+        scripts = [ScriptJoin(epoch_end=known, possible_epoch_end=possible) for known, possible in marks]
+        return epoch_ends([replace(report(rank, -1), of_script=script) for rank, script in enumerate(scripts)])
+
+    assert ends((0, 0), (0, 0)) == set()
+    assert ends((0, 7), (0, 0)) == {7}
+    assert ends((0, 7), (0, 8)) == {8}
+    assert ends((0, 7), (7, 8)) == {7, 8}
 
 
 def test_a_job_without_any_state_starts_fresh() -> None:
