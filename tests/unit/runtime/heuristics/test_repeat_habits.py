@@ -232,6 +232,19 @@ def test_what_a_child_has_moved_to_a_wiped_path_is_not_overwritten(job):
     assert {"previous", "trained"} <= set(tree(job.work).values())
 
 
+@pytest.mark.parametrize(("switch", "kept"), [("on", ["best"]), ("off", [])])
+def test_without_the_heuristics_a_repeated_setup_acts_as_written_and_still_recalls(job, switch, kept):
+    def set_up():
+        shutil.rmtree("out", ignore_errors=True)
+        os.mkdir("out")
+        setup.remember("runs", (setup.recalled("runs") or 0) + 1)
+
+    job.run(set_up, lambda _: Path("out/best").write_text("trained"), **{env.HEURISTICS: switch})
+    job.run(set_up, lambda _: Path("runs").write_text(str(setup.recalled("runs"))), **{env.HEURISTICS: switch})
+    assert os.listdir(job.work / "out") == kept
+    assert (job.work / "runs").read_text() == "2"
+
+
 def name_folder(name=""):
     folder = Path("runs", name or str(time.time_ns()))
     folder.mkdir(parents=True, exist_ok=True)
