@@ -118,7 +118,9 @@ class HostServices:
             if why and site.index < 0:
                 raise ConfigError(why)
             self._start()
-            run.hooks = registry.agent_hooks(os.environ | self.environment(0))
+            variables = os.environ | self.environment(0)
+            run.hooks = registry.agent_hooks(variables)
+            self.supervisor.spawner.second_tries.may_hide = registry.has_heuristics(variables)
             run.host = self
             if why:
                 self.supervisor.refuse(why)

@@ -3,43 +3,169 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+import sys
+import time
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from types import ModuleType
 
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
 
 from ..base.compat.import_hooks import after_import
-from ..base.repeat.hooks import AgentHook, Setup, SetupHook
+from ..base.repeat import launch
+from ..base.repeat.hooks import AgentHook, Flush, Setup, SetupHook
+from ..base.repeat.patches import replace_everywhere
+from .drill.first_reads import FirstReads
 from .drill.rehearsed import RehearsedFiles
-from .drill.setup_watch import DrilledSetup
+from .drill.setup_watch import SetupWatch, watched
 from .experiment.ending import LaunchNotes
-from .file_guard.hook import GuardedSetup
+from .file_guard import atomic_save
+from .file_guard.guard import FileGuard, FolderRecorder
+from .file_guard.journal import SetupJournal
+from .file_guard.ownership import Repetition, is_below
+from .file_guard.real_paths import real_path
 from .file_guard.set_aside import SetAside
 from .stream_seeds import StreamSeeds
-from .trackers.hook import ContinuedLogs, ContinuedRuns
+from .trackers import frameworks
+from .trackers.csv_logs import continue_csv_logs
+from .trackers.output_folders import OutputFolders
+from .trackers.runs import Trackers
 
 
 def for_setup(setup: Setup) -> list[SetupHook]:
-    """The hooks of this process. The drill stops observing before the file guard returns the earlier files."""
+    """The hooks of this process."""
     if setup.folder is None:
-        return [ContinuedLogs()]
-    if setup.starts_over:
-        RehearsedFiles(os.environ).undo()
-    files = GuardedSetup(setup, setup.folder)
-    runs = ContinuedRuns(setup, on_merge=files.merged)
-    after_import(StreamSeeds(setup.choices, os.environ).hooks())
-    hooks: list[SetupHook] = [files, runs, ContinuedLogs()]
-    if os.environ.get(env.FILE_GUARD) == "off":
-        return hooks
-    files.start_guard()
-    if setup.starts_over or os.environ.get(env.DRILL) == "1":
-        hooks.insert(0, DrilledSetup(setup, on_new_seed=files.supersede))
-    return hooks
+        return [_LightningLogs()]
+    return [_LightningLogs(), RepeatableSetup(setup, setup.folder)]
 
 
 def for_agent(environment: Mapping[str, str]) -> list[AgentHook]:
     """The hooks of a host whose ranks have these variables."""
     return [_Leftovers(environment)]
+
+
+class _LightningLogs(SetupHook):
+    """A repeated setup gives Lightning's loggers their previous folder. This part also works under torchrun."""
+
+    def continues_outputs(self) -> None:
+        continue_csv_logs()
+
+    def is_continued(self, folder: str) -> bool:
+        return frameworks.is_in_continued_version(folder)
+
+
+class RepeatableSetup(SetupHook):
+    """The file guard, the trackers and the drill's observers, which depend on each other's order."""
+
+    def __init__(self, setup: Setup, folder: Path) -> None:
+        if setup.starts_over:
+            RehearsedFiles(os.environ).undo()
+        self._setup = setup
+        self._folder = folder
+        self._alone = os.environ.get(env.SETUP_ALONE) == "1"
+        repeats = setup.training_since is not None
+        path = folder / f"journal-{os.environ.get('RANK', '0')}"
+        self._journal = SetupJournal(path, repeats=repeats, alone=self._alone)
+        self._saves_atomically = False
+        if repeats:
+            atomic_save.remove_torn(folder)
+            self._make_saves_atomic()
+        self._outputs = OutputFolders(setup.choices, on_merge=self._merged)
+        self._trackers = Trackers(setup.choices, self._outputs, waits=setup.is_standby)
+        setup.at_joining.append(self._trackers.promoted)
+        self._patch_libraries(repeats=repeats)
+        self._guard = self._new_guard()
+        self._reads: FirstReads | None = None
+        if self._guard is not None and os.environ.get(env.DRILL) == "1":
+            SetupWatch.current = SetupWatch()
+        if self._guard is not None and (watched() is not None or setup.starts_over):
+            self._reads = FirstReads(os.environ, repeats=repeats)
+
+    def _patch_libraries(self, *, repeats: bool) -> None:
+        choices = self._setup.choices
+        is_same_run = os.environ.get(env.SAME_RUN) != "off"
+        continues = is_same_run and launch.resumes_in_own_folder()
+        after_import(frameworks.hooks(choices.first_value, repeats=repeats, continues=continues))
+        if continues:
+            continue_csv_logs()
+        after_import(StreamSeeds(choices, os.environ).hooks())
+        if is_same_run:
+            after_import(frameworks.folder_hooks(self._outputs, choices.first_value) | self._trackers.hooks())
+
+    def _new_guard(self) -> FileGuard | FolderRecorder | None:
+        if os.environ.get(env.FILE_GUARD) == "off":
+            return None
+        named = [os.environ.get(name) for name in (env.RUN_DIR, env.CHECKPOINTS, env.MEMORY)]
+        # A first setup resolves them too, for the later ones.
+        folders = [real_path(path, self._folder) for path in (*named, *self._journal.checkpoint_folders) if path]
+        if self._setup.training_since is None:
+            return FolderRecorder(self._journal)
+        repetition = Repetition(
+            training_since=self._setup.training_since,
+            began=time.time(),
+            alone=self._alone,
+            busy_folders=tuple(folder for folder in folders if not is_below(os.getcwd(), [folder])),
+            starts_over=self._setup.starts_over,
+            second_try_at=float(os.environ[env.SECOND_TRY]) if env.SECOND_TRY in os.environ else None,
+        )
+        return FileGuard(self._journal, SetAside(os.environ), str(self._folder), repetition)
+
+    def _merged(self, folder: str, suffix: str) -> None:
+        if isinstance(self._guard, FileGuard):
+            self._guard.merged(folder, suffix)
+
+    def starts_child(self, command: object, folder: object) -> None:
+        """See FileGuard.starts_child()."""
+        if isinstance(self._guard, FileGuard):
+            self._guard.starts_child(command, folder)
+
+    def checkpoints_to(self, folder: str) -> None:
+        """Record a folder that the saver also uses during a repeated setup."""
+        if folder not in self._journal.checkpoint_folders:
+            real_path(folder, self._folder)
+        self._journal.checkpoint_folders.add(folder)
+        self._journal.save()
+
+    def when_tracking(self, call: Callable[[Flush], None]) -> None:
+        """See Trackers.when_started()."""
+        self._trackers.when_started(lambda: call(self._trackers.flush))
+
+    def joining(self) -> None:
+        """Save the journal, after everything else that a later process reads."""
+        self._make_saves_atomic()
+        is_reseeded = self._reads is not None and self._has_new_seed()
+        if isinstance(self._guard, FileGuard):
+            if is_reseeded and self._setup.starts_over:
+                self._guard.supersede()
+            self._guard.joining()
+        self._setup.choices.save()
+        self._journal.save()
+
+    def _has_new_seed(self) -> bool:
+        """If so, a job that starts over does not get the first process's weights and random numbers."""
+        if (torch := sys.modules.get("torch")) is None:
+            return False
+        return bool(self._setup.choices.first_value("seed", torch.initial_seed) != torch.initial_seed())
+
+    def resumed(self) -> None:
+        """Put the earlier files back."""
+        if self._reads is not None:
+            self._reads.close()
+        if (watch := watched()) is not None:
+            watch.setup_ends()
+        if self._guard is not None:
+            self._guard.close()
+        self._journal.finish()
+        self._outputs.resumed()
+
+    def _make_saves_atomic(self) -> None:
+        def patch(torch: ModuleType) -> None:
+            replace_everywhere({torch.save: atomic_save.atomic(torch.save, self._folder)})
+
+        if not self._saves_atomically and os.environ.get(env.FILE_GUARD) != "off":
+            self._saves_atomically = True
+            after_import({"torch": patch})
 
 
 class _Leftovers(AgentHook):

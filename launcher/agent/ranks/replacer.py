@@ -22,7 +22,6 @@ from holdfast.proto.messages.bad_steps import BatchFailed
 from holdfast.proto.messages.drill import DrillPhase
 from holdfast.proto.messages.rank import HeldBefore, RestartPolicy
 from holdfast.proto.messages.stalls import GPU_HUNG, CheckDevice
-from holdfast.runtime import registry
 
 from ...options import JobOptions
 from ..control.client import CoordinatorSession
@@ -204,13 +203,7 @@ class Replacer:
             return NextTry.ORDINARY
         progress = self._trainer, max(self.best_step, slot.live_step)
         return self.spawner.second_tries.on_lost(
-            slot.local_rank,
-            slot.incarnation,
-            time.time(),
-            failure=in_setup,
-            has_joined=slot.hello,
-            progress=progress,
-            may_hide=registry.has_heuristics(self.spawner.programs[slot.local_rank].environment),
+            slot.local_rank, slot.incarnation, time.time(), failure=in_setup, has_joined=slot.hello, progress=progress
         )
 
     def _replace_or_give_up(self, slot: Slot, in_setup: str, *, device_error: bool) -> None:

@@ -32,6 +32,8 @@ class SecondTries:
     """The second tries of one host. Times are in seconds since the epoch."""
 
     def __init__(self) -> None:
+        self.may_hide = True
+        """Whether the ranks have the heuristics, without which there is no second try."""
         self._of_place: dict[int, float] = {}  # for ranks that are replaced one by one
         self._of_all: float | None = None
         self._restart = 0  # the incarnation of the last restart of all ranks
@@ -49,19 +51,11 @@ class SecondTries:
             self._of_all = now if is_second_try else None
 
     def on_lost(
-        self,
-        local_rank: int,
-        incarnation: int,
-        now: float,
-        *,
-        failure: str,
-        has_joined: bool,
-        progress: object,
-        may_hide: bool = True,
+        self, local_rank: int, incarnation: int, now: float, *, failure: str, has_joined: bool, progress: object
     ) -> NextTry:
         """Decide on the next process. `failure` is what this one's setup has raised or exited with, if anything.
 
-        `progress` changes whenever the job has trained further. Without the heuristics, no rank `may_hide` files.
+        `progress` changes whenever the job has trained further.
         """
         was_second_try = self.ordered_at(local_rank) is not None and incarnation >= self._restart
         self._of_place.pop(local_rank, None)
@@ -75,7 +69,7 @@ class SecondTries:
         needed = REFUSALS if failure.startswith(FileExistsError.__name__) else PLAIN_FAILURES
         if not was_second_try and self._failures[local_rank, progress] < needed:
             return NextTry.AS_IT_IS
-        if not may_hide or (not was_second_try and _OF_NETWORK.match(failure)):
+        if not self.may_hide or (not was_second_try and _OF_NETWORK.match(failure)):
             return NextTry.ORDINARY
         self._of_place[local_rank] = now
         return NextTry.HIDING

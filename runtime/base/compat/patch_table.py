@@ -142,7 +142,7 @@ _REPEATED_SETUP: Final = (
         "unit/runtime/heuristics/test_repeat.py",
     ),
     Patch(
-        "runtime/heuristics/file_guard/hook.py",
+        "runtime/heuristics/hooks.py",
         "torch.save",
         "A kill must not leave half a file.",
         "unit/runtime/heuristics/test_repeat.py",

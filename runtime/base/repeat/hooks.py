@@ -69,16 +69,12 @@ class AgentHook(Protocol):
 
     def host_closes(self) -> None:
         """The ranks have exited, and the host's private folder still exists."""
-        return
 
     def standbys_ended(self) -> None:
         """No process can repeat the setup any more."""
-        return
 
     def drill_ended(self, *, discards: bool) -> None:
         """The job had --drill. With `discards`, it has ended among steps that do not count."""
-        return
 
     def job_succeeded(self, *, is_resume_named: bool) -> None:
         """The job is about to exit with code 0. Raises ConfigError to refuse its result."""
-        return

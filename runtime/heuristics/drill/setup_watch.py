@@ -7,50 +7,22 @@ import sys
 import traceback
 import weakref
 from collections.abc import Callable
-from typing import IO, Any, cast
+from typing import IO, Any, ClassVar, cast
 
 from holdfast.proto import env
 
-from ...base.repeat.hooks import Setup, SetupHook
 from ..file_guard.interceptor import AnyPath, FilePolicy
-from .first_reads import FirstReads
-
-_watch: SetupWatch | None = None
 
 
 def watched() -> SetupWatch | None:
     """What has been observed of this process's setup under --drill."""
-    return _watch
-
-
-class DrilledSetup(SetupHook):
-    """A setup in a drill, or the first after it. There `on_new_seed` is called if torch's seed has changed."""
-
-    def __init__(self, setup: Setup, *, on_new_seed: Callable[[], None]) -> None:
-        global _watch
-        self._setup = setup
-        self._on_new_seed = on_new_seed
-        if not setup.starts_over:
-            _watch = SetupWatch()
-        self._reads = FirstReads(os.environ, repeats=setup.training_since is not None)
-
-    def joining(self) -> None:
-        """With a new seed, a job that starts over does not get the first process's weights and random numbers."""
-        if (torch := sys.modules.get("torch")) is None:
-            return
-        first_seed = self._setup.choices.first_value("seed", torch.initial_seed)
-        if self._setup.starts_over and first_seed != torch.initial_seed():
-            self._on_new_seed()
-
-    def resumed(self) -> None:
-        """Stop observing files."""
-        self._reads.close()
-        if _watch is not None:
-            _watch.setup_ends()
+    return SetupWatch.current
 
 
 class SetupWatch:
     """Observes this process from its construction on."""
+
+    current: ClassVar[SetupWatch | None] = None
 
     def __init__(self) -> None:
         self.logs = weakref.WeakSet[IO[Any]]()

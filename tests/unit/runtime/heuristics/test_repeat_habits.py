@@ -21,7 +21,6 @@ from holdfast.launcher.agent.forkserver.early_children import watch_children
 from holdfast.proto import env
 from holdfast.runtime.base.repeat import launch, setup
 from holdfast.runtime.heuristics.trackers import frameworks
-from holdfast.runtime.heuristics.trackers.hook import ContinuedRuns
 from holdfast.runtime.protect.frameworks.lightning import files as lightning_files
 
 from support.repeated_files import Processes, tree
@@ -248,8 +247,7 @@ def test_without_the_heuristics_a_repeated_setup_acts_as_written_and_still_recal
 def name_folder(name=""):
     folder = Path("runs", name or str(time.time_ns()))
     folder.mkdir(parents=True, exist_ok=True)
-    (runs,) = (hook for hook in setup._current.hooks if isinstance(hook, ContinuedRuns))
-    runs.outputs.named("output", folder)
+    setup._current.hooks[-1]._outputs.named("output", folder)
     return folder
 
 

@@ -150,7 +150,8 @@ def test_a_failed_setup_is_tried_as_it_is_and_then_gets_one_complete_second_try(
 
 def test_without_the_heuristics_a_failed_setup_is_only_tried_as_it_is():
     tries = SecondTries()
-    lost = {"failure": "FileExistsError", "has_joined": False, "progress": 0, "may_hide": False}
+    tries.may_hide = False
+    lost = {"failure": "FileExistsError", "has_joined": False, "progress": 0}
     decided = [tries.on_lost(0, incarnation, 5.0, **lost) for incarnation in (1, 2, 3)]
     assert decided == [NextTry.AS_IT_IS, NextTry.ORDINARY, NextTry.ORDINARY]
     assert tries.ordered_at(0) is None
