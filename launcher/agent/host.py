@@ -27,6 +27,7 @@ from holdfast.proto.net.channel import verified
 from holdfast.proto.net.tls.credentials import check_accepted, check_tls, tls_options
 from holdfast.proto.recovery.save_duty import SaveDuty
 from holdfast.proto.slow_storage import StorageQueue
+from holdfast.runtime import registry
 
 from .. import job_registry
 from ..coordinator_client import ControlClient
@@ -117,6 +118,8 @@ class HostServices:
             if why and site.index < 0:
                 raise ConfigError(why)
             self._start()
+            run.hooks = registry.agent_hooks(os.environ | self.environment(0))
+            self.supervisor.spawner.second_tries.may_hide = registry.has_heuristics()
             run.host = self
             if why:
                 self.supervisor.refuse(why)

@@ -7,15 +7,22 @@ import sys
 import traceback
 import weakref
 from collections.abc import Callable
-from typing import IO, Any, cast
+from typing import IO, Any, ClassVar, cast
 
 from holdfast.proto import env
 
 from ..file_guard.interceptor import AnyPath, FilePolicy
 
 
+def watched() -> SetupWatch | None:
+    """What has been observed of this process's setup under --drill."""
+    return SetupWatch.current
+
+
 class SetupWatch:
     """Observes this process from its construction on."""
+
+    current: ClassVar[SetupWatch | None] = None
 
     def __init__(self) -> None:
         self.logs = weakref.WeakSet[IO[Any]]()
