@@ -164,6 +164,8 @@ class _AcceleratorLoop(ProtectedLoop):
             loader.iteration += 1
         while batch is not END:
             step, self._in_batch = self.step, True
+            if until is None:
+                self._mark_possible_end()
             yield step, self.note_batch(batch)
             self._use_batch()
             if self._accelerator.sync_gradients and self.step == step:

@@ -34,10 +34,17 @@ optimizer = torch.optim.Adam(model.parameters())
 data = torch.randn(22, 4)
 shared = Shuffling()
 best = kept = began = 1e9
-run = holdfast.protect(model, optimizer) if "HOLDFAST_JOB" in os.environ else None
+if "accelerate" in sys.argv:
+    import accelerate, holdfast.accelerate
+    accelerator = accelerate.Accelerator(cpu=True)
+    _, optimizer, prepared = accelerator.prepare(model, optimizer, torch.utils.data.DataLoader(data, 2))
+    run = holdfast.accelerate.protect(accelerator) if "HOLDFAST_JOB" in os.environ else None
+else:
+    run = holdfast.protect(model, optimizer) if "HOLDFAST_JOB" in os.environ else None
 for epoch in run.epochs(3) if run else range(3):
     loader = torch.utils.data.DataLoader(data, 2, sampler=shared if "shared" in sys.argv else Shuffling())
     loader = Stream(loader) if "stream" in sys.argv else loader
+    loader = prepared if "accelerate" in sys.argv else loader
     batches = run.batches(loader) if run else enumerate(loader)
     assert not run or "stream" in sys.argv or len(batches) == len(loader)
     loss = None
@@ -74,6 +81,7 @@ LONG = pytest.mark.long
         pytest.param("new validation-1 validation-2", "auto", [], marks=LONG),
         pytest.param("shared validation-1 validation-2", "1", [], marks=LONG),
         pytest.param("stream validation-2", "1", BEFORE_THE_END_IS_SEEN, marks=LONG),
+        pytest.param("accelerate", "auto", BEFORE_THE_END_IS_SEEN, marks=LONG),
         pytest.param("new coordinator validation-1", "auto", [], marks=LONG),
     ],
 )
