@@ -57,6 +57,9 @@ class Implicit:
         """An estimate of the tensors that state_dict() will gain in training. Parity needs room for them in advance."""
         return 0
 
+    def first_step_begins(self) -> None:
+        """A framework has run the hooks that precede the first step of this process."""
+
     def extend(self, protection: Protection) -> Protection:
         """Add what it includes. By default, that is everything that it refers to."""
         return replace(protection, objects=[*protection.objects, self])
