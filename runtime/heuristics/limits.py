@@ -20,8 +20,6 @@ FLOATS_MAX: Final = 32768
 
 COST_MAX: Final = 1 << 25
 """The largest value that is stored, as cost_of() measures it: 32 MiB of arrays, or half a million numbers in a list."""
-STEP_COST_MAX: Final = 1 << 19
-"""The largest value that is encoded in each step."""
 EPOCH_CHANGES_MAX: Final = 4
 """A value above STEP_COST_MAX is stored only while it changes at most this often in an epoch."""
 FILLS_MAX: Final = 8

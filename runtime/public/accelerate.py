@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from holdfast.ckpt.deprecated import install_aliases
 from holdfast.proto.errors import ConfigError
+from holdfast.runtime import registry
 from holdfast.runtime.base.compat import features
 from holdfast.runtime.base.compat.framework_tables import ACCELERATE
 from holdfast.runtime.base.data.stream import END
@@ -24,7 +25,7 @@ from holdfast.runtime.protect.data.epoch_loader import Epochs
 from holdfast.runtime.protect.data.numbered_batches import Steps
 from holdfast.runtime.protect.frameworks.ddp_wrappers import with_wrappers
 from holdfast.runtime.protect.frameworks.framework_state import held_by
-from holdfast.runtime.protect.frameworks.save_hooks import variables_of_hooks
+from holdfast.runtime.protect.frameworks.save_hooks import objects_of_hooks, variables_of_hooks
 from holdfast.runtime.protect.loop import ProtectedLoop
 from holdfast.runtime.protect.refusal import refuse_unless_supported
 from holdfast.runtime.protect.snapshot.checkpointing import CheckpointRequest
@@ -84,12 +85,15 @@ def protect(
     ]
     disk = CheckpointRequest.taken_from(named)
     kept = {**labelled([*prepared, *objects]), **named}
-    kept = held_by(lambda: variables_of_hooks(accelerator), list(kept.values())) | kept
+    hooks = partial(variables_of_hooks, accelerator)
+    kept = held_by(hooks, list(kept.values()), registered=partial(objects_of_hooks, accelerator)) | kept
     counters = _Counter(accelerator)
     kept["accelerator"] = counters
     loop_class = partial(_AcceleratorLoop, accelerator, counters)
     loop = start_loop(kept, every=every, by_script=True, disk=disk, skip=skip_nonfinite, loop_class=loop_class)
     loop.cover(*accelerator._optimizers)
+    if hooks() and not registry.has_heuristics() and loop.is_first_process:
+        loop.notify("without heuristics, a variable of save_state()'s hooks is protected only if it has a state_dict()")
     return handle_for(loop)
 
 

@@ -14,11 +14,12 @@ from types import SimpleNamespace
 import pytest
 from torch.utils.data import RandomSampler
 
-from holdfast.runtime.protect.data import path_reads, path_state, worker_seeds
+from holdfast.runtime.heuristics.attributes.datasets import observer, reads
+from holdfast.runtime.protect.data import worker_seeds
 
 from support import dataset_habits as kinds
 from support.data_loops import Process, unprotected
-from support.data_paths import Recipe
+from support.loader_recipes import Recipe
 from support.variants import sample_size
 
 pytestmark = [pytest.mark.job, pytest.mark.filterwarnings("ignore:This DataLoader will create")]
@@ -57,10 +58,10 @@ def test_the_samples_are_plain_pytorchs_or_the_job_has_warned_before_the_failure
     habits, recipe, (killed, requeued) = case_of(seed)
     warnings = []
     monkeypatch.setattr(worker_seeds, "_policies", [])
-    monkeypatch.setattr(path_state, "terminal", SimpleNamespace(warning=warnings.append, info=print))
+    monkeypatch.setattr(observer, "terminal", SimpleNamespace(warning=warnings.append, info=print))
 
     def launch(recipe, expected, start, ends, *, is_recovery):
-        monkeypatch.setattr(path_reads, "is_recovery", lambda: is_recovery)
+        monkeypatch.setattr(reads, "is_recovery", lambda: is_recovery)
         process = Process(recipe, start, keeps=lambda process: len(process.samples) == ends).run()
         first = start["step"] if start else 0
         if process.samples[first:] != expected[first:]:

@@ -1,4 +1,4 @@
-"""Reads a data path as plain PyTorch does, and as a protected loop that may start from a snapshot."""
+"""Reads a loader as plain PyTorch does, and as a protected loop that may start from a snapshot."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from holdfast.runtime.protect.data.accelerate_loaders import follow
 from holdfast.runtime.protect.data.epoch_loader import Epochs
 from holdfast.runtime.protect.data.loader import END, Batches
 
-from support.data_paths import DataPath, Recipe
+from support.loader_recipes import BuiltLoader, Recipe
 
 CPU = torch.device("cpu")
 
@@ -32,24 +32,24 @@ def read_ahead(batches, count):
 
 def built(recipe):
     rng.seed(CPU, 1)
-    path = DataPath(recipe)
+    parts = BuiltLoader(recipe)
     rng.seed(CPU, 2)  # The first import of a framework draws random numbers.
-    return path
+    return parts
 
 
-def train(path, batch, samples):
+def train(parts, batch, samples):
     samples.append((batch.nodes, random.random(), float(torch.rand(()))))
-    path.call_hooks("after_step", len(samples))
+    parts.call_hooks("after_step", len(samples))
 
 
 def unprotected(recipe):
-    path = built(recipe)
+    parts = built(recipe)
     samples = []
     for epoch in range(recipe.epochs):
-        path.set_epoch(epoch)
-        for batch in read_ahead(path.loader, recipe.ahead):
-            train(path, batch, samples)
-        path.call_hooks("after_epoch")
+        parts.set_epoch(epoch)
+        for batch in read_ahead(parts.loader, recipe.ahead):
+            train(parts, batch, samples)
+        parts.call_hooks("after_epoch")
     return samples
 
 
@@ -66,13 +66,13 @@ class Process:
     doubts: list = field(default_factory=list)
 
     def run(self):
-        self.path = built(self.recipe)
+        self.parts = built(self.recipe)
         is_script = self.recipe.loop.startswith("script")
         if is_script:
-            self.batches = Batches(self.path.loader)
+            self.batches = Batches(self.parts.loader)
         else:
             track = follow if self.recipe.loop == "accelerate" else Epochs
-            self.batches = track(self.path.loader, self._restore_generators)
+            self.batches = track(self.parts.loader, self._restore_generators)
         self.batches.on_doubt = self.doubts.append
         if self.start is not None:
             self.samples = [None] * self.start["step"]
@@ -85,7 +85,7 @@ class Process:
                 self._scripts_epoch()
             else:
                 self._frameworks_epoch(epoch)
-            self.path.call_hooks("after_epoch")
+            self.parts.call_hooks("after_epoch")
         self.batches.close()
         return self
 
@@ -94,17 +94,17 @@ class Process:
 
     def _scripts_epoch(self):
         for batch in iter(self.batches.within, END):
-            train(self.path, batch, self.samples)
+            train(self.parts, batch, self.samples)
             self._commit()
 
     def _frameworks_epoch(self, epoch):
         """It commits a step before it fetches the next, and so the last one after the next epoch has begun."""
-        self.path.set_epoch(epoch)
+        self.parts.set_epoch(epoch)
         self.batches.restore_generators()
         self._commit()
-        loader = self.path.loader if self.recipe.loop == "accelerate" else self.batches.loader
+        loader = self.parts.loader if self.recipe.loop == "accelerate" else self.batches.loader
         for batch in read_ahead(loader, self.recipe.ahead):
-            train(self.path, batch, self.samples)
+            train(self.parts, batch, self.samples)
             self.batches.used += 1
             if self.batches.used < len(loader):
                 self._commit()

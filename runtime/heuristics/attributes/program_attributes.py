@@ -1,7 +1,7 @@
 """The plain attributes that training changes in a program's trainer, modules, losses and callbacks.
 
 Recomputing a step does not reveal that a counter was reset, because it may take effect much later. Only changes since
-the start of training are stored, so a resumed script keeps its own settings. flags.py decides on the booleans.
+the start of training are stored, so a resumed script keeps its own settings. flags/ decides on the booleans.
 
 A new launch decides again when to stop. It therefore keeps the clock readings and other floats that its own hooks have
 set before the first step, and does not restore the counters and flags of the callback that stopped the last one.
@@ -27,10 +27,11 @@ from ...base.objects.protection import Protection
 from ...base.repeat import launch
 from ...base.state.inspection import is_of, slots_of
 from ...base.state.plain_data import MUTABLE_CONTAINERS, are_like_arrays, refill
+from ...protect.frameworks.interface import Training
 from ...protect.frameworks.save_hooks import HookVariables
 from ...protect.state.adapters import Implicit, trained_bytes
 from ..limits import GROWTH_BYTES, GROWTH_TENSORS, SMALL_BYTES
-from .flags.decision import ProgramFlags, Training
+from .flags.decision import ProgramFlags
 from .plain_values import CannotRebuild, PlainValue, rebuilt
 from .program_objects import Holder, ProgramObjects, mark_of
 

@@ -6,7 +6,7 @@ Invariant: checkpoints store the holders' names, which follow from the depth-fir
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from typing import Any, Final
@@ -19,6 +19,7 @@ from ...base.objects.ownership import Program, of_framework, own_attributes, own
 from ...base.objects.walk import Place, Walk
 from ...base.state.inspection import WIDE, is_of, slots_of
 from ...base.state.plain_data import GENERATORS
+from ...protect.frameworks.interface import Owners
 from ...protect.frameworks.save_hooks import HookVariables
 from ...protect.state.values import defines_state
 from .histories import AttributeHistories
@@ -27,7 +28,6 @@ from .quiet_objects import QuietObjects, can_watch
 
 DEPTH: Final = 3
 """The levels of the program's own objects below a trainer, module or callback whose attributes are restored."""
-Owners = Callable[[], Mapping[str, Any]]
 
 
 @dataclass(slots=True)
@@ -205,7 +205,7 @@ class ProgramObjects:
             self.stateful[name] = thing
             holder.leads_on = True
         parts = self._parts_of(thing, holder)
-        return [Place(f"{name}.{path}" if path else name, part, parent.depth - 1, parent) for path, part in parts]
+        return [Place(f"{name}.{prefix}" if prefix else name, part, parent.depth - 1, parent) for prefix, part in parts]
 
     def _parts_of(self, thing: Any, holder: Holder) -> list[tuple[str, Any]]:
         """The objects in `thing` whose attributes are state. In a whole network, those are only the program's own."""
@@ -232,8 +232,8 @@ class ProgramObjects:
             for place, part in value.objects.items()
         }
         for model in self.models:
-            for path, module in model.named_modules():
-                found.update(f"{path}: {fact}" for fact in self._setup_of(module))
+            for prefix, module in model.named_modules():
+                found.update(f"{prefix}: {fact}" for fact in self._setup_of(module))
         return found
 
     def _setup_of(self, module: nn.Module) -> list[str]:

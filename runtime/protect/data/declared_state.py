@@ -1,28 +1,31 @@
 """The state that a dataset, a sampler or a collator declares with state_dict() and load_state_dict().
 
-It adds what the object's attributes do not show. The position in the epoch belongs to the loop, but load_state_dict()
-may note that the object is to skip that far itself. A stored state therefore begins with a summary of each attribute,
-which shows the attributes that the object did not have when it was saved.
+The position in the epoch belongs to the loop, but load_state_dict() may note that the object is to skip that far
+itself. A stored state therefore begins with a summary of each attribute, which shows the attributes that the object did
+not have when it was saved.
 """
 
 from __future__ import annotations
 
 import copy
 import json
+import math
 from collections.abc import Mapping
 from typing import Any, Final
 
+import numpy as np
+import torch
 from torch import nn
 
 from ...base.objects.contained import Contained
 from ..state.values import has_state
-from .path_values import decode, encode
+from .encoded_values import STEP_COST_MAX, cost_of, decode, encode
 
 DECLARED: Final = ".state_dict()"
-"""Follows an object's path in the name of its declared state."""
+"""Follows an object's label in the name of its declared state."""
+EPOCH: Final = ".epoch"
 SMALL_BYTES: Final = 1 << 15
-FIRST_ASKS: Final = 2
-"""A larger state is read so many times, and then only between the epochs, if stored attributes show its changes."""
+"""The heuristics store a larger state less often, and rely on the attributes in between."""
 _SUMMARIES: Final = b"+"
 
 
@@ -31,6 +34,17 @@ def declared_by(holder: Any) -> bytes | None:
     with Contained():
         return encode(holder.state_dict())
     return None
+
+
+def summary_of(value: Any, digest: int | None) -> int | None:
+    """The digest of a small value, or the length of a large one. None for an object."""
+    if digest is not None and cost_of(value) <= STEP_COST_MAX:
+        return digest
+    if type(value) in (np.ndarray, torch.Tensor):
+        return int(math.prod(value.shape))
+    if type(value) is range:
+        return hash(value)
+    return len(value) if type(value) in (dict, list, tuple) else None
 
 
 def with_summaries(summaries: Mapping[str, int | None], declared: bytes) -> bytes:
@@ -51,20 +65,20 @@ def load_declared(holder: Any, state: bytes) -> None:
     holder.load_state_dict(decode(state, copy.deepcopy(holder.state_dict()), in_place=False))
 
 
-def is_within(name: str, path: str) -> bool:
-    """Whether it names a part of the object with that path."""
-    return name.startswith(f"{path}.")
+def is_within(name: str, label: str) -> bool:
+    """Whether it names a part of the object with that label."""
+    return name.startswith(f"{label}.")
 
 
 def declared_states(holders: Mapping[str, object]) -> dict[str, bytes]:
-    """The states of the outermost objects that declare one, by path."""
+    """The states of the outermost objects that declare one, by label."""
     states: dict[str, bytes] = {}
-    for path, holder in holders.items():
+    for label, holder in holders.items():
         kind: Any = type(holder)
-        if not has_state(holder) or any(is_within(path, outer) for outer in states):
+        if not has_state(holder) or any(is_within(label, outer) for outer in states):
             continue
         if kind.state_dict is nn.Module.state_dict and kind.get_extra_state is nn.Module.get_extra_state:
             continue  # A transform has only inherited it.
         if (state := declared_by(holder)) is not None:
-            states[path] = state
+            states[label] = state
     return states

@@ -61,12 +61,12 @@ class Epochs(Batches):
         if self._awaits_generators:
             self._awaits_generators = False
             self._restore_rng()
-            if not self._path.has_record(OPENING):  # A set_epoch() from now on came after the snapshot.
+            if not self._dataset_state.has_record(OPENING):  # A set_epoch() from now on came after the snapshot.
                 self.restore_attributes()
 
     def restore_attributes(self) -> None:
         """Restore those of the samplers and the dataset now, because the next set_epoch() call has never been made."""
-        self._path.restore()
+        self._dataset_state.restore()
 
     def resume(self) -> None:
         """Like restore_generators(), and also for the loader's own. The first read calls this."""

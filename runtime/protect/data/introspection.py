@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import io
 import random
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -128,7 +128,7 @@ def is_accelerates(sampler: Any, name: str) -> bool:
 
 
 def has_history(loader: DataLoader[Any]) -> bool:
-    """Whether the earlier epochs are repeated, for a history that the samplers' attributes (path_state.py) may lack.
+    """Whether the earlier epochs are repeated, for a history that the samplers' attributes (dataset_state.py) may lack.
 
     That takes time, so with set_epoch() it is done only if a sampler holds an iterator. Its attributes are restored and
     its indices are compared in either case.
@@ -161,8 +161,8 @@ def is_handle(value: object) -> bool:
 
 
 @dataclass(frozen=True, slots=True)
-class PathObjects:
-    """The objects that make a loader's batches, by their paths from its dataset, collator and samplers."""
+class DatasetObjects:
+    """The objects that make a loader's batches, by labels such as "dataset.transform" and "sampler 0"."""
 
     holders: dict[str, object]
     """Those whose attributes are state."""
@@ -171,13 +171,26 @@ class PathObjects:
     elsewhere: frozenset[int]
     """The id() of each generator that rng_log.py restores."""
 
+    def holder_of(self, name: str) -> object:
+        """The holder of the attribute or the declared state with that name, or None."""
+        return self.holders.get(name.rpartition(".")[0])
 
-def path_objects(
+    def title(self, name: str) -> str:
+        """What messages call that attribute or state."""
+        holder = self.holder_of(name)
+        return name if holder is None else f"{name_of(holder)}.{name.rpartition('.')[2]}"
+
+    def titles(self, names: Iterable[str]) -> list[str]:
+        """Each title once, in a fixed order."""
+        return list(dict.fromkeys(map(self.title, sorted(names))))
+
+
+def dataset_objects(
     dataset: object, collator: object, samplers: Sequence[object] = (), logged: Sequence[object] = ()
-) -> PathObjects:
+) -> DatasetObjects:
     """Find the objects that the arguments lead to. `logged` are generators that are restored otherwise."""
     elsewhere = [*of_process(CPU).values(), *logged]
-    found = PathObjects({}, {}, frozenset(map(id, elsewhere)))
+    found = DatasetObjects({}, {}, frozenset(map(id, elsewhere)))
     # Lightning's wrapper refills its list of indices whenever it is read.
     caches = [sampler.dataset for sampler in samplers if wrapped_samplers(sampler)]  # type: ignore[attr-defined]
     seen = {*found.elsewhere, *map(id, caches)}
@@ -189,16 +202,16 @@ def path_objects(
         packages = frozenset[str]().union(*(packages_of(type(root)) for _, root in roots))
         program = Program(packages - {"datasets"})  # The tables behind its datasets are not state.
         for place in _places(roots, seen):
-            path = place.name
+            label = place.name
             thing = place.value
             is_root = any(thing is root for _, root in roots)
             if is_of(thing, GENERATORS):
-                if path.rpartition(".")[0] not in found.holders or path.endswith("]"):
-                    found.generators[path] = thing
+                if label.rpartition(".")[0] not in found.holders or label.endswith("]"):
+                    found.generators[label] = thing
             elif len(found.holders) < HOLDERS_MAX and _is_holder(thing, program, is_root=is_root):
-                found.holders[path] = thing
-    for path in [path for path, generator in found.generators.items() if is_of(generator, random.SystemRandom)]:
-        del found.generators[path]
+                found.holders[label] = thing
+    for label in [label for label, generator in found.generators.items() if is_of(generator, random.SystemRandom)]:
+        del found.generators[label]
     return found
 
 
@@ -239,20 +252,20 @@ def needs_stand_in(loader: Any) -> bool:
     return is_plain_loader(loader) or (has_torchs_iterator(loader) and not has_set_epoch(loader.dataset))
 
 
-def unseen(loader: DataLoader[Any], wrappers: Sequence[Any] = (), *, has_path: bool = False) -> str:
+def unseen(loader: DataLoader[Any], wrappers: Sequence[Any] = (), *, has_dataset_state: bool = False) -> str:
     """Describe an unprotected random generator in the dataset, its transforms, the collator or a wrapper; or "".
 
-    With `has_path`, the position has the state of the dataset and the collator, which earlier releases did not store.
+    `has_dataset_state` is false for a position of an earlier release, which lacks the dataset and the collator.
     """
     resets = "is a random generator that is not protected, and resets at a restart"
     collator = loader.collate_fn
     named = dict(parts_of(collator))
-    if not has_path and named.get(".seed") is not None and named.get(".generator", "") is None:
+    if not has_dataset_state and named.get(".seed") is not None and named.get(".generator", "") is None:
         return f"{name_of(collator)}.generator {resets}"  # The collators of transformers create it lazily.
     kept = [*of_process(CPU).values(), *own_generators(loader).values(), *nested(loader)]
     roots = [(name_of(one) + name, part) for one in wrappers for name, part in parts_of(one)]
     kept += [*wrappers, *(generator for wrapper in wrappers for generator in own_generators(wrapper).values())]
-    if has_path or keeps_reading_generators(loader):
+    if has_dataset_state or keeps_reading_generators(loader):
         kept += reading_generators(loader.dataset, collator).values()
     found = _generators_in([("", loader.dataset), ("", collator), *roots], kept)
     return next((f"{name} {resets}" for name, _ in found), "")

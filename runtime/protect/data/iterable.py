@@ -33,6 +33,7 @@ from ...base.data.rereading import RereadCost, why_state_rereads
 from ...base.data.stream import END
 from ...base.repeat import launch
 from .anchored import anchored
+from .dataset_state import DatasetState
 from .earlier_epochs import EarlierEpochs, epoch_numbers, iterators_in
 from .introspection import (
     DataDoubt,
@@ -46,7 +47,6 @@ from .introspection import (
     unsure,
 )
 from .map_style import Around, StandIn
-from .path_state import PathState
 from .reread_check import RereadCheck
 from .rng_log import OPENING, DrawLog
 from .worker_seeds import seeded_by, signature
@@ -125,10 +125,10 @@ def _can_be_kept(state: Any) -> bool:
 class Streamed:
     """A BatchSource for any loader."""
 
-    def __init__(self, loader: Any, path: PathState, device: torch.device, *, ahead: bool) -> None:
-        self._path = path
+    def __init__(self, loader: Any, dataset_state: DatasetState, device: torch.device, *, ahead: bool) -> None:
+        self._dataset_state = dataset_state
         self._thread = threading.current_thread()
-        self._has_path = True  # Whether the loaded position has the attributes of the dataset and the samplers.
+        self._has_dataset_state = True  # Whether the loaded position has that of the dataset and the samplers.
         self._loader, self._stream = loader, OwnPosition(loader, ahead=ahead)
         self._draws = type(loader) not in (list, tuple, range)
         generators = Generators(of_process(device) | own_generators(loader))
@@ -137,7 +137,7 @@ class Streamed:
         self._inner: Any = inner if isinstance(inner, DataLoader) else None
         self._indexed = is_map_style(inner)
         # Persistent workers continue their random numbers over the epochs, so reading one epoch again is not enough.
-        self._stand_in = StandIn(inner, path) if needs_stand_in(inner) else None
+        self._stand_in = StandIn(inner, dataset_state) if needs_stand_in(inner) else None
         self._workers: tuple[int | None, dict[int, States]] = (None, {})
         self._note_workers()
         self._epoch, self._number, self._early, self._lost = 0, OPENING, False, False
@@ -187,7 +187,7 @@ class Streamed:
             return DataDoubt(
                 f"the random generators of the persistent workers of a {name_of(self._inner)} are not saved"
             )
-        return DataDoubt(unseen(self._inner, self._wrappers, has_path=self._has_path))
+        return DataDoubt(unseen(self._inner, self._wrappers, has_dataset_state=self._has_dataset_state))
 
     def _note_workers(self) -> None:
         if self._stand_in is not None:
@@ -222,8 +222,8 @@ class Streamed:
         if stream.keeper is not None:
             self._log.separate()
         self._log.rewind()
-        if self._path.has_record(OPENING):
-            self._path.rewind()
+        if self._dataset_state.has_record(OPENING):
+            self._dataset_state.rewind()
         reader = self._anchored or stream
         if self._anchored is not None:
             self._anchored.check(taken)
@@ -249,9 +249,9 @@ class Streamed:
                 log.separate()
         if number <= 0:
             log.pin(number)
-        opens = not self._path.has_record(OPENING) and not log.happened(number)
+        opens = not self._dataset_state.has_record(OPENING) and not log.happened(number)
         with (
-            self._path.reading(OPENING) if opens else nullcontext(),
+            self._dataset_state.reading(OPENING) if opens else nullcontext(),
             log.reading(number),
             seeded_by(self),
             self._standing_in(),
@@ -261,7 +261,7 @@ class Streamed:
             if number >= 0:
                 self._note_cost(time.perf_counter() - began)
         if not log.happened(number + 1):
-            self._path.restore()
+            self._dataset_state.restore()
 
     def _note_cost(self, wait_s: float) -> None:
         if self._earlier is not None and not self._indexed:
@@ -314,7 +314,7 @@ class Streamed:
     def _fetch(self, fetch: Callable[[Any], Any], indices: Any) -> Any:
         if threading.current_thread() is not self._thread:  # A prefetcher reads while the loop takes snapshots.
             return fetch(indices)
-        return self._path.read(fetch, indices)
+        return self._dataset_state.observer.read(fetch, indices)
 
     def use(self, taken: int) -> None:
         """See BatchSource."""
@@ -338,7 +338,7 @@ class Streamed:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """See BatchSource."""
         self._choose_position(by_anchor="anchor" in state)
-        self._has_path = "path" in state
+        self._has_dataset_state = "path" in state
         if self._stream.opened and self._stream.keeper is not None and state["own"] is None:
             raise ConfigError(f"a {name_of(self._stream.keeper)} that has been read cannot go back to its start")
         self._log.load_state_dict(state["reads"])

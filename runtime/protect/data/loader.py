@@ -5,7 +5,7 @@
 
 Invariant: an uninterrupted run gets the same batches and RNG states as it would without Holdfast; differences.py
 reports the exceptions. protect/state/script_state.py snapshots the global generators, and this module those of the
-loader and its samplers. path_state.py adds the attributes of the samplers, the dataset and the collator. position.py
+loader and its samplers. dataset_state.py adds the state of the samplers, the dataset and the collator. position.py
 translates the position for another batch size or number of ranks.
 """
 
@@ -30,10 +30,12 @@ from ...base.data.workers import unchanged
 from ...base.recovery.restorable import SavedProgress
 from ...base.recovery.settings import ResumeReport
 from ..state import differences
+from .dataset_state import DatasetState
 from .introspection import (
     SAMPLERS,
     DataDoubt,
     check,
+    dataset_objects,
     epoch_receivers,
     has_fixed_order,
     has_history,
@@ -42,13 +44,11 @@ from .introspection import (
     is_endless,
     keeper_of,
     own_generators,
-    path_objects,
     samplers_of,
 )
 from .iterable import Streamed
 from .legacy_position import Reseeded, is_legacy
 from .map_style import Indexed, TaskReader
-from .path_state import PathState
 from .position import LoaderLayout, Sharding, with_order_only
 from .substitutes import Origin
 
@@ -66,13 +66,13 @@ class BatchRead:
     """The digest of its indices by the sampler's name. Empty for a loader that does not show them."""
 
 
-def _path_of(loader: Any, logged: Generators, device: torch.device) -> PathState:
+def _dataset_state_of(loader: Any, logged: Generators, device: torch.device) -> DatasetState:
     """A stream, or a loader with a state_dict(), has its own position, which its attributes must not contradict."""
     inner = layers(loader)[-1]
     if not is_map_style(inner) or keeper_of(loader) is not None:
-        return PathState(path_objects(None, None), unchanged)
-    objects = path_objects(inner.dataset, inner.collate_fn, samplers_of(inner), list(logged.named.values()))
-    return PathState(objects, TaskReader.of(inner).read, device)
+        return DatasetState(dataset_objects(None, None), unchanged)
+    objects = dataset_objects(inner.dataset, inner.collate_fn, samplers_of(inner), list(logged.named.values()))
+    return DatasetState(objects, TaskReader.of(inner).read, device)
 
 
 class BatchSource(Protocol):
@@ -120,15 +120,15 @@ class Batches:
         self._device = device
         self._earlier: WeakSet[DataLoader[Any]] = WeakSet()  # The loaders of earlier epochs.
         self._generators = Generators(own_generators(loader))
-        self._path = _path_of(loader, self._generators, device)
-        self._path.on_doubt = lambda reason: self.on_doubt(reason)
+        self._dataset_state = _dataset_state_of(loader, self._generators, device)
+        self._dataset_state.observer.on_doubt = lambda reason: self.on_doubt(reason)
         self._unrestored: list[str] = []  # Attributes that had changed before the loaded position, which lacks them.
         self._source: BatchSource
         if has_indices(loader):
-            self._source = Indexed(loader, self._path, ahead=ahead)
+            self._source = Indexed(loader, self._dataset_state, ahead=ahead)
             self._source.on_other_order = lambda reason: self.on_doubt(reason)  # Its owner replaces that.
         else:
-            self._source = Streamed(loader, self._path, device, ahead=ahead)
+            self._source = Streamed(loader, self._dataset_state, device, ahead=ahead)
         self.on_doubt: Callable[[str], None] = lambda reason: None
         """Called with the reason if resuming the epoch shows that the next batches may differ."""
         self.on_batch: Callable[[BatchRead], None] = lambda read: None
@@ -226,7 +226,7 @@ class Batches:
     def rewinds(self) -> bool:
         """Whether load_state_dict() can also take a loader that has been read back to an earlier position."""
         inner = layers(self._original)[-1]
-        if self._source.doubt.reason or self._path.loses_samplers:
+        if self._source.doubt.reason or self._dataset_state.loses_samplers:
             return False
         return not (has_indices(inner) and has_history(inner))
 
@@ -303,7 +303,8 @@ class Batches:
             self.epoch, self.taken, self._given, self._announced = epoch, 0, None, None
             self._reads = {}
             self._source.new_epoch()
-            self._path.new_epoch(keeps_workers=getattr(layers(self._original)[-1], "persistent_workers", False))
+            keeps_workers = getattr(layers(self._original)[-1], "persistent_workers", False)
+            self._dataset_state.new_epoch(keeps_workers=keeps_workers)
             self._begin_at(0)
 
     def continued_by(self, loader: Any, epoch: int) -> Batches:
@@ -321,7 +322,7 @@ class Batches:
         batches.place(self._rank, self._ranks)
         batches.counted_by_script = True
         batches.on_batch = self.on_batch
-        batches._path.follow(self._path)
+        batches._dataset_state.observer.follow(self._dataset_state.observer)
         batches._left_at = self._left_at
         batches._earlier = self._earlier | ({old} if isinstance(old, DataLoader) else set())
         if isinstance(batches._source, Indexed):
@@ -333,7 +334,7 @@ class Batches:
         loaded, self._loaded = self._loaded, None
         if loaded is not None:
             self._generators.put(loaded.get("generators", {}))
-            self._path.restore()
+            self._dataset_state.restore()
 
     def _announce(self) -> None:
         """Call set_epoch(), except where the script has just done so itself, perhaps with another number."""
@@ -375,7 +376,7 @@ class Batches:
         position = {"epoch": self.epoch, "taken": self.taken, **self._source.state_dict()}
         if not is_legacy(position):
             position |= {"announced": self._announced, "generators": self._generators.get()}
-            position["path"] = self._path.state_dict()
+            position["path"] = self._dataset_state.state_dict()
         sharding = self._sharding
         ended = sharding.counts_samples and self.taken >= sharding.batch_count
         samples = _ALL if ended else sharding.used(self.taken - self._first, self._start)
@@ -385,9 +386,11 @@ class Batches:
         """Resume with the batch that followed `state`.
 
         Raises:
-            ConfigError: The position was saved with another kind of loader, or this one cannot go back to it.
+            ConfigError: The position was saved with another kind of loader, or this one cannot go back to it, or it has
+                attributes that only the heuristics restore.
         """
         self._loaded, self._given, self._left_at, self.report = state, None, {}, ResumeReport()
+        state = self._dataset_state.observer.usable_part(state)
         self._reads = {}
         if "foreign" in state:
             self._seek(SavedProgress(*state["foreign"]))
@@ -422,7 +425,7 @@ class Batches:
         self.moved = (before.batch_size, before.shards) != (now.batch_size, now.shards)
         self.moved |= bool(saved["start"]) and (before.length != now.length or not self._sharding.can_rebatch)
         fits = not self.moved and before == now
-        self._unrestored = self._path.load_state_dict(state.get("path"), fits=fits)
+        self._unrestored = self._dataset_state.load_state_dict(state.get("path"), fits=fits)
         if not self.moved:
             self._source.load_state_dict(state if fits else state | {"drawn": (0, 0)})
             self._begin_at(saved["start"])
@@ -444,7 +447,7 @@ class Batches:
         if not has_ended and (surplus or saved["start"]):
             raise cannot_keep(f"the batch has changed within this epoch: finish it on {before.shards} ranks")
         self.moved = True
-        unrestored = self._path.load_state_dict(state.get("path"), fits=False)
+        unrestored = self._dataset_state.load_state_dict(state.get("path"), fits=False)
         self._unrestored = [name for name in unrestored if not name.startswith(SAMPLERS)]  # They have a fixed order.
         self._source.load_state_dict(with_order_only(state))
         self._begin_at(0)

@@ -27,16 +27,17 @@ from ...base.device import rng
 from ...base.device.backend import pinned_as
 from ...base.state.digest import digest, hash_of
 from ..state import differences
+from .dataset_observer import DatasetObserver
+from .dataset_state import DatasetState, observer_of
 from .introspection import (
     DataDoubt,
+    dataset_objects,
     has_history,
     own_generators,
-    path_objects,
     reading_generators,
     samplers_of,
     unseen,
 )
-from .path_state import PathState
 from .rng_log import OPENING, DrawLog
 from .substitutes import Spares, Substitutes, read_or_substitute
 from .worker_seeds import seeded_by
@@ -71,8 +72,8 @@ class TaskReader(SampleReader):
     """The epoch in which this copy of the dataset was made or last used."""
     start: States | None = None
     """The attributes that the first worker's copy of the dataset had, where they differ from those of this copy."""
-    path: PathState | None = None
-    """The state of the dataset and the collator. A worker creates its own."""
+    observer: DatasetObserver | None = None
+    """Follows the state of the dataset and the collator. A worker creates its own."""
     _states: States | None = None
 
     def __getitem__(self, task: _Task) -> tuple[Any, States]:  # type: ignore[override]
@@ -80,34 +81,34 @@ class TaskReader(SampleReader):
             return 0, {}
         read = self.read if task.spares is None else partial(read_or_substitute, self.read, task.spares)
         if get_worker_info() is None:
-            assert self.path is not None
+            assert self.observer is not None
             with nullcontext() if self.around is None else self.around(task.number):
-                return self.path.read(read, task.indices, has_looked=self.around is not None), {}
+                return self.observer.read(read, task.indices, has_looked=self.around is not None), {}
         generators = Generators(of_process(CPU))
-        if self.path is None:  # Not earlier, because worker_init_fn may change the dataset.
-            self.path = PathState(path_objects(self.dataset, self._collate), self.read, in_worker=True)
-            self.path.put(self.start or {})
+        if self.observer is None:  # Not earlier, because worker_init_fn may change the dataset.
+            self.observer = observer_of(dataset_objects(self.dataset, self._collate), self.read, in_worker=True)
+            self.observer.put(self.start or {})
         if task.states:
             Generators(generators.named | reading_generators(self.dataset, self._collate)).put(task.states)
-            self.path.put(task.states)
+            self.observer.put(task.states)
             self.epoch = int(task.states.get(_EPOCH, self.epoch))
         before = generators.get() if self._states is None or task.states else self._states
         told = {}
         if self.epoch != task.epoch and has_set_epoch(self.dataset):
             set_epoch(self.dataset, task.epoch)  # A persistent worker has a copy of the dataset from its first epoch.
             told[_EPOCH] = b"%d" % task.epoch
-        batch = self.path.read(read, task.indices)
+        batch = self.observer.read(read, task.indices)
         self.epoch = task.epoch
-        self._states = generators.get() | self.path.of_worker()
+        self._states = generators.get() | self.observer.of_worker()
         return batch, changed(before, self._states) | told
 
 
 class StandIn:
     """A DataLoader with the settings of the user's, which can start in the middle of an epoch."""
 
-    def __init__(self, loader: DataLoader[Any], path: PathState, around: Around | None = None) -> None:
+    def __init__(self, loader: DataLoader[Any], dataset_state: DatasetState, around: Around | None = None) -> None:
         self._loader = loader
-        self._path = path
+        self._dataset_state = dataset_state
         self._around = around
         self.substitutes = Substitutes(loader.dataset)
         self.seed: int | None = None
@@ -159,9 +160,9 @@ class StandIn:
             reader = TaskReader.of(loader)
             reader.epoch = epoch
             if loader.num_workers:
-                reader.start = self._path.for_workers()
+                reader.start = self._dataset_state.for_workers()
             else:
-                reader.path = self._path
+                reader.observer = self._dataset_state.observer
                 reader.around = self._around
             if reader.start and loader.persistent_workers:
                 reader.epoch = -1
@@ -178,7 +179,8 @@ class StandIn:
         for number, (batch, advanced) in enumerate(loaded, first):
             if advanced:
                 worker = number % workers
-                self.states = self.states | {worker: self._path.note_worker(self.states.get(worker, {}) | advanced)}
+                states = self._dataset_state.observer.note_worker(self.states.get(worker, {}) | advanced)
+                self.states = self.states | {worker: states}
                 if self._peeked is not None:
                     differences.note("the loader's persistent workers were running before the loop, and start again")
             yield self.substitutes.received(number, batch)
@@ -207,10 +209,10 @@ class _Tasks:
 class Indexed:
     """A BatchSource for a loader whose batches are identified by their indices."""
 
-    def __init__(self, loader: DataLoader[Any], path: PathState, *, ahead: bool) -> None:
+    def __init__(self, loader: DataLoader[Any], dataset_state: DatasetState, *, ahead: bool) -> None:
         """`ahead`: batches may be read before the earlier ones are used."""
         self._loader = loader
-        self._path = path
+        self._dataset_state = dataset_state
         self.doubt = DataDoubt()
         self.on_other_order: Callable[[str], None] = lambda reason: None
         """Called if the samplers do not repeat the indices that they gave before the position was saved."""
@@ -227,7 +229,7 @@ class Indexed:
         self._order = DrawLog(drawn_from, name_of(samplers[-1]))
         self._samples = DrawLog(self._generators, name_of(loader.dataset))
         self._samples.separate()
-        self._stand_in = StandIn(loader, path, self._reading_ahead if ahead else None)
+        self._stand_in = StandIn(loader, dataset_state, self._reading_ahead if ahead else None)
         self.substitutes = self._stand_in.substitutes
         self._seed = self._stand_in.seed
         self._states: dict[int, States] = {}  # The workers' generators after the last batch that was used.
@@ -259,7 +261,7 @@ class Indexed:
         self._order.rewind()
         drawn = self._drawn
         expected = self._drawn_digest
-        with self._path.reading(OPENING):
+        with self._dataset_state.reading(OPENING):
             with self._order.reading(OPENING):
                 items = self._stand_in.indices()
             indices = self._counted(self.substitutes.noting(self._logged(items), epoch, taken), taken)
@@ -273,13 +275,13 @@ class Indexed:
 
     @contextmanager
     def _reading_ahead(self, number: int) -> Iterator[None]:
-        with self._path.reading(number), self._samples.reading(number):
+        with self._dataset_state.reading(number), self._samples.reading(number):
             yield
 
     def _catch_up(self, epoch: int) -> None:
         """Repeat the earlier epochs of samplers whose attributes may not be all of their history."""
-        if self._next_epoch < epoch and (self._path.loses_samplers or has_history(self._loader)):
-            with self._path.reading_earlier_epochs(), self._generators.preserved():
+        if self._next_epoch < epoch and (self._dataset_state.loses_samplers or has_history(self._loader)):
+            with self._dataset_state.reading_earlier_epochs(), self._generators.preserved():
                 if self._next_epoch == self._first_epoch:  # A sampler may shuffle the last epoch's order again.
                     self._generators.put(self._initial_generators)
                 self._repeat_epochs(range(self._next_epoch, epoch))
@@ -289,7 +291,7 @@ class Indexed:
         self._counters = []
 
     def _repeat_epochs(self, epochs: range) -> None:
-        earlier = StandIn(self._loader, self._path)
+        earlier = StandIn(self._loader, self._dataset_state)
         told = [offered(sampler, "epoch") for sampler in self._users]
         for epoch in epochs:
             for sampler in self._users:
@@ -343,7 +345,7 @@ class Indexed:
         self._states_after = {number: states for number, states in self._states_after.items() if number >= taken}
         self.substitutes.use(taken)
         self._samples.forget(taken)
-        self._path.forget(taken)
+        self._dataset_state.forget(taken)
 
     def state_dict(self) -> dict[str, Any]:
         """See BatchSource."""

@@ -27,14 +27,13 @@ from holdfast.proto.recovery.interval import Every
 from ...base.device import rng
 from ...base.rank.session import Session
 from ...base.repeat import launch
-from ...heuristics.attributes.flags.decision import Training
-from ...heuristics.attributes.program_attributes import ProgramAttributes
 from .. import startup
 from ..assembly import start_loop
 from ..data.epoch_loader import Epochs
 from ..snapshot.sequence import repeats_script
+from ..state.adapters import Implicit
 from .framework_state import ATTRIBUTES, with_held
-from .interface import Integration, Parts
+from .interface import Integration, Parts, Training
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -93,9 +92,11 @@ class Driver:
             undo=self._undo,
             stopper=lambda: parts.roster.stopper() if parts.roster else "",
         )
-        watched = training if parts.roster is not None else None  # Only callbacks have hooks that flags can guard.
-        objects = with_held(parts.objects, self._settings.extra, parts.owners, parts.elsewhere, watched)
-        self._attributes: ProgramAttributes = objects[ATTRIBUTES]
+        watched = training if parts.roster is not None else None  # Only callbacks have hooks that flags can control.
+        objects = with_held(
+            parts.objects, self._settings.extra, parts.owners, parts.elsewhere, watched, parts.registered
+        )
+        self._attributes: Implicit = objects[ATTRIBUTES]
         self._run = run = start_loop(
             objects,
             every=self._settings.every,

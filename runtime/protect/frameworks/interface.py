@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Any, ClassVar
@@ -14,9 +15,10 @@ from holdfast.proto.global_batch import GlobalBatch
 
 from ...base.rank.session import Session
 from ...base.repeat import launch
-from ...heuristics.attributes.program_objects import Owners
 from ..data.epoch_loader import Epochs
 from .callback_roster import CallbackRoster
+
+Owners = Callable[[], Mapping[str, Any]]
 
 
 class Scope(Enum):
@@ -35,7 +37,9 @@ class Parts:
     objects: Mapping[str, Any]
     """By the names under which they are stored. One of them is the Integration."""
     owners: Owners
-    """Returns the trainer and its callbacks by name. Their attributes are searched for more state."""
+    """Returns the trainer and its callbacks by name. The heuristics search them for more state."""
+    registered: Callable[[], Mapping[str, object]] = dict
+    """Returns the further objects that the framework's own checkpoints have, by the names that a search gives them."""
     elsewhere: Sequence[Any] = ()
     """Attributes of the owners that are stored in another way."""
     model: nn.Module
@@ -61,6 +65,21 @@ class StepResult:
 
     loss: float = float("nan")
     metrics: dict[str, float] | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Training:
+    """What watching the flags needs from a framework's integration."""
+
+    step: Callable[[], int]
+    has_updated: Callable[[], bool]
+    """Whether the weights were updated since the last commit."""
+    loader: Any
+    """Its dataset and its collator are among the things that a block may change."""
+    undo: ExitStack
+    """It is closed when training ends."""
+    stopper: Callable[[], str] = str
+    """Returns the name of the callback that has stopped the loop, if one has."""
 
 
 class Integration(ABC):

@@ -14,6 +14,10 @@ from functools import cache, partial
 from types import CellType, CodeType, FunctionType, MethodType
 from typing import Any
 
+from torch.utils.data import DataLoader, Dataset, Sampler
+
+from ..state.values import has_state
+
 
 class HookVariables:
     """The closures, globals and bound arguments of some functions, and of the helpers that they call."""
@@ -89,3 +93,13 @@ def variables_of_hooks(accelerator: Any) -> dict[str, HookVariables]:
     """The variables of the hooks that are registered now, under their name in snapshots. Empty without hooks."""
     hooks = [*accelerator._save_model_state_pre_hook.values(), *accelerator._load_model_state_pre_hook.values()]
     return {"accelerator hooks": HookVariables(hooks)} if hooks else {}
+
+
+def objects_of_hooks(accelerator: Any) -> dict[str, object]:
+    """Those of the variables that have a state_dict(). The position in the data has the loaders and datasets."""
+    return {
+        f"{label} {name}": value
+        for label, variables in variables_of_hooks(accelerator).items()
+        for name, value in variables.values().items()
+        if has_state(value) and not issubclass(type(value), (DataLoader, Dataset, Sampler))
+    }

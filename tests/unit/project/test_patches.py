@@ -13,7 +13,7 @@ from support.patch_sites import ANY, ROOT, own_attributes, patched_names, source
 PATCHES = (*patch_table.PATCHES, *tables.PATCHES)
 NOT_PATCHES = {
     # General functions, whose callers are checked.
-    "runtime/protect/frameworks/framework_state.py": {ANY},
+    "runtime/base/objects/replacement.py": {ANY},
     "runtime/protect/state/deepspeed_engine.py": {ANY},
     # Values of Holdfast's own objects, of parsed options, of public settings, or of the script's restored state.
     "ckpt/cli/arguments.py": {ANY},
@@ -28,6 +28,7 @@ NOT_PATCHES = {
     "runtime/heuristics/file_guard/interceptor.py": {"suspended"},
     "runtime/base/state/subclasses.py": {ANY},
     "runtime/protect/deprecated.py": {ANY},
+    "runtime/protect/frameworks/held_objects.py": {ANY},
     "runtime/protect/frameworks/lightning/checkpoint_hooks.py": {ANY},
     "runtime/protect/frameworks/transformers/integration.py": {"should_training_stop"},
     "runtime/protect/restart/groups/rebuildable.py": {ANY},

@@ -1,4 +1,4 @@
-"""Control flow around a program's flags: which attributes to watch, and where the block that a test guards ends."""
+"""Control flow around a program's flags: which attributes to watch, and where the block that a test controls ends."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Decides which of a program's boolean attributes a recovery restores.
 
-A flag that guards a block, as `self.done` does, is restored only if the block was seen to change protected state.
+A flag that controls a block, as `self.done` does, is restored only if the block was seen to change protected state.
 Otherwise it is left alone, as by the framework's own resume, and the block runs again. That may be a step too late, so
 the scalars that it has set and the hooks that it has removed are part of every later snapshot.
 
@@ -10,12 +10,12 @@ Any other boolean is state. It is restored unless it was set together with somet
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Collection, Mapping
-from contextlib import ExitStack
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
 from ....base.state.plain_data import SCALARS
+from ....protect.frameworks.interface import Training
 from ..program_objects import Holder, ProgramObjects, mark_of
 from .blocks import Block
 from .effects import Place, Surroundings, Survey, compare
@@ -24,23 +24,8 @@ from .watch import FlagWatch, WatchedFlag, flags_of
 _NEEDS_MAX: Final = 256
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Training:
-    """What watching the flags needs from a framework's integration."""
-
-    step: Callable[[], int]
-    has_updated: Callable[[], bool]
-    """Whether the weights were updated since the last commit."""
-    loader: Any
-    """Its dataset and its collator are among the things that a block may change."""
-    undo: ExitStack
-    """It is closed when training ends."""
-    stopper: Callable[[], str] = str
-    """Returns the name of the callback that has stopped the loop, if one has."""
-
-
 @dataclass(kw_only=True)
-class Guard:
+class BlockRecord:
     """What is known about a flag whose block has run. See Effects and WatchedFlag for the fields."""
 
     protected: bool
@@ -73,7 +58,7 @@ class ProgramFlags:
         self._setup = objects.setup(holders) if holders else set()
         self._needs: dict[str, list[str]] = {}  # For each flag that has changed, the setup that appeared with it.
         self._explained: set[str] = set()  # The setup that observed blocks have made, which other flags do not need.
-        self._guards: dict[str, Guard] = {}
+        self._blocks: dict[str, BlockRecord] = {}
         self._settings: set[Place] = set()
         self._set_here: set[str] = set()
         self._watched = {" ".join(flag.place): flag for flag in flags_of(holders)} if training else {}
@@ -92,9 +77,9 @@ class ProgramFlags:
         effects = compare(before, after, flag.place)
         self._set_here.add(name)
         self._explained |= after.facts - before.facts
-        if name not in self._guards:
+        if name not in self._blocks:
             self._settings.update(effects.settings)
-            self._guards[name] = Guard(
+            self._blocks[name] = BlockRecord(
                 protected=effects.protected,
                 outside=effects.outside,
                 creates=effects.creates,
@@ -111,14 +96,14 @@ class ProgramFlags:
         if new := [flag for flag in changed if flag not in self._needs]:
             before = self._setup.union(*self._needs.values())  # After a restart, earlier setups are repeated.
             self._setup = self._objects.setup(self._objects.search())
-            handles = tuple(name + end for guard in self._guards.values() for name in guard.handles for end in ":[ ")
+            handles = tuple(name + end for block in self._blocks.values() for name in block.handles for end in ":[ ")
             appeared = [fact for fact in self._setup - before - self._explained if not fact.startswith(handles)]
             self._needs |= dict.fromkeys(new, sorted(appeared)[:_NEEDS_MAX])
         state: dict[str, Any] = {"needs": json.dumps({flag: self._needs[flag] for flag in changed})}
-        if self._guards and self._surroundings is not None:
+        if self._blocks and self._surroundings is not None:
             for name in self._set_here:
-                self._guards[name].is_state |= self._watched[name].is_state
-            state["guards"] = json.dumps({name: vars(guard) for name, guard in self._guards.items()}, sort_keys=True)
+                self._blocks[name].is_state |= self._watched[name].is_state
+            state["guards"] = json.dumps({name: vars(block) for name, block in self._blocks.items()}, sort_keys=True)
             settings = [(*place, self._surroundings.get(place)) for place in sorted(self._settings)]
             state["settings"] = [setting for setting in settings if type(setting[-1]) in SCALARS]
         return state
@@ -126,22 +111,22 @@ class ProgramFlags:
     def load_state_dict(self, state: Mapping[str, Any], holders: Mapping[str, Holder]) -> Decision:
         """Restore the settings, and decide on the flags."""
         self._needs = json.loads(state["needs"])
-        guards = {name: Guard(**fields) for name, fields in json.loads(state.get("guards", "{}")).items()}
-        self._guards |= guards
+        blocks = {name: BlockRecord(**fields) for name, fields in json.loads(state.get("guards", "{}")).items()}
+        self._blocks |= blocks
         if self._surroundings is not None:
             for name, key, value in state.get("settings", ()):
                 self._settings.add((name, key))
                 self._surroundings.put((name, key), value)
         self._setup = self._objects.setup(holders)
         unset = {flag for flag, setup in self._needs.items() if not self._setup.issuperset(setup)}
-        unset -= {name for name, guard in guards.items() if guard.protected or guard.outside}
-        left = {name for name, guard in self._guards.items() if guard.is_left}
+        unset -= {name for name, block in blocks.items() if block.protected or block.outside}
+        left = {name for name, block in self._blocks.items() if block.is_left}
         done = {name for name in left & self._set_here if not self._watched[name].is_unset}
         unset = ((unset | left) & self._needs.keys()) - done
-        mixed = [name for name, guard in guards.items() if guard.outside and name not in left]
-        harms = {name: guard.harm for name, guard in guards.items() if name in unset and guard.harm}
+        mixed = [name for name, block in blocks.items() if block.outside and name not in left]
+        harms = {name: block.harm for name, block in blocks.items() if name in unset and block.harm}
         of_libraries = {name for name in (*unset, *mixed) if mark_of(name, holders, is_flag=True)}
-        lost = (unset - self._guards.keys()) | of_libraries.intersection(mixed)
+        lost = (unset - self._blocks.keys()) | of_libraries.intersection(mixed)
         return Decision(
             skipped=self._with_handles(unset | done),
             untouched=self._with_handles(done),
@@ -151,7 +136,7 @@ class ProgramFlags:
         )
 
     def _with_handles(self, flags: set[str]) -> set[str]:
-        return flags.union(*(self._guards[name].handles for name in flags & self._guards.keys()))
+        return flags.union(*(self._blocks[name].handles for name in flags & self._blocks.keys()))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -50,7 +50,7 @@ class WatchedFlag:
     setters: frozenset[str]
     """Its own name, and those of the methods that set it."""
     is_state: bool = False
-    """Whether the program has read it other than to guard its assignment, or has set it back."""
+    """Whether the program has read it other than to decide on its assignment, or has set it back."""
     test: tuple[CodeType, Block] | None = None
     before: Survey | None = None
     surveyed_steps: list[int] = field(default_factory=list)
@@ -164,7 +164,7 @@ class FlagWatch:
         return True
 
     def writing(self, owner: Any, key: str, value: Any, frame: FrameType) -> None:
-        """Note that `frame` sets an attribute. The effects may follow, so the rest of the block is traced."""
+        """Note that `frame` sets an attribute. The effects may follow, so the rest of the block is observed."""
         if (flag := self._flag(owner, key)) is None:
             return
         if not flag.is_unset:

@@ -21,10 +21,10 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.global_batch import GlobalBatch
 
 from ....base.compat import features
+from ....base.objects.replacement import replace_until
 from ....base.recovery.restorable import SavedProgress
 from ....base.repeat import launch
-from ....base.state.inspection import attributes_of, is_of
-from ....heuristics.experiment.objects import numbers_in
+from ....base.state.inspection import all_items, attributes_of, is_of
 from ....heuristics.trackers.csv_logs import continue_csv_logs
 from ...data.epoch_loader import Epochs
 from ...refusal import refuse, refuse_unless_supported
@@ -33,7 +33,6 @@ from ...state import differences
 from ...state.objects import labelled
 from ..callback_roster import CallbackRoster
 from ..driver import Driver, Settings, may_restore
-from ..framework_state import replace_until
 from ..interface import Integration, Parts, Scope, StepResult
 from ..own_checkpoint import OwnCheckpoint
 from .checkpoint_hooks import CheckpointHooks
@@ -57,6 +56,7 @@ from .table import LIGHTNING_PACKAGES
 if TYPE_CHECKING:
     from lightning.pytorch import LightningModule, Trainer
 
+_NESTING_MAX: Final = 4
 _PUBLIC_MODULE: Final = "holdfast.lightning"
 _APPLYING: Final = ("restore_model", "restore_datamodule", "restore_callbacks", "restore_training_state")
 _RESTART_FLAGS: Final = ("_restarting", "_loaded_from_state_dict", "_resuming_from_checkpoint", "_restart_stage")
@@ -94,6 +94,18 @@ def protecting(trainer: Trainer, settings: Settings, *, calls_hooks: bool = True
 
 def _is_ours(callback: Any) -> bool:
     return type(callback).__module__ == _PUBLIC_MODULE
+
+
+def numbers_in(settings: Any, nesting: int = _NESTING_MAX) -> dict[str, Any]:
+    """The numbers in nested dictionaries, by dotted name."""
+    found = {}
+    for name, value in all_items(settings, kinds=(dict,)) if nesting else ():
+        if type(name) is not str:
+            continue
+        if type(value) in (int, float, bool):
+            found[name] = value
+        found |= {f"{name}.{inner}": number for inner, number in numbers_in(value, nesting - 1).items()}
+    return found
 
 
 class _Integration(Integration):

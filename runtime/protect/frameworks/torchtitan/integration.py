@@ -22,13 +22,13 @@ from holdfast.proto.errors import ConfigError
 
 from ....base import torch_compat
 from ....base.compat import features
+from ....base.objects.replacement import replace_until
 from ...refusal import refuse, refuse_unless_supported
 from ...state.adapters import without_containers
 from ...state.stage import Declaration, Stage
 from ...state.stages import with_pipeline
 from ...state.values import Packer, Unpacker
 from ..driver import Driver, Settings, may_restore
-from ..framework_state import replace_until
 from ..interface import Integration, Parts, Scope, StepResult
 from .table import TORCHTITAN
 

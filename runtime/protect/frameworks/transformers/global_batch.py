@@ -8,12 +8,12 @@ from typing import Any
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.global_batch import GlobalBatch, cannot_keep
 
+from ....base.objects.replacement import replace_until
 from ...data.accelerate_loaders import is_prepared
 from ...data.redealing import redeal_prepared
 from ...global_batch import of_next_training
 from ...refusal import refuse
 from ...state.param_names import is_a
-from ..framework_state import replace_until
 from .initial_weights import uses_fsdp2
 from .trl_rollouts import has_rollouts
 

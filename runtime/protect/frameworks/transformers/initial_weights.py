@@ -27,6 +27,7 @@ from holdfast.proto import env
 from ....base.compat.features import SKIPPED_WEIGHTS
 from ....base.compat.framework_tables import ACCELERATE
 from ....base.compat.torch_table import TORCH
+from ....base.objects.replacement import replace_until
 from ....base.rank.session import Session
 from ....base.repeat import setup
 from ....base.requirements import warn_at_start
@@ -35,7 +36,6 @@ from ...restart import deferred_load
 from ...state.deepspeed_layout import stored
 from ...state.value_guard import guard_of
 from ..driver import Driver
-from ..framework_state import replace_until
 from . import pretrained
 from .skip_permission import SkipPermission, is_switched_off
 from .table import TRANSFORMERS

@@ -14,11 +14,11 @@ from typing import Any
 
 import torch
 
+from ....base.objects.replacement import replace_until
 from ...data.accelerate_loaders import is_prepared
 from ...refusal import refuse
 from ...state import differences
 from ..driver import Driver
-from ..framework_state import replace_until
 from .hooks import OWN_LOOP
 from .loop import LoopEvents
 from .running_call import RunningCall

@@ -32,6 +32,7 @@ from holdfast.proto import env
 from ....base.compat import features
 from ....base.compat.framework_tables import ACCELERATE
 from ....base.device import rng
+from ....base.objects.replacement import replace_until
 from ....base.recovery.restorable import SavedProgress
 from ....base.repeat import launch
 from ....base.state.inspection import all_items, attributes_of
@@ -42,7 +43,6 @@ from ...snapshot.sequence import repeats_script
 from ...state.objects import labelled
 from ..callback_roster import CallbackRoster
 from ..driver import Driver, Settings, may_restore
-from ..framework_state import replace_until
 from ..interface import Integration, Parts, Scope, StepResult
 from ..own_checkpoint import OwnCheckpoint
 from .global_batch import KeptBatch
@@ -235,6 +235,7 @@ class _Integration(Integration, TrainerCallback, RestoresHistories):  # type: ig
         return Parts(
             objects=objects,
             owners=self._owners,
+            registered=self._registered,
             elsewhere=[trainer.optimizer, trainer.state, trainer.control],
             model=trainer.model,
             optimizers=[objects["optimizer"]],
@@ -249,14 +250,23 @@ class _Integration(Integration, TrainerCallback, RestoresHistories):  # type: ig
 
     def _owners(self) -> dict[str, Any]:
         trainer = self._trainer
-        prepared = {
-            name: getattr(trainer.accelerator, f"_{name}") for name in ("models", "optimizers", "custom_objects")
-        }
         return {
             "trainer": trainer,
             "trainer args": trainer.args,
             **labelled(self._roster.known()),
-            "accelerator": SimpleNamespace(**prepared),
+            "accelerator": SimpleNamespace(**self._prepared()),
+        }
+
+    def _prepared(self) -> dict[str, list[object]]:
+        """What the accelerator's save_state() saves."""
+        accelerator = self._trainer.accelerator
+        return {name: getattr(accelerator, f"_{name}") for name in ("models", "optimizers", "custom_objects")}
+
+    def _registered(self) -> dict[str, object]:
+        return {
+            f"accelerator {name}[{number}]": thing
+            for name, things in self._prepared().items()
+            for number, thing in enumerate(things)
         }
 
     def completed_steps(self) -> int:

@@ -9,9 +9,9 @@ from typing import Any
 
 import torch
 
+from ....base.objects.replacement import replace_until
 from ...data.accelerate_loaders import is_prepared
 from ..driver import Driver, may_restore
-from ..framework_state import replace_until
 from .loop import LoopEvents
 
 

@@ -7,7 +7,7 @@ import torch
 
 from holdfast.runtime.base.state.plain_data import is_equal
 from holdfast.runtime.base.state.value_bytes import from_bytes, to_bytes
-from holdfast.runtime.protect.data.path_values import encode
+from holdfast.runtime.protect.data.encoded_values import encode
 from holdfast.runtime.protect.state.values import Packer, Unpacker
 
 

@@ -12,10 +12,10 @@ import torch
 from torch import nn
 
 from holdfast.ckpt.memory import metadata as blob
-from holdfast.runtime.heuristics.attributes.flags.decision import Training
 from holdfast.runtime.heuristics.attributes.flags.effects import Surroundings
 from holdfast.runtime.heuristics.attributes.flags.watch import SURVEYS_MAX
 from holdfast.runtime.protect.frameworks.framework_state import ATTRIBUTES, with_held
+from holdfast.runtime.protect.frameworks.interface import Training
 from holdfast.runtime.protect.state.script_state import ScriptState
 
 SCALE = 1.0

@@ -4,6 +4,7 @@ import argparse
 import copy
 import random
 from collections import deque
+from functools import partial
 from types import SimpleNamespace
 
 import numpy as np
@@ -14,8 +15,11 @@ from torch import nn
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
 from holdfast.ckpt.memory import metadata as blob
+from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
+from holdfast.runtime.heuristics.attributes import auxiliary_state
 from holdfast.runtime.protect.frameworks import framework_state as held
+from holdfast.runtime.protect.frameworks.save_hooks import objects_of_hooks, variables_of_hooks
 from holdfast.runtime.protect.state.script_state import ScriptState
 from holdfast.runtime.protect.state.values import Packer, Unpacker
 
@@ -191,7 +195,7 @@ class Owner:
 
 
 def test_a_trainers_attributes_are_restored_and_a_large_module_is_stored_only_once_it_changes(monkeypatch):
-    monkeypatch.setattr(held, "SMALL_BYTES", 1000)
+    monkeypatch.setattr(auxiliary_state, "SMALL_BYTES", 1000)
     old, new = Owner(0), Owner(1)
     old.train()
     assert "trainer teacher" not in old.state.metadata()["user"]["held"]
@@ -208,6 +212,73 @@ def test_an_object_that_a_callback_has_not_recreated_is_reported():
     new = script(SimpleNamespace())
     restart(script(SimpleNamespace(copy=nn.Linear(1, 1))), new)
     assert new.objects.unrestored() == ["Average copy"]
+
+
+def registering(monkeypatch, switch, seed, **attributes):
+    """A trainer whose average is registered with its framework, and that has these further attributes."""
+    monkeypatch.setenv(env.HEURISTICS, switch)
+    torch.manual_seed(seed)
+    trainer = Program(average=nn.Linear(2, 2), **attributes)
+    registered = {"accelerator custom_objects[0]": trainer.average}
+    owners = {"trainer": trainer, "accelerator": SimpleNamespace(custom_objects=[trainer.average])}
+    return trainer, protect(held.with_held({}, {}, lambda: owners, registered=lambda: registered))
+
+
+class Program:
+    def __init__(self, **attributes):
+        vars(self).update(attributes)
+
+
+@pytest.mark.parametrize("switches", [("off", "off"), ("on", "off"), ("off", "on")], ids="-".join)
+def test_a_registered_object_is_restored_with_and_without_heuristics(switches, monkeypatch):
+    old, old_state = registering(monkeypatch, switches[0], 0)
+    new, new_state = registering(monkeypatch, switches[1], 1)
+    restart(old_state, new_state)
+    assert torch.equal(new.average.weight, old.average.weight)
+    assert new_state.objects.unrestored() + new_state.objects.lost() == []
+
+
+@pytest.mark.parametrize(
+    ("change", "name"),
+    [
+        ({"probe": nn.Linear(1, 1)}, "trainer probe"),
+        ({"count": 3}, "trainer.count"),
+    ],
+)
+def test_inferred_state_is_refused_without_heuristics_unless_it_is_dropped(change, name, monkeypatch):
+    old, old_state = registering(monkeypatch, "on", 0, count=0)
+    vars(old).update(change)
+    with pytest.raises(ConfigError, match=f"only the heuristics can restore: {name}"):
+        restart(old_state, registering(monkeypatch, "off", 1, count=0)[1])
+    new, new_state = registering(monkeypatch, "drop", 1, count=0)
+    restart(old_state, new_state)
+    assert name in new_state.objects.lost()
+    assert new.count == 0
+    assert torch.equal(new.average.weight, old.average.weight)
+
+
+@pytest.mark.parametrize("switch", ["on", "off"])
+def test_a_module_that_accelerates_hooks_save_is_restored_without_heuristics(switch, monkeypatch):
+    def script(switch):
+        monkeypatch.setenv(env.HEURISTICS, switch)
+        average = nn.Linear(2, 2)
+        hooks = {0: lambda *_: average.state_dict()}
+        accelerator = SimpleNamespace(_save_model_state_pre_hook=hooks, _load_model_state_pre_hook={})
+        owners = partial(variables_of_hooks, accelerator)
+        return average, protect(held.held_by(owners, [], registered=partial(objects_of_hooks, accelerator)))
+
+    old, old_state = script(switch)
+    new, new_state = script("off")
+    restart(old_state, new_state)
+    assert torch.equal(new.weight, old.weight)
+
+
+def test_an_attribute_that_declared_state_has_brought_back_is_no_reason_to_refuse(monkeypatch):
+    old, old_state = registering(monkeypatch, "on", 0, count=0)
+    old.count = 3
+    _, new_state = registering(monkeypatch, "off", 1, count=3)
+    restart(old_state, new_state)
+    assert new_state.objects.lost() == []
 
 
 def test_an_extra_object_cannot_replace_a_main_one():
@@ -332,7 +403,7 @@ def test_unusual_held_objects_are_restored_or_passed_over():
 
 
 def test_a_large_module_that_is_replaced_by_a_copy_is_stored(monkeypatch):
-    monkeypatch.setattr(held, "SMALL_BYTES", 1)
+    monkeypatch.setattr(auxiliary_state, "SMALL_BYTES", 1)
     (old, old_state), (new, new_state) = holding(target=nn.Linear(2, 2)), holding(target=nn.Linear(2, 2))
     old.target = nn.Linear(2, 2)
     restart(old_state, new_state)

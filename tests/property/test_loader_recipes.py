@@ -1,4 +1,4 @@
-"""After a restart in the third epoch, a generated data path gives plain PyTorch's samples, or says that it may not."""
+"""After a restart in the third epoch, a generated loader gives plain PyTorch's samples, or says that it may not."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from holdfast.runtime.protect.data import worker_seeds
 
 from support.data_loops import Process, unprotected
-from support.data_paths import Cycling, Iterating, Recipe, Replacing, counting_in_a_closure
+from support.loader_recipes import Cycling, Iterating, Recipe, Replacing, counting_in_a_closure
 from support.variants import sample_size
 
 pytestmark = [pytest.mark.job, pytest.mark.filterwarnings("ignore:This DataLoader will create")]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ctypes
-import mmap
 from collections.abc import Callable
 from functools import partial
 from multiprocessing.managers import DictProxy, ListProxy
@@ -14,7 +13,8 @@ from typing import Any, Final
 import numpy as np
 import torch
 
-from ...base.state.inspection import attributes_of, few_items, is_of
+from ....base.state.inspection import few_items, is_of
+from ....protect.data.encoded_values import is_raw_shared, is_shared
 
 SAMPLED: Final = 256
 """The number of an array's elements that stand for all of them."""
@@ -25,30 +25,11 @@ Probe = Callable[[], list[str]]
 """Reads a sample of a shared value. That of a single number has one item."""
 
 
-def is_shared(value: Any) -> bool:
-    """Whether it is an array or a tensor that other processes can write to. A mapped file counts only if it is new."""
-    if type(value) is torch.Tensor:
-        return value.device.type == "cpu" and value.layout is torch.strided and value.is_shared()
-    if type(value) is np.memmap:
-        return value.mode == "w+"
-    if type(value) is not np.ndarray or value.base is None or not value.flags.writeable:
-        return False
-    base: Any = value.base
-    if type(base) is memoryview:
-        base = base.obj
-    return is_shared(base) or type(base) is mmap.mmap or _is_raw_shared(base)
-
-
-def _is_raw_shared(value: object) -> bool:
-    """Whether it is a RawArray or a RawValue."""
-    return type(attributes_of(value).get("_wrapper")).__module__ == "multiprocessing.heap"
-
-
 def probes_of(value: Any, depth: int = 2) -> list[Probe]:
     """A probe for each shared value that this one is or contains."""
     if is_of(value, SynchronizedBase):
         value = value.get_obj()
-    if _is_raw_shared(value):
+    if is_raw_shared(value):
         value = np.ctypeslib.as_array(value) if is_of(value, ctypes.Array) else np.asarray(memoryview(value))
         return [partial(_sample_array, value)]
     if is_of(value, SharedMemory):  # A lasting view would keep the script from closing it.

@@ -1,4 +1,4 @@
-"""Compares, encodes and restores one attribute of a sampler, a dataset or a collator.
+"""Encodes and restores the state_dict() or an attribute of a sampler, a dataset or a collator.
 
 A value is encoded as bytes, because a worker process returns it with a batch. Invariant: decode(encode(x)) encodes to
 the same bytes, so a value that is restored does not count as changed.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import copy
 import math
+import mmap
 import random
 import re
 from collections import Counter, OrderedDict, defaultdict, deque
@@ -21,18 +22,19 @@ from holdfast.ckpt.memory import metadata
 
 from ...base.data.generators import Generators
 from ...base.objects.parts import is_plain
-from ...base.state.inspection import all_items, is_of
-from ...base.state.plain_data import CONTAINERS, GENERATORS, is_equal, is_generator, refill, write_count
+from ...base.state.inspection import all_items, attributes_of, is_of
+from ...base.state.plain_data import CONTAINERS, GENERATORS, is_equal, is_generator, refill
 from ...base.state.value_bytes import from_bytes, to_bytes
 from ..state.values import Packer, Unpacker, is_storable
-from .shared_values import is_shared
 
 IN_PLACE: Final = b"="
 ASSIGNED: Final = b":"
 """An attribute's *state* is its encoded value and one of these two. That of an absent attribute is empty."""
+STEP_COST_MAX: Final = 1 << 19
+"""The largest value that is encoded in each step."""
 SAMPLED: Final = 64
 """The number of a container's items that stand for all of them."""
-_DICTS: Final = (Counter, OrderedDict, defaultdict)
+DICT_SUBCLASSES: Final = (Counter, OrderedDict, defaultdict)
 """These keep their class only if they are filled in place, so they must not be inside a container."""
 _OBJECT_TAGS: Final = re.compile(rb'\["t", "(attributes|generator|state_dict|unchanged)"')
 """What a Packer makes of an object, which could be restored only into the same object."""
@@ -56,18 +58,23 @@ def sampled_items(value: object) -> tuple[int, list[object]]:
     return length, [item for _, item in list(islice(all_items(value, kinds=CONTAINERS), SAMPLED))]
 
 
-def stamp_of(value: object) -> tuple[object, object]:
-    """A cheap summary that shows most changes in place, and the objects whose addresses it needs to stay in use."""
-    if is_of(value, CONTAINERS):
-        length, items = sampled_items(value)
-        return (length, *map(id, items)), items
-    if type(value) is np.ndarray and not is_shared(value):
-        return (value.shape, value.flat[:: value.size // SAMPLED + 1].tobytes()), None
-    if type(value) is torch.Tensor and not is_shared(value):
-        return write_count(value), None
-    if is_generator(value):
-        return Generators({"": value}).get(), None
-    return None, None
+def is_shared(value: Any) -> bool:
+    """Whether it is an array or a tensor that other processes can write to. A mapped file counts only if it is new."""
+    if type(value) is torch.Tensor:
+        return value.device.type == "cpu" and value.layout is torch.strided and value.is_shared()
+    if type(value) is np.memmap:
+        return value.mode == "w+"
+    if type(value) is not np.ndarray or value.base is None or not value.flags.writeable:
+        return False
+    base: Any = value.base
+    if type(base) is memoryview:
+        base = base.obj
+    return is_shared(base) or type(base) is mmap.mmap or is_raw_shared(base)
+
+
+def is_raw_shared(value: object) -> bool:
+    """Whether it is a RawArray or a RawValue."""
+    return type(attributes_of(value).get("_wrapper")).__module__ == "multiprocessing.heap"
 
 
 def cost_of(value: object, depth: int = 0) -> float:
@@ -80,7 +87,7 @@ def cost_of(value: object, depth: int = 0) -> float:
         return _OBJECT_COST + value.nbytes
     if is_generator(value) and not depth:
         return _OBJECT_COST
-    is_container = type(value) in CONTAINERS or (type(value) in _DICTS and not depth)
+    is_container = type(value) in CONTAINERS or (type(value) in DICT_SUBCLASSES and not depth)
     if not is_container or depth == _DEPTH:
         return math.inf
     length, items = sampled_items(value)
@@ -112,24 +119,9 @@ def encode(value: object) -> bytes | None:
     return None if _OBJECT_TAGS.search(data, endpos=data.index(b"\n")) else data
 
 
-def keeps_class(value: object, before: object) -> bool:
-    """Whether decode() arrives at the class of `value` if the attribute is `before`."""
-    return type(value) not in _DICTS or type(value) is type(before)
-
-
 def is_generator_state(data: bytes) -> bool:
     """Whether encode() was given a random generator."""
     return data[:1].isdigit()
-
-
-def is_container_state(data: bytes) -> bool:
-    """Whether encode() was given a container or an array."""
-    return data.startswith(b'[["t"')
-
-
-def value_of(state: bytes) -> Any:
-    """A new copy of the value in an attribute's state. None if it is absent."""
-    return decode(state[:-1], None, in_place=False) if state else None
 
 
 def decode(data: bytes, there: object, *, in_place: bool) -> object:

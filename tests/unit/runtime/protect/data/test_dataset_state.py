@@ -12,20 +12,23 @@ from itertools import chain, repeat
 import numpy as np
 import pytest
 import torch
-from torch.utils.data import ConcatDataset, DataLoader, Subset
+from torch.utils.data import ConcatDataset, DataLoader, DistributedSampler, IterableDataset, RandomSampler, Subset
 from torch.utils.data._utils import fetch
 
 from holdfast.ckpt.memory import metadata
+from holdfast.proto import env
+from holdfast.proto.errors import ConfigError
 from holdfast.proto.messages.fingerprint import INDICES, SAMPLES, likely_cause
 from holdfast.runtime.base.device.backend import device_of
 from holdfast.runtime.base.snapshot.fingerprints import sample_batch
-from holdfast.runtime.protect.data.declared_state import FIRST_ASKS
+from holdfast.runtime.heuristics.attributes.datasets.attributes import FIRST_ASKS
 from holdfast.runtime.protect.data.epoch_loader import Epochs
 from holdfast.runtime.protect.data.loader import END, Batches
 from holdfast.runtime.protect.frameworks.framework_state import held_by
 
 from support import dataset_habits as habits
-from support.data_paths import Cursor, Graph, Reshuffling, Rows
+from support.data_loops import Process, unprotected
+from support.loader_recipes import Cursor, Graph, Recipe, Reshuffling, Resuming, ResumingAtOnce, Rows
 from support.variants import long_except
 
 
@@ -487,3 +490,166 @@ def test_a_fetcher_that_a_library_has_replaced_reads_the_batches(workers, monkey
     assert [first, next(again), next(again)] == list(make())
     batches.close()
     again.close()
+
+
+# ---- without heuristics -----------------------------------------------------------------------------------
+
+SWITCHES = pytest.mark.parametrize("switches", [("off", "off"), ("on", "off"), ("off", "on")], ids="-".join)
+
+
+class Counting(Cursor):
+    def state_dict(self):
+        return {"reads": self.reads}
+
+    def load_state_dict(self, state):
+        self.reads = state["reads"]
+
+
+class Epochal(Counting):
+    epoch = 0
+
+    def set_epoch(self, epoch):
+        self.epoch = epoch
+
+    def after_epoch(self):
+        self.set_epoch(self.epoch + 1)
+
+    def __getitem__(self, index):
+        return super().__getitem__(index) + 10_000 * self.epoch
+
+
+class Deferring(Counting):
+    loaded = None
+
+    def __getitem__(self, index):
+        if self.loaded is not None:
+            self.reads = self.loaded
+            self.loaded = None
+        return super().__getitem__(index)
+
+    def load_state_dict(self, state):
+        self.loaded = state["reads"]
+
+
+class Stream(IterableDataset):
+    def __init__(self):
+        self.given = 0
+
+    def __iter__(self):
+        while self.given < 6:
+            self.given += 1
+            yield self.given
+        self.given = 0
+
+    def state_dict(self):
+        return {"given": self.given}
+
+    def load_state_dict(self, state):
+        self.given = state["given"]
+
+
+def distributed():
+    return DistributedSampler(range(12), num_replicas=1, rank=0)
+
+
+def with_generator():
+    return RandomSampler(range(12), generator=torch.Generator().manual_seed(3))
+
+
+def assert_switches(recipe, switches, monkeypatch, steps=(9, 12)):
+    """Restart within the second epoch, and at its end."""
+    expected = unprotected(recipe)
+    monkeypatch.setenv(env.HEURISTICS, switches[0])
+    first = Process(recipe, keeps=lambda process: len(process.samples) in steps).run()
+    assert first.samples == expected
+    monkeypatch.setenv(env.HEURISTICS, switches[1])
+    assert {snapshot["step"] for snapshot in first.snapshots} == set(steps)
+    for snapshot in first.snapshots:
+        again = Process(recipe, snapshot, keeps=lambda process: False).run()
+        assert (again.samples[snapshot["step"] :], again.doubts) == (expected[snapshot["step"] :], [])
+
+
+@SWITCHES
+@pytest.mark.parametrize("sampler", [distributed, with_generator, Resuming, ResumingAtOnce])
+@pytest.mark.parametrize("loop", long_except(["script", "framework", "script over a wrapper"], "framework"))
+def test_declared_states_and_generators_come_back_with_and_without_heuristics(sampler, loop, switches, monkeypatch):
+    assert_switches(Recipe(sampler, Counting, loop=loop, ahead=1, epochs=3), switches, monkeypatch)
+
+
+@pytest.mark.job
+@pytest.mark.parametrize("switches", long_except(["off off", "on off", "off on"], "on off"))
+@pytest.mark.filterwarnings("ignore:This DataLoader will create")
+@pytest.mark.parametrize("persistent", long_except([True, False], True))
+def test_the_declared_state_of_a_worker_comes_back_with_and_without_heuristics(persistent, switches, monkeypatch):
+    recipe = Recipe(distributed, Counting, epochs=3, workers=2, persistent=persistent)
+    assert_switches(recipe, switches.split(), monkeypatch)
+
+
+@SWITCHES
+def test_the_epoch_that_a_hook_has_set_comes_back_with_and_without_heuristics(switches, monkeypatch):
+    assert_switches(Recipe(distributed, Epochal, loop="framework", ahead=1, epochs=3), switches, monkeypatch)
+
+
+def test_a_state_that_is_applied_only_in_the_next_read_comes_back_without_heuristics(monkeypatch):
+    assert_switches(Recipe(distributed, Deferring, epochs=3), ("off", "off"), monkeypatch)
+
+
+@pytest.mark.parametrize("way", ["start", "skipped", pytest.param("slice", marks=pytest.mark.long), "delete"])
+def test_a_dataset_that_resumes_by_itself_is_not_moved_on_twice_without_heuristics(way, monkeypatch):
+    monkeypatch.setenv(env.HEURISTICS, "off")
+    assert_resumes(lambda: DataLoader(Subset(Skipping(way, hides=True), range(9)), shuffle=True, collate_fn=list))
+
+
+@pytest.mark.parametrize("steps", [4, 6])
+@pytest.mark.parametrize("workers", long_except([0, 2], 0))
+def test_a_stream_with_a_state_dict_resumes_without_heuristics(steps, workers, monkeypatch):
+    monkeypatch.setenv(env.HEURISTICS, "off")
+    assert_resumes(lambda: DataLoader(Stream(), collate_fn=list, num_workers=workers), steps)
+
+
+@pytest.mark.parametrize("workers", [0, pytest.param(1, marks=pytest.mark.long)])
+def test_inferred_attributes_are_refused_without_heuristics_unless_they_are_dropped(workers, monkeypatch):
+    def resumed(switch, state=None):
+        monkeypatch.setenv(env.HEURISTICS, switch)
+        batches = Batches(DataLoader(Cursor(), num_workers=workers))
+        if state is not None:
+            batches.load_state_dict(state)
+        lost = batches.doubt.lost
+        next(batches)
+        state = batches.state_dict()
+        batches.close()
+        return lost, state
+
+    _, state = resumed("on")
+    with pytest.raises(ConfigError, match=r"only the heuristics can restore: Cursor\.reads\. "):
+        resumed("off", state)
+    lost, state = resumed("drop", state)
+    assert lost == ("Cursor.reads",)
+    assert resumed("off", state)[0] == ()
+
+
+def test_a_stored_attribute_that_a_state_dict_omits_is_reported_without_heuristics(monkeypatch):
+    batches = Batches(DataLoader(dataset := Counting()))
+    dataset.level = 2
+    next(batches)
+    state = batches.state_dict()
+    monkeypatch.setenv(env.HEURISTICS, "off")
+    again = Batches(DataLoader(Counting()))
+    doubts = []
+    again.on_doubt = doubts.append
+    again.load_state_dict(state)
+    next(again)
+    assert doubts == ["load_state_dict() has not restored Counting.level"]
+
+
+def test_a_large_state_that_relies_on_its_attributes_is_refused_without_heuristics(monkeypatch):
+    class Large(Counting):
+        def state_dict(self):
+            return {"reads": self.reads, "order": list(range(20_000))}
+
+    batches = Batches(DataLoader(Large()))
+    next(batches)
+    state = batches.state_dict()
+    monkeypatch.setenv(env.HEURISTICS, "off")
+    with pytest.raises(ConfigError, match=r"Large\.reads"):
+        Batches(DataLoader(Large())).load_state_dict(state)

@@ -1,6 +1,6 @@
 """Observes and sets the attributes of a loader's samplers, dataset and collator.
 
-Each look compares the attributes' identities and stamps (path_values.py). Entire values are compared after the first
+Each look compares the attributes' identities and stamps (changes.py). Entire values are compared after the first
 read, between the epochs and at doubling intervals, except for large containers and tensors whose stamps have never
 changed. A cache is stored only beside another attribute that changes, because that one may describe it.
 
@@ -12,7 +12,7 @@ the file. Random generators and declared states always come back.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from types import FunctionType
 from typing import Any, Final
@@ -23,47 +23,47 @@ import torch
 
 from holdfast.proto.trace import IN_LIBRARY
 
-from ...base.data.generators import Generators, States, changed
-from ...base.data.loaders import name_of
-from ...base.objects.contained import Contained
-from ...base.objects.ownership import Program
-from ...base.objects.parts import has_method
-from ...base.state.digest import hash_of
-from ...base.state.inspection import attributes_of, is_of, set_attribute
-from ...base.state.plain_data import is_generator
-from ...heuristics.limits import COST_MAX, EPOCH_CHANGES_MAX, STEP_COST_MAX
-from .declared_state import (
+from ....base.data.generators import Generators, States, changed
+from ....base.objects.contained import Contained
+from ....base.objects.ownership import Program
+from ....base.objects.parts import has_method
+from ....base.state.digest import hash_of
+from ....base.state.inspection import attributes_of, is_of, set_attribute
+from ....base.state.plain_data import is_generator
+from ....protect.data.declared_state import (
     DECLARED,
-    FIRST_ASKS,
     SMALL_BYTES,
     declared_by,
     declared_states,
     is_within,
     load_declared,
     split_summaries,
+    summary_of,
     with_summaries,
 )
-from .introspection import SAMPLERS, PathObjects, is_handle, is_hidden_position
-from .path_caches import Caches, Read, Update
-from .path_changes import Change, changes_in, filled_with
-from .path_values import (
+from ....protect.data.encoded_values import (
     ASSIGNED,
     IN_PLACE,
+    STEP_COST_MAX,
     cost_of,
     decode,
     encode,
     is_generator_state,
-    keeps_class,
+    is_shared,
     sampled_items,
-    stamp_of,
-    value_of,
 )
-from .shared_values import Probe, is_shared, probes_of
+from ....protect.data.introspection import SAMPLERS, DatasetObjects, is_handle, is_hidden_position
+from ...limits import COST_MAX, EPOCH_CHANGES_MAX
+from .caches import Caches, Read, Update
+from .changes import Change, changes_in, filled_with, keeps_class, stamp_of, value_of
+from .shared_values import Probe, probes_of
 
 LARGE: Final = b"*" + ASSIGNED
 """The state of an attribute into which a read has loaded more than COST_MAX."""
+FIRST_ASKS: Final = 2
+"""A state above SMALL_BYTES is read so many times, and then only between the epochs, if attributes show its changes."""
 _ABSENT: Final = object()
-_OBSERVERS: Final[WeakSet[PathAttributes]] = WeakSet()
+_OBSERVERS: Final[WeakSet[DatasetAttributes]] = WeakSet()
 
 
 @dataclass(slots=True)
@@ -87,23 +87,14 @@ class _Attribute:
 
     @property
     def summary(self) -> int | None:
-        """The digest of a small value, or the length of a large one. 0 if it is absent, and None for an object."""
-        value: Any = self.value
-        if value is _ABSENT:
-            return 0
-        if self.digest is not None and cost_of(value) <= STEP_COST_MAX:
-            return self.digest
-        if type(value) in (np.ndarray, torch.Tensor):
-            return int(math.prod(value.shape))
-        if type(value) is range:
-            return hash(value)
-        return len(value) if type(value) in (dict, list, tuple) else None
+        """See summary_of(). 0 if the attribute is absent."""
+        return 0 if self.value is _ABSENT else summary_of(self.value, self.digest)
 
 
-class PathAttributes:
-    """The objects that make a loader's batches. Names are paths from the loader's parts."""
+class DatasetAttributes:
+    """The objects that make a loader's batches. A name is an object's label, a dot, and an attribute."""
 
-    def __init__(self, objects: PathObjects, *, in_worker: bool) -> None:
+    def __init__(self, objects: DatasetObjects, *, in_worker: bool) -> None:
         """A worker starts again in each epoch, so it takes no digests of large arrays."""
         self.objects = objects
         self.caches = Caches()
@@ -111,7 +102,7 @@ class PathAttributes:
         self._first_generators = self._generators.get()
         self._declared = declared_states(objects.holders)
         self._owners = {  # For each object, the one whose state_dict() includes it.
-            path: owner for path in objects.holders for owner in self._declared if is_within(f"{path}.", owner)
+            label: owner for label in objects.holders for owner in self._declared if is_within(f"{label}.", owner)
         }
         self.now: States = {}
         """The states that are declared, and those of everything that has ever changed."""
@@ -141,7 +132,7 @@ class PathAttributes:
             for name, attribute in self._attributes.items()
             if not name.startswith(SAMPLERS) and is_hidden_position(attribute.value)
         }
-        self._first_declared = {path + DECLARED: self._stored(path, state) for path, state in self._declared.items()}
+        self._first_declared = {label + DECLARED: self._stored(label, state) for label, state in self._declared.items()}
         _OBSERVERS.add(self)
 
     # ---- observing ------------------------------------------------------------------------------------
@@ -154,9 +145,9 @@ class PathAttributes:
         return self._owners.get(name.rpartition(".")[0], name.startswith(SAMPLERS))
 
     def _current(self) -> Iterator[tuple[str, object, str, object]]:
-        for path, holder in self.objects.holders.items():
+        for label, holder in self.objects.holders.items():
             for key, value in attributes_of(holder).items():
-                yield f"{path}.{key}", holder, key, value
+                yield f"{label}.{key}", holder, key, value
 
     def _see(self, attribute: _Attribute, value: object, cost_max: int) -> bytes | None:
         """Note the value, and return its bytes if it is plain data within that cost."""
@@ -238,20 +229,22 @@ class PathAttributes:
                 if data is not None:
                     self.now[name] = data + IN_PLACE
         self._asks += self._has_read and not thoroughly
-        for path, last in self._declared.items():
-            is_needed = thoroughly or len(last) <= SMALL_BYTES or 0 < self._asks <= FIRST_ASKS or path in self._hiding
-            if not is_needed and not any(is_within(name, path) for name in set().union(*self._unrestored())):
+        for label, last in self._declared.items():
+            is_needed = thoroughly or len(last) <= SMALL_BYTES or 0 < self._asks <= FIRST_ASKS or label in self._hiding
+            if not is_needed and not any(is_within(name, label) for name in set().union(*self._unrestored())):
                 continue
-            if (declared := declared_by(self.objects.holders[path])) is None:
-                self.lost[path + DECLARED] = self._title(path + DECLARED)
+            if (declared := declared_by(self.objects.holders[label])) is None:
+                self.lost[label + DECLARED] = self.objects.title(label + DECLARED)
             else:
-                if declared != last and not any(is_within(name, path) for name in self.now.keys() - {path + DECLARED}):
-                    self._hiding.add(path)
-                self._declared[path] = declared
-                self.now[path + DECLARED] = self._stored(path, declared)
+                if declared != last and not any(
+                    is_within(name, label) for name in self.now.keys() - {label + DECLARED}
+                ):
+                    self._hiding.add(label)
+                self._declared[label] = declared
+                self.now[label + DECLARED] = self._stored(label, declared)
 
-    def _stored(self, path: str, declared: bytes) -> bytes:
-        parts = {name: attribute.summary for name, attribute in self._attributes.items() if is_within(name, path)}
+    def _stored(self, label: str, declared: bytes) -> bytes:
+        parts = {name: attribute.summary for name, attribute in self._attributes.items() if is_within(name, label)}
         return with_summaries(parts, declared)
 
     def _compare(self, name: str, attribute: _Attribute, value: object, *, in_read: bool) -> Update | None:
@@ -280,7 +273,7 @@ class PathAttributes:
                 self.now[name] = b""
                 return None
             is_lazy = was_unset and (is_handle(value) or (in_read and _is_plain_function(value)))
-            self.lost[name] = "" if is_lazy else self._title(name)
+            self.lost[name] = "" if is_lazy else self.objects.title(name)
             self.caches.note_progress(name)
             return None
         changes = self._changes(name, value, gains_data=gains_data) if may_be_cache else {Change.OVERWRITTEN}
@@ -319,7 +312,7 @@ class PathAttributes:
         for attribute in self._attributes.values():
             attribute.changes = 0
 
-    def follow(self, earlier: PathAttributes) -> None:
+    def follow(self, earlier: DatasetAttributes) -> None:
         """Continue after another loader. What has changed in an object that both have is still state."""
         earlier.look(thoroughly=True)
         known = {(id(old.holder), old.key): (name, old) for name, old in earlier._attributes.items()}
@@ -385,8 +378,8 @@ class PathAttributes:
         names = self.withheld() - self.lost.keys() - (self.caches.left - self._needed_caches())
         sets_epochs = any(
             has_method(holder, "set_epoch")
-            for path, holder in self.objects.holders.items()
-            if not path.startswith(SAMPLERS)
+            for label, holder in self.objects.holders.items()
+            if not label.startswith(SAMPLERS)
         )
         unstored = {name for name, is_array in self._written.items() if is_array or not sets_epochs}
         return names, unstored | self._iterators | {name for name, title in self.lost.items() if title}
@@ -400,23 +393,14 @@ class PathAttributes:
         if self._written and self._has_progress():  # An attribute that is restored may describe shared memory.
             declared -= self._written.keys()
         names, unstored = (found - declared for found in self._unrestored())
-        own = {name for name in unstored if Program().owns(self._holder_of(name))}
+        own = {name for name in unstored if Program().owns(self.objects.holder_of(name))}
         if not to_ask:
-            return self.titles(names | own) + [title + IN_LIBRARY for title in self.titles(unstored - own)]
+            return self.objects.titles(names | own) + [
+                title + IN_LIBRARY for title in self.objects.titles(unstored - own)
+            ]
         own = {name for name in own if not name.startswith(SAMPLERS)}  # Their earlier epochs are repeated instead.
         reasons = self.lost.keys() - declared if names else set()
-        return self.titles(names | own | reasons)
-
-    def _holder_of(self, name: str) -> Any:
-        return self.objects.holders.get(name.rpartition(".")[0])
-
-    def _title(self, name: str) -> str:
-        holder = self._holder_of(name)
-        return name if holder is None else f"{name_of(holder)}.{name.rpartition('.')[2]}"
-
-    def titles(self, names: Iterable[str]) -> list[str]:
-        """The attributes' names in messages."""
-        return list(dict.fromkeys(map(self._title, sorted(names))))
+        return self.objects.titles(names | own | reasons)
 
     # ---- setting --------------------------------------------------------------------------------------
 
@@ -432,9 +416,9 @@ class PathAttributes:
         self.look()
         self._set_all({name: states[name] for name in states.keys() - self.caches.left})  # It decides about those.
         self._set_all(states)
-        for path in self._declared:
-            if path + DECLARED in states.keys() - self.lost.keys():
-                self._load(path, states[path + DECLARED])
+        for label in self._declared:
+            if label + DECLARED in states.keys() - self.lost.keys():
+                self._load(label, states[label + DECLARED])
                 self._set_all(states)
 
     def _set_all(self, states: States) -> None:
@@ -444,11 +428,11 @@ class PathAttributes:
             if name not in withheld and (self._group(name) not in groups or self._stands_alone(name, state)):
                 self._set(name, state)
 
-    def _load(self, path: str, state: bytes) -> None:
+    def _load(self, label: str, state: bytes) -> None:
         """Load a declared state that the attributes have not brought back. Those that were right keep their values."""
-        holder = self.objects.holders[path]
+        holder = self.objects.holders[label]
         summaries, declared = split_summaries(state)
-        self.now[path + DECLARED] = state
+        self.now[label + DECLARED] = state
         if declared_by(holder) == declared:
             return
         before = {name: (replace(old), self.now.get(name)) for name, old in self._attributes.items()}
@@ -460,7 +444,7 @@ class PathAttributes:
                 was_right = old.summary == summaries.get(name, 0)
             else:
                 was_right = name.startswith(SAMPLERS) and any(old.value is unset for unset in (_ABSENT, None, False, 0))
-            if not is_within(name, path) or not was_right or old.summary in (None, attribute.summary):
+            if not is_within(name, label) or not was_right or old.summary in (None, attribute.summary):
                 continue
             if old.value is not _ABSENT:
                 set_attribute(old.holder, old.key, old.value)
@@ -471,7 +455,7 @@ class PathAttributes:
                 self.now.pop(name, None)
 
     def _set(self, name: str, state: bytes) -> None:
-        holder = self._holder_of(name)
+        holder = self.objects.holder_of(name)
         key = name.rpartition(".")[2]
         if name in self._first_generators:
             self._generators.put({name: state})
@@ -486,7 +470,7 @@ class PathAttributes:
 
 def is_in_position(thing: object) -> bool:
     """Whether a loader's position includes this object's state_dict(), so that nothing else may load it."""
-    return any(observer.objects.holders[path] is thing for observer in _OBSERVERS for path in observer._declared)
+    return any(observer.objects.holders[label] is thing for observer in _OBSERVERS for label in observer._declared)
 
 
 def _is_plain_function(value: object) -> bool:

@@ -3,7 +3,7 @@
 how an attribute changes                          what it is    after a restart
 outside of reads, or an item changes again        progress      it is restored
 a few reads fill it                               either        those reads are repeated, which is right for both
-many reads fill it with samples                   a cache       path_attributes.py decides
+many reads fill it with samples                   a cache       attributes.py decides
 many reads fill it otherwise                      progress      it is restored
 """
 
@@ -12,8 +12,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-from ...heuristics.limits import FILLS_MAX, READS_MAX
-from .path_changes import Change
+from ...limits import FILLS_MAX, READS_MAX
+from .changes import Change
 
 
 @dataclass(frozen=True, slots=True)

@@ -310,7 +310,7 @@ class Forwarding:
 
 @dataclass(frozen=True)
 class Recipe:
-    """How to build a data path, and the loop that reads it."""
+    """How to build a loader, and the loop that reads it."""
 
     sampler: object = SAMPLERS["random"]
     dataset: object = Rows
@@ -341,7 +341,7 @@ class Recipe:
         )
 
 
-class DataPath:
+class BuiltLoader:
     """The objects of one process."""
 
     def __init__(self, recipe):

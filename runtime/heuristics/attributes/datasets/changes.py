@@ -1,4 +1,4 @@
-"""Pure functions that tell how a plain value has changed, and that repeat the change on another value."""
+"""Functions that tell how a plain value has changed, and that repeat the change on another value."""
 
 from __future__ import annotations
 
@@ -10,8 +10,10 @@ from typing import Any, Final
 import numpy as np
 import torch
 
-from ...base.state.plain_data import are_like_arrays, array_bytes, is_equal
-from .path_values import encode
+from ....base.data.generators import Generators
+from ....base.state.inspection import is_of
+from ....base.state.plain_data import CONTAINERS, are_like_arrays, array_bytes, is_equal, is_generator, write_count
+from ....protect.data.encoded_values import DICT_SUBCLASSES, SAMPLED, decode, encode, is_shared, sampled_items
 
 _LISTS: Final = (list, deque)
 
@@ -25,6 +27,35 @@ class Change(Enum):
     """It has received text, an array or a container, as in a cache."""
     MARK = auto()
     """Anything else, such as a number, an appended item or a member of a set."""
+
+
+def stamp_of(value: object) -> tuple[object, object]:
+    """A cheap summary that shows most changes in place, and the objects whose addresses it needs to stay in use."""
+    if is_of(value, CONTAINERS):
+        length, items = sampled_items(value)
+        return (length, *map(id, items)), items
+    if type(value) is np.ndarray and not is_shared(value):
+        return (value.shape, value.flat[:: value.size // SAMPLED + 1].tobytes()), None
+    if type(value) is torch.Tensor and not is_shared(value):
+        return write_count(value), None
+    if is_generator(value):
+        return Generators({"": value}).get(), None
+    return None, None
+
+
+def keeps_class(value: object, before: object) -> bool:
+    """Whether decode() arrives at the class of `value` if the attribute is `before`."""
+    return type(value) not in DICT_SUBCLASSES or type(value) is type(before)
+
+
+def is_container_state(data: bytes) -> bool:
+    """Whether encode() was given a container or an array."""
+    return data.startswith(b'[["t"')
+
+
+def value_of(state: bytes) -> Any:
+    """A new copy of the value in an attribute's state. None if it is absent."""
+    return decode(state[:-1], None, in_place=False) if state else None
 
 
 def changes_in(first: Any, before: Any, after: Any) -> set[Change]:

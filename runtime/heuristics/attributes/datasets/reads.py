@@ -8,26 +8,23 @@ stored with a reference to its first read, so that a later launch with other dat
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any, Final
 
 import torch
 
-from ...base.data.generators import Generators, States, changed, of_process
-from ...base.data.stream import CPU
-from ...base.objects.contained import Contained
-from ...base.repeat import launch
-from ...base.state.digest import hash_of
-from ...heuristics.limits import STEP_COST_MAX
-from .declared_state import DECLARED
-from .introspection import SAMPLERS
-from .path_attributes import PathAttributes
-from .path_caches import Read
-from .path_changes import merged
-from .path_values import IN_PLACE, decode, encode, is_container_state, value_of
+from ....base.data.generators import Generators, States, changed, of_process
+from ....base.data.stream import CPU
+from ....base.objects.contained import Contained
+from ....base.repeat import launch
+from ....base.state.digest import hash_of
+from ....protect.data.dataset_observer import Fetch
+from ....protect.data.declared_state import DECLARED
+from ....protect.data.encoded_values import IN_PLACE, STEP_COST_MAX, decode, encode
+from ....protect.data.introspection import SAMPLERS
+from .attributes import DatasetAttributes
+from .caches import Read
+from .changes import is_container_state, merged, value_of
 
-Fetch = Callable[[Any], Any]
-"""Reads and collates the samples with these indices."""
 _READ: Final = "read "
 _FIRST: Final = "first "
 _CHECK: Final = "check "
@@ -35,10 +32,10 @@ _REFILL: Final = b"#"
 """Begins a stored state that consists of the number of a read, and the digest of the value after it."""
 
 
-class PathReads:
+class RepeatedReads:
     """Attributes the changes to the reads that make them, and converts states to their stored form and back."""
 
-    def __init__(self, attributes: PathAttributes, fetch: Fetch, device: torch.device) -> None:
+    def __init__(self, attributes: DatasetAttributes, fetch: Fetch, device: torch.device) -> None:
         self._attributes = attributes
         self._fetch = fetch
         self._generators = Generators(of_process(CPU))

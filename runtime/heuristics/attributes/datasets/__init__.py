@@ -1,0 +1,1 @@
+"""Restores the attributes that change in a loader's samplers, dataset and collator."""
