@@ -15,10 +15,10 @@ from typing import Any, Final
 
 from fsspec.core import url_to_fs
 
+from ....base.objects.replacement import replace_until
 from ....base.repeat import launch, setup
 from ....heuristics.trackers.frameworks import is_in_continued_version
 from ...snapshot.sequence import repeats_script
-from ..framework_state import replace_until
 
 _LAST_SAVED: Final = ("_last_global_step_saved", "_last_checkpoint_saved")
 """ModelCheckpoint's state_dict() omits these."""
