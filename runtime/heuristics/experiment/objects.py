@@ -13,7 +13,7 @@ from typing import Any, Final
 from torch.utils.data import DataLoader
 
 from ...base.objects.parts import package_of
-from ...base.state.inspection import all_items, attributes_of, is_of
+from ...base.state.inspection import attributes_of, is_of
 from ...base.state.script import InitialSettings, plain
 from .fingerprint import Value, digest
 
@@ -22,7 +22,6 @@ _OF_SCHEDULER: Final = ("gamma", "eta_min", "factor", "start_factor", "end_facto
 """Counts of steps are missing, because they may follow from the size of a random split."""
 _VALUES_MAX: Final = 16
 _SETTINGS_MAX: Final = 128
-_NESTING_MAX: Final = 4
 
 
 def recorded(values: Mapping[str, Any]) -> dict[str, Value]:
@@ -33,18 +32,6 @@ def recorded(values: Mapping[str, Any]) -> dict[str, Value]:
             found[name] = digest(str.encode(value, errors="replace"))
         elif type(value) in (int, bool) or (type(value) is float and math.isfinite(value)):
             found[name] = value
-    return found
-
-
-def numbers_in(settings: Any, nesting: int = _NESTING_MAX) -> dict[str, Any]:
-    """The numbers in nested dictionaries, by dotted name."""
-    found = {}
-    for name, value in all_items(settings, kinds=(dict,)) if nesting else ():
-        if type(name) is not str:
-            continue
-        if type(value) in (int, float, bool):
-            found[name] = value
-        found |= {f"{name}.{inner}": number for inner, number in numbers_in(value, nesting - 1).items()}
     return found
 
 

@@ -16,6 +16,7 @@ from holdfast.runtime.base.repeat import code, launch, patches
 from holdfast.runtime.heuristics.experiment import check, objects
 from holdfast.runtime.heuristics.experiment.ending import LaunchNotes
 from holdfast.runtime.heuristics.trackers.runs import Trackers
+from holdfast.runtime.protect.frameworks.lightning.integration import numbers_in
 
 
 @pytest.fixture
@@ -154,7 +155,7 @@ def test_describing_a_process_runs_no_code_of_its_objects_and_modules(monkeypatc
         module.__version__ = Proxy()
         monkeypatch.setitem(sys.modules, name, module)
     values = {"proxy": Proxy(), "inner": {"rate": 0.5, "gap": float("nan")}}
-    assert objects.recorded(values | objects.numbers_in(values)) == {"inner.rate": 0.5}
+    assert objects.recorded(values | numbers_in(values)) == {"inner.rate": 0.5}
     assert objects.batch_settings(Proxy()) == {}
     assert code.libraries()["torch"] == torch.__version__
     patches.replace_everywhere({})
