@@ -7,7 +7,7 @@ The imports are inside the functions, so such a job loads none of that code.
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -15,27 +15,31 @@ from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
 
 if TYPE_CHECKING:
-    from torch.nn import Module
+    import torch
 
     from .base.objects.findings import Findings
     from .base.observer import LoopObserver, ObservedLoop
     from .base.repeat.hooks import AgentHook, Setup, SetupHook
+    from .protect.data.dataset_observer import DatasetObserver, Fetch
+    from .protect.data.introspection import DatasetObjects
+    from .protect.frameworks.interface import Owners, Training
+    from .protect.state.adapters import Implicit
     from .protect.state.module_flags import ModuleAttributes
 
 _IS_INSTALLED: Final = Path(__file__).with_name("heuristics").joinpath("__init__.py").exists()
 
 
 def mode(environment: Mapping[str, str] = os.environ) -> str:
-    """The value of --heuristics for a rank with these variables. Raises ConfigError."""
+    """The value of --heuristics in a process with these variables. Raises ConfigError."""
     value = environment.get(env.HEURISTICS) or "on"
     if value not in env.HEURISTICS_MODES:
         raise ConfigError(f"{env.HEURISTICS} must be one of {', '.join(env.HEURISTICS_MODES)}, got {value!r}")
     return "off" if value == "on" and not _IS_INSTALLED else value
 
 
-def has_heuristics(environment: Mapping[str, str] = os.environ) -> bool:
-    """Whether a rank with these variables infers anything. Raises ConfigError."""
-    return mode(environment) == "on"
+def has_heuristics() -> bool:
+    """Whether this process infers anything. Raises ConfigError."""
+    return mode() == "on"
 
 
 def packages() -> list[str]:
@@ -50,6 +54,15 @@ def setup_hooks(setup: Setup) -> list[SetupHook]:
     from .heuristics.hooks import for_setup
 
     return for_setup(setup)
+
+
+def agent_hooks(environment: Mapping[str, str]) -> list[AgentHook]:
+    """What finishes the work of those heuristics after a rank with these variables has ended."""
+    if not has_heuristics():
+        return []
+    from .heuristics.hooks import for_agent
+
+    return for_agent(environment)
 
 
 def loop_observers(loop: ObservedLoop) -> list[LoopObserver]:
@@ -67,7 +80,7 @@ def loop_observers(loop: ObservedLoop) -> list[LoopObserver]:
     return [*observers, Rehearsal(loop)]
 
 
-def search(modules: Mapping[int, Module] | Mapping[str, Module]) -> Findings | None:
+def search(modules: Mapping[int, torch.nn.Module] | Mapping[str, torch.nn.Module]) -> Findings | None:
     """The findings of the search for state, beside these protected modules."""
     if not has_heuristics():
         return None
@@ -76,7 +89,7 @@ def search(modules: Mapping[int, Module] | Mapping[str, Module]) -> Findings | N
     return UnprotectedState(modules)
 
 
-def module_attributes(modules: Sequence[Module]) -> ModuleAttributes | None:
+def module_attributes(modules: Sequence[torch.nn.Module]) -> ModuleAttributes | None:
     """The numeric attributes of these protected modules."""
     if not has_heuristics():
         return None
@@ -85,10 +98,23 @@ def module_attributes(modules: Sequence[Module]) -> ModuleAttributes | None:
     return NumericAttributes(modules)
 
 
-def agent_hooks(environment: Mapping[str, str]) -> list[AgentHook]:
-    """What finishes the work of those heuristics after a rank with these variables has ended."""
-    if not has_heuristics(environment):
-        return []
-    from .heuristics.hooks import for_agent
+def dataset_attributes(
+    objects: DatasetObjects, fetch: Fetch, device: torch.device, *, in_worker: bool
+) -> DatasetObserver | None:
+    """What restores the attributes of a loader's samplers, dataset and collator."""
+    if not has_heuristics():
+        return None
+    from .heuristics.attributes.datasets.observer import AttributeObserver
 
-    return for_agent(environment)
+    return AttributeObserver(objects, fetch, device, in_worker=in_worker)
+
+
+def program_state(
+    owners: Owners, protected: Collection[object], models: Sequence[torch.nn.Module], training: Training | None
+) -> tuple[Implicit, Implicit] | None:
+    """What restores the attributes of a framework's trainer, models and callbacks, and the objects in those."""
+    if not has_heuristics():
+        return None
+    from .heuristics.attributes.auxiliary_state import program_state
+
+    return program_state(owners, protected, models, training)
