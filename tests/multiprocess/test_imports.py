@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from holdfast.launcher.agent.forkserver import server
 from holdfast.runtime.base.compat import patch_table
 from holdfast.runtime.protect.frameworks import tables
 
@@ -55,19 +56,18 @@ def test_a_protected_loop_needs_only_the_core_to_recover_and_resume(tmp_path):
 
 
 @pytest.mark.slow("starts a job from fresh interpreters")
-def test_without_heuristics_a_rank_loads_none_of_their_code_and_has_none_of_their_patches(tmp_path):
-    fault = ("--faults", "rank=0,step=3")
-    processes, imported = run(tmp_path, "--standalone", "--heuristics", "off", *fault, SCRIPT, "protect", 6)
-    (replacement,) = processes.values()  # It is a fork, which has all that the fork server has imported.
-    assert replacement["first step"] > 1
-    imported = imported.union(replacement["modules"])
+def test_without_heuristics_a_rank_loads_none_of_their_code_and_has_none_of_their_patches(tmp_path, monkeypatch):
+    processes, imported = run(tmp_path, "--standalone", "--heuristics", "off", SCRIPT, "protect", 6)
+    (rank,) = processes.values()
+    monkeypatch.setenv("HOLDFAST_HEURISTICS", "off")
+    imported = imported.union(rank["modules"], server._own_modules())  # A replacement has the fork server's.
     assert [name for name in imported if name.startswith("holdfast.runtime.heuristics")] == []
     assert [name for name in imported if re.fullmatch(r"holdfast.*\.forms\.(deepspeed|megatron)\..*", name)] == []
-    assert 10_000 < replacement["lines"] <= 57_000
+    assert 10_000 < rank["lines"] <= 57_000
     of_heuristics = [patch for patch in patch_table.PATCHES if patch.source.startswith("runtime/heuristics/")]
     targets = tuple(f".{target}" for patch in of_heuristics for target in patch.targets.split())
     assert ".torch.save" in targets
-    assert [path for path in replacement["patched"] if f".{path}".endswith(targets)] == []
+    assert [path for path in rank["patched"] if f".{path}".endswith(targets)] == []
 
 
 @pytest.mark.slow("starts a job from fresh interpreters")

@@ -47,7 +47,7 @@ def register(objects: Mapping[str, Any], identity: Identity, near: Collection[in
 def state_of(objects: Mapping[str, Any], **options: Any) -> ScriptState:
     """The state of the arguments of protect(). See ScriptState for the options and errors."""
     for form in state_forms():
-        if (state := form.state_of(objects, **options)) is not None:
+        if isinstance(state := form.state_of(objects, **options), ScriptState):
             return state
     return ScriptState(objects, **options)
 

@@ -1,5 +1,6 @@
 """The architecture page shows the import rules that import-linter enforces."""
 
+import ast
 import re
 import tomllib
 from pathlib import Path
@@ -17,3 +18,10 @@ def test_the_diagram_of_the_source_tree_matches_the_contracts():
     page = re.sub(r"\n +▶", " ▶", (ROOT / "docs/design/architecture.md").read_text())
     shown = {name: order.split(" ▶ ") for name, order in re.findall(r"^([\w.]+): +(.* ▶ .*)$", page, re.MULTILINE)}
     assert shown == enforced
+
+
+def test_the_protected_loop_has_few_collaborators_and_names_no_heuristic():
+    source = (ROOT / "runtime/protect/loop.py").read_text()
+    (constructor,) = [node for node in ast.walk(ast.parse(source)) if getattr(node, "name", "") == "__init__"]
+    assert 0 < len(constructor.args.kwonlyargs) <= 17
+    assert re.findall(r"heuristic|search|drill|rehears|tracer|tracker|experiment", source, re.IGNORECASE) == []

@@ -5,14 +5,12 @@ from __future__ import annotations
 import importlib
 import sys
 from collections.abc import Collection, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-if TYPE_CHECKING:
-    from torch import nn
+from torch import nn
 
-    from ..adapters import Implicit
-    from ..script_state import ScriptState
-    from ..stage import Declaration
+from ....base.state.owner import StateOwner
+from ..stage import Declaration
 
 PACKAGES: Final = ("deepspeed", "megatron")
 """Each has a folder here, whose form.py defines FORM."""
@@ -40,7 +38,7 @@ class StateForm:
         """The pipeline stage that `thing` is."""
         return None
 
-    def global_state(self, modules: Sequence[nn.Module]) -> dict[str, Implicit]:
+    def global_state(self, modules: Sequence[nn.Module]) -> dict[str, object]:
         """The state that these modules keep in the framework's own variables, by name."""
         return {}
 
@@ -48,8 +46,8 @@ class StateForm:
         """Whether the state can be found only while the process groups are connected."""
         return False
 
-    def state_of(self, objects: Mapping[str, object], **options: Any) -> ScriptState | None:
-        """The state of the objects, if it needs a class of its own. See ScriptState for the options and errors."""
+    def state_of(self, objects: Mapping[str, object], **options: Any) -> StateOwner | None:
+        """The objects in a subclass of ScriptState, if they need one. See that class for the options and errors."""
         return None
 
 

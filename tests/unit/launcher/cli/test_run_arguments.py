@@ -141,3 +141,17 @@ def test_a_bad_snapshot_interval_is_refused(words: str) -> None:
 @pytest.mark.parametrize("words", ["--sn off", "--snapshot off", "--snapshot=off"])
 def test_abbreviations_of_snapshots_are_not_ambiguous(words: str) -> None:
     assert _recovering(*words.split())["HOLDFAST_SNAPSHOTS"] == "off"
+
+
+def test_the_heuristics_option_overrides_its_variable_and_is_needed_by_the_drill(monkeypatch):
+    def mode(*words):
+        return job_options(parse_before_script(build_parser(), [*words, "train.py"])).heuristics
+
+    assert (mode(), mode("--heuristics", "drop")) == ("on", "drop")
+    monkeypatch.setenv("HOLDFAST_HEURISTICS", "off")
+    assert (mode(), mode("--drill", "--heuristics", "on")) == ("off", "on")
+    with pytest.raises(ConfigError, match="--drill is one of the heuristics"):
+        mode("--drill")
+    monkeypatch.setenv("HOLDFAST_HEURISTICS", "0")
+    with pytest.raises(ConfigError, match="HOLDFAST_HEURISTICS must be one of on, off, drop, got '0'"):
+        mode()

@@ -12,7 +12,7 @@ from holdfast.proto.errors import ConfigError
 from .....base.compat import features
 from .....base.compat.framework_tables import MEGATRON
 from .....base.requirements import require
-from ...adapters import Implicit, TrackedGenerators
+from ...adapters import TrackedGenerators
 from ...param_names import is_a
 from ...stage import Declaration, Stage
 from ...stages import PIPELINE
@@ -44,7 +44,7 @@ class MegatronForm(StateForm):
         """Also for a module in a Stage, since only Megatron knows its slices."""
         return layout.declaration_of(thing.module if isinstance(thing, Stage) else thing)
 
-    def global_state(self, modules: Sequence[nn.Module]) -> dict[str, Implicit]:
+    def global_state(self, modules: Sequence[nn.Module]) -> dict[str, object]:
         tracker = parts.tracker_of(modules)
         return {} if tracker is None else {"Megatron generators": TrackedGenerators(tracker)}
 

@@ -6,6 +6,7 @@ import pytest
 import torch
 from torch import nn
 
+from holdfast.proto.errors import ConfigError
 from holdfast.runtime.protect.state.script_state import ScriptState
 
 
@@ -111,3 +112,24 @@ def test_an_unrelated_train_method_is_not_called() -> None:
     saved, restored = protect(Agent(1, 1)), protect(Agent(1, 1))
     restored.load(1, tensors_of(saved), saved.metadata())
     assert torch.equal(restored.entries()[0].tensor, saved.entries()[0].tensor)
+
+
+def test_without_heuristics_a_mode_comes_back_but_a_changed_rate_is_refused_until_it_is_dropped(monkeypatch) -> None:
+    old, new = (nn.Sequential(Folding(), nn.Dropout(0.5)) for _ in range(2))
+    saved = protect(old)
+    saved.outside.load(["StepLR", "a variable: the tensor best", "judged noisy"])
+    monkeypatch.setenv("HOLDFAST_HEURISTICS", "off")
+    restored = protect(new)
+    old.eval()
+    restored.load(1, tensors_of(saved), saved.metadata())
+    assert described(new[:1]) == described(old[:1])
+    assert restored.set_attributes() == []
+    assert (restored.outside.essential, restored.outside.variables) == (["StepLR"], ["the tensor best"])
+
+    old[1].p = 0.25
+    with pytest.raises(ConfigError, match=r"p of module 2 \(Dropout\).*--heuristics drop"):
+        restored.load(1, tensors_of(saved), saved.metadata())
+    monkeypatch.setenv("HOLDFAST_HEURISTICS", "drop")
+    restored.load(1, tensors_of(saved), saved.metadata())
+    assert (new[1].p, restored.set_attributes()) == (0.5, ["p of module 2 (Dropout)"])
+    assert restored.metadata()["attributes"] == {}
