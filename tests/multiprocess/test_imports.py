@@ -55,12 +55,12 @@ def test_a_protected_loop_needs_only_the_core_to_recover_and_resume(tmp_path):
     assert [path for path in patched if path.rpartition(".")[2] not in listed] == []
 
 
-@pytest.mark.slow("starts a job from fresh interpreters")
 def test_without_heuristics_a_rank_loads_none_of_their_code_and_has_none_of_their_patches(tmp_path, monkeypatch):
-    processes, imported = run(tmp_path, "--standalone", "--heuristics", "off", SCRIPT, "protect", 6)
-    (rank,) = processes.values()
+    options = ("--standalone", "--heuristics", "off", "--standbys", "0")  # The rank is a fresh interpreter.
+    warm.run([*RUN, *options, str(SCRIPT), "protect", "6"], cwd=tmp_path)
+    rank = json.loads((tmp_path / "rank-0-0.json").read_text())
     monkeypatch.setenv("HOLDFAST_HEURISTICS", "off")
-    imported = imported.union(rank["modules"], server._own_modules())  # A replacement has the fork server's.
+    imported = {*rank["modules"], *server._own_modules()}  # A replacement also has those of the fork server.
     assert [name for name in imported if name.startswith("holdfast.runtime.heuristics")] == []
     assert [name for name in imported if re.fullmatch(r"holdfast.*\.forms\.(deepspeed|megatron)\..*", name)] == []
     assert 10_000 < rank["lines"] <= 57_000
