@@ -172,8 +172,17 @@ def assert_like_a_plain_loop(job, steps, after_update=lambda model: None):
     torch.testing.assert_close(found, dict(model.state_dict()), rtol=1e-5, atol=1e-6)
 
 
-@pytest.mark.parametrize(("form", "zero", "slices"), [("padded", 2, 8), ("packed", 3, 4)])
-@pytest.mark.parametrize("name", experts.MODELS)
+@pytest.mark.parametrize(
+    ("name", "form", "zero", "slices"),
+    [
+        ("qwen3_moe", "packed", 3, 4),
+        ("gpt_oss", "padded", 2, 8),
+        ("deepseek_v3", "packed", 3, 4),
+        pytest.param("qwen3_moe", "padded", 2, 8, marks=pytest.mark.long),
+        pytest.param("gpt_oss", "packed", 3, 4, marks=pytest.mark.long),
+        pytest.param("deepseek_v3", "padded", 2, 8, marks=pytest.mark.long),
+    ],
+)
 def test_five_microbatches_on_three_ranks_match_a_plain_loop(name, form, zero, slices, warnings):
     job = job_of(3, experts.make_model(name), data=experts.make_samples(form), zero=zero, expert_slices=slices)
     assert_like_a_plain_loop(job, 2)
