@@ -16,7 +16,7 @@ from ..universal.errors import UsageError
 from ..universal.tools.adopt import adopt, covered_files, default_home
 from .arguments import Parser, local_only
 from .console import Console, human, unchecked_json, unchecked_lines
-from .source import open_path, resolve
+from .source import open_path, record_step, resolve
 
 EXAMPLES: Final = """\
   holdfast ckpt adopt checkpoints/global_step100
@@ -42,6 +42,7 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
             "the checkpoint is already in Holdfast's format and does not need to be adopted", path=str(path)
         )
     checkpoint = open_path(path, adopted=False)
+    record_step(console, checkpoint, path)
     home = Path(arguments.out) if arguments.out else default_home(path if path.is_file() else checkpoint.root)
     total = sum({s.span: s.span.nbytes for t in checkpoint.states.values() for s in t.slabs}.values())
     pieces = sum(len(tensor.slabs) for tensor in checkpoint.states.values())

@@ -87,6 +87,14 @@ def add_writing(parser: Parser) -> None:
         "--no-sync", action="store_true", help="do not flush to disk; faster, but disk errors can go unnoticed"
     )
     group.add_argument("--no-verify", action="store_true", help="do not verify digests while reading")
+    if parser.verb != "export":
+        group.add_argument(
+            "--transformers",
+            type=release,
+            metavar="4.57",
+            help="give a model folder's tensors the names that they have in this release of transformers "
+            "(default: the installed one, or else the one that saved the folder)",
+        )
     group.add_argument("--archive", action="store_true", help="compress the output (Holdfast format only)")
     group.add_argument("--tile", action="store_true", help="store large optimizer tensors as tiles along dim 1")
 
@@ -122,6 +130,13 @@ def jobs(text: str) -> int:
     if not text.isascii() or not text.isdigit() or len(text) > VALUE_CHARS or not 1 <= int(text) <= JOBS_MAX:
         raise argparse.ArgumentTypeError(f"expected an integer from 1 to {JOBS_MAX}, not {text!r}")
     return int(text)
+
+
+def release(text: str) -> str:
+    """Argument type for a library's version."""
+    if not re.fullmatch(r"\d{1,3}(\.\d{1,3}){0,2}", text, re.ASCII):
+        raise argparse.ArgumentTypeError(f"expected a version such as 4.57 or 5, not {text!r}")
+    return text
 
 
 def share(text: str) -> float:

@@ -32,18 +32,31 @@ class Console:
         self.verb: Final = verb
         self._progress = progress and sys.stderr.isatty()
         self.notes: list[str] = []
+        self._read: dict[str, int | None] = {}
 
     def note(self, text: str) -> None:
         """Print a note to stderr. With --json, it is also included in the result."""
         self.notes.append(text)
         print(f"holdfast ckpt {self.verb}: note: {printable(text)}", file=sys.stderr)
 
+    def reading(self, path: object, step: float | None) -> None:
+        """Record a checkpoint that was read. It is named with the result, so that an error stays one line."""
+        self._read[str(path)] = None if step is None or not math.isfinite(step) else int(step)
+
+    def name_steps(self) -> None:
+        """Print the step of each checkpoint that was read, if it records one."""
+        for path, step in self._read.items():
+            if step is not None:
+                print(f"holdfast ckpt {self.verb}: read step {step} from {printable(path)}", file=sys.stderr)
+
     def result(self, value: Mapping[str, Any], lines: Iterable[str]) -> None:
         """Print the result: `value` with --json, otherwise `lines`."""
         if self.json:
             notes = {"notes": self.notes} if self.notes else {}
-            print(json.dumps(plain({**value, **notes}), allow_nan=False))
+            read = {"read": [{"path": path, "step": step} for path, step in self._read.items()]} if self._read else {}
+            print(json.dumps(plain({**value, **notes, **read}), allow_nan=False))
         else:
+            self.name_steps()
             for line in lines:
                 print(printable(line))
         sys.stdout.flush()

@@ -5,7 +5,7 @@
     export    writes only the weights, as a Hugging Face or PEFT folder for transformers, vLLM and others
 
 A conversion that would lose state lists the losses and fails unless --allow-lossy is given. `export` is meant to omit
-the optimizer, so that does not count as a loss.
+the optimizer, so that does not count as a loss, but a second module does.
 """
 
 from __future__ import annotations
@@ -20,20 +20,7 @@ from . import transfer
 from .arguments import Parser, add_layout, add_writing, size
 from .console import Console
 from .source import open_reader
-
-TO: Final = """\
-targets of --to:
-  holdfast                          Holdfast's format (default of convert)
-  deepspeed:zero1|zero2|zero3,dp=N  DeepSpeed's native files for N data-parallel ranks; ,tp=M adds M-way tensor
-                                    parallelism
-  deepspeed-universal               DeepSpeed's universal checkpoint, for load_universal in the installed release;
-                                    for another release, add the job's stage, :zero2 or :zero3
-  dcp:dp=N   fsdp2:dp=N             PyTorch distributed checkpoint
-  fsdp-ranks:dp=N                   one file for each FSDP2 rank, as in verl and SkyRL, from such files
-  hf[:dtype=BF16]                   Hugging Face folder: weights and companion files
-  peft[:dtype=BF16]                 PEFT adapter folder
-  trainer   accelerate   lightning  a checkpoint that this framework can resume from
-  torch                             a single torch.save file"""
+from .targets import TO
 
 EXAMPLES: Final = {
     "convert": f"""\
@@ -54,6 +41,7 @@ EXAMPLES: Final = {
   holdfast ckpt export checkpoints/global_step100 my-model
   holdfast ckpt export run my-model --dtype bf16 --shard-size 2G --allow-lossy
   holdfast ckpt export run my-model --masters
+  holdfast ckpt export last.pt my-model --module ema
   holdfast ckpt export megatron-run my-model --layout llama-megatron:reverse --set kv_heads=8""",
 }
 
@@ -62,6 +50,10 @@ def add(parser: Parser) -> None:
     parser.add_argument("source", help="checkpoint in any supported format, or a run folder")
     parser.add_argument("target", help="output path; must not exist")
     if parser.verb == "export":
+        parser.set_defaults(to="hf")
+        parser.add_argument(
+            "--module", metavar="NAME", help="export only the module with this key, such as model or ema"
+        )
         parser.add_argument("--dtype", default="", help="convert the weights to this dtype: bf16, fp16 or fp32")
         parser.add_argument("--shard-size", type=size, default=0, metavar="5G", help="maximum size of one output file")
         parser.add_argument("--masters", action="store_true", help="export the float32 master copies as the weights")
@@ -84,12 +76,12 @@ def add(parser: Parser) -> None:
 
 def run(arguments: argparse.Namespace, console: Console) -> int:
     export = console.verb == "export"
-    spec = "hf" if export else arguments.to
+    spec = arguments.to
     given = (
         {"dtype": arguments.dtype, "file_bytes": arguments.shard_size, "masters": arguments.masters} if export else {}
     )
     more = {name: value for name, value in given.items() if value}
-    with open_reader(arguments, arguments.source, layer_numbers=spec == transfer.HOLDFAST) as reader:
+    with open_reader(arguments, arguments.source, console, layer_numbers=spec == transfer.HOLDFAST) as reader:
         if export and adapter_config(reader.checkpoint) is not None and is_peft_model(reader.checkpoint):
             spec = "peft"
         wanted = Wanted(weights_only=export)

@@ -22,9 +22,11 @@ from ..universal.file_kinds import kinds_of, weight_files
 from ..universal.model import Checkpoint
 from ..universal.model_names import has_layer_numbers
 from ..universal.read import Reader
+from ..universal.saved_names.choice import shapes_of
 from ..universal.tools.diff import TensorDiff, compare, details, file_differences, same_file
 from .arguments import Parser, add_layout
 from .console import Console, table, unchecked_json, unchecked_lines
+from .model_folder import without_wrappers
 from .second_copies import second_copies
 from .source import open_reader, under_same_names
 
@@ -45,25 +47,33 @@ def add(parser: Parser) -> None:
     parser.add_argument(
         "--abs", type=float, default=0.0, metavar="X", help="treat values that differ by at most X as equal"
     )
-    parser.add_argument("--weights-only", action="store_true", help="compare only weights, buffers and weight ties")
+    parser.add_argument(
+        "--weights-only", action="store_true", help="compare only the weights, buffers and ties of all modules"
+    )
     parser.add_argument(
         "--tensors-only", action="store_true", help="do not compare weight ties, parameter groups, metadata or files"
     )
     parser.add_argument("--common", action="store_true", help="ignore tensors and files that only one checkpoint has")
     parser.add_argument("--all", action="store_true", help="also list equal tensors")
     parser.add_argument("--no-verify", action="store_true", help="do not verify digests while reading")
+    parser.add_argument(
+        "--module", metavar="NAME", help="compare only this module of the first checkpoint, as for export"
+    )
     add_layout(parser)
 
 
 def run(arguments: argparse.Namespace, console: Console) -> int:
     if arguments.ulp < 0 or not arguments.abs >= 0:
         raise UsageError("--ulp and --abs must not be negative")
-    unmapped = argparse.Namespace(no_verify=arguments.no_verify)
+    unmapped = argparse.Namespace(no_verify=arguments.no_verify, weights_only=arguments.weights_only)
     with contextlib.ExitStack() as stack:
-        sides = ((arguments, arguments.a), (unmapped, arguments.b))
+        sides = ((arguments, arguments.a, console), (unmapped, arguments.b, console))
         a, b = (stack.enter_context(open_reader(*side, layer_numbers=True)) for side in sides)
         if not arguments.layout and _needs_model_names(a.checkpoint, b.checkpoint):
             a, b = (stack.enter_context(open_reader(*side)) for side in sides)
+        if not arguments.layout and _differ_in_wrappers(a.checkpoint, b.checkpoint):
+            console.note("the checkpoints have different wrappers, so the names are compared without their prefixes")
+            a, b = (stack.enter_context(open_reader(*side, unwrap=True)) for side in sides)
         a, b = _comparable(a, b.checkpoint, console), _comparable(b, a.checkpoint, console)
         a, b = under_same_names([a, b], arguments, console)
         total = a.checkpoint.nbytes + b.checkpoint.nbytes
@@ -109,6 +119,13 @@ def _needs_model_names(a: Checkpoint, b: Checkpoint) -> bool:
     """Return whether one checkpoint uses a Trainer's layer numbers and the other the model's names, as exports do."""
     numbered = has_layer_numbers(a), has_layer_numbers(b)
     return any(numbered) and not (all(numbered) and a.states.keys() & b.states.keys())
+
+
+def _differ_in_wrappers(a: Checkpoint, b: Checkpoint) -> bool:
+    names = shapes_of(a).keys(), shapes_of(b).keys()
+    if names[0] == names[1]:
+        return False
+    return len(shapes_of(without_wrappers(a)).keys() & shapes_of(without_wrappers(b)).keys()) > len(names[0] & names[1])
 
 
 def _comparable(reader: Reader, other: Checkpoint, console: Console) -> Reader:

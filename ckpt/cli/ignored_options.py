@@ -51,6 +51,13 @@ _WRITING: Final = {
         option: [Condition(_to_holdfast, "here: it applies only to Holdfast's format (--to holdfast)")]
         for option in ("--resume", "--archive", "--tile")
     },
+    "--transformers": [
+        Condition(lambda given: not given.layout, "with --layout, which decides the names"),
+        Condition(
+            lambda given: given.to.partition(":")[0] not in ("holdfast", "hf", "peft", "trainer"),
+            "with this target, which keeps the names of save_pretrained()",
+        ),
+    ],
     "--jobs": _threads(_to_holdfast, "with a target other than --to holdfast"),
 }
 _COPYING: Final = Condition(lambda given: given.keep_last is None, "with --keep-last, which writes no checkpoint")

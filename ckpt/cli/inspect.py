@@ -35,7 +35,7 @@ def add(parser: Parser) -> None:
 
 
 def run(arguments: argparse.Namespace, console: Console) -> int:
-    with open_reader(arguments, arguments.path, layer_numbers=True) as reader:
+    with open_reader(arguments, arguments.path, console, layer_numbers=True) as reader:
         checkpoint = reader.checkpoint
         value = {"path": arguments.path, **describe(checkpoint, tensors=arguments.tensors or arguments.json)}
         console.result(value, lines(checkpoint, value, tensors=arguments.tensors))

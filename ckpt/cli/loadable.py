@@ -20,7 +20,7 @@ from ..universal.model import Checkpoint
 from ..universal.read import Reader
 from ..universal.saved_names.choice import as_saved
 from ..universal.saved_names.in_memory import as_state_dict, without_autoep
-from ..universal.saved_names.releases import obsolete_names
+from ..universal.saved_names.releases import is_saved_form, loading_release, obsolete_names
 from ..universal.view import View
 from .console import Console
 
@@ -74,8 +74,11 @@ def as_folder(reader: Reader, kind: str, options: Mapping[str, Any], console: Co
     return reader
 
 
-def under_loaders_names(reader: Reader, kind: str, console: Console) -> Reader:
-    """Undo the renamings of AutoEP and of save_pretrained(), unless the target's loader does that itself."""
+def under_loaders_names(reader: Reader, kind: str, console: Console, *, release: str | None = None) -> Reader:
+    """Undo the renamings of AutoEP and of save_pretrained(), unless the target's loader does that itself.
+
+    `release` is the version of transformers whose names the user has asked for.
+    """
     has_autoep = bool(reader.checkpoint.topic("source").get(AUTOEP))
     if kind == "holdfast" or (has_autoep and kind.startswith("deepspeed")):
         return reader
@@ -87,11 +90,18 @@ def under_loaders_names(reader: Reader, kind: str, console: Console) -> Reader:
         )
     if kind in _TIED_BY_LOADER:
         return reader
-    reader, is_known = as_state_dict(reader)
-    if not is_known:
+    if not is_saved_form(reader.checkpoint):
+        if release:
+            raise UsageError("--transformers has no effect: the source is not a folder of save_pretrained()")
+        return reader
+    version, why = loading_release(reader.checkpoint, release)
+    reader, is_known = as_state_dict(reader, version)
+    if is_known:
+        console.note(f"the tensors have the names of transformers {version} ({why}); --transformers chooses another")
+    else:
         console.note(
-            "the output keeps the names of save_pretrained(), which may differ from those of this model's "
-            "state_dict(); to get those, convert a folder of save_pretrained(save_original_format=False)"
+            "the output keeps the names of save_pretrained(), which may differ from those of this model's state_dict() "
+            f"in transformers {version} ({why}); to get those, convert a folder of save_pretrained(save_original_format=False)"
         )
     return _without_obsolete(reader, console)
 

@@ -32,8 +32,10 @@ from ..universal.view import is_optimizer
 from . import transfer
 from .arguments import Parser, add_layout, add_writing, floats
 from .console import Console, Quiet
+from .modules import other_modules
 from .soup import Soup
 from .source import open_reader, under_same_names
+from .targets import TO
 
 EXAMPLES: Final = """\
   holdfast ckpt merge run/step-00000100 run/step-00000200 run/step-00000300 --out soup
@@ -55,13 +57,14 @@ weighting schemes, normalized to sum to 1 (a is --penalty; a = 0 gives uniform w
 
 
 def add(parser: Parser) -> None:
+    parser.epilog = f"{parser.epilog}\n\n{TO}"
     parser.add_argument("sources", nargs="+", help="two or more checkpoints of the same model, in any supported format")
     parser.add_argument("--out", required=True, metavar="TARGET", help="output path; must not exist")
     parser.add_argument(
         "--to",
         default="holdfast",
         metavar="TARGET",
-        help="output format, as for convert; `source` keeps the input's format (default: holdfast)",
+        help="output format, see the list of targets; `source` keeps the input's format (default: holdfast)",
     )
     parser.add_argument(
         "--weights", choices=kernels.MODES, default="uniform", help="weighting scheme (default: uniform)"
@@ -115,7 +118,7 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
     if len(arguments.sources) < 2:
         raise UsageError("merge needs at least two checkpoints", given=len(arguments.sources))
     with contextlib.ExitStack() as stack:
-        readers = [stack.enter_context(open_reader(arguments, path)) for path in arguments.sources]
+        readers = [stack.enter_context(open_reader(arguments, path, console)) for path in arguments.sources]
         if same_identity(readers):
             console.note("the same checkpoint is given twice, so it counts twice")
         readers = under_same_names(readers, arguments, console)
@@ -173,6 +176,8 @@ def _write(readers: Sequence[Reader], arguments: argparse.Namespace, console: Co
     _refuse_idle_options(merged.checkpoint, arguments.to, arguments)
     for note in _notes(merged, weights, arguments):
         console.note(note)
+    if others := [key for one in every for key in other_modules(one) if key not in other_modules(merged.checkpoint)]:
+        console.note(f"only the model is averaged, and these modules are left out: {', '.join(dict.fromkeys(others))}")
     transfer.note_own_format(merged.checkpoint, arguments.to, console)
     job = transfer.Transfer(
         target=place_of(arguments.out),

@@ -29,6 +29,7 @@ from .arguments import Parser, add_layout, add_writing
 from .console import Console, human
 from .run_listing import SavedCheckpoint, list_run
 from .source import open_reader
+from .targets import TO
 
 EXAMPLES: Final = """\
   holdfast ckpt prune run/step-00000100 small
@@ -39,6 +40,7 @@ EXAMPLES: Final = """\
 
 
 def add(parser: Parser) -> None:
+    parser.epilog = f"{parser.epilog}\n\n{TO}"
     parser.add_argument("source", help="a checkpoint, or a run folder with --keep-last")
     parser.add_argument("target", nargs="?", help="output path of the smaller checkpoint")
     parser.add_argument(
@@ -48,7 +50,7 @@ def add(parser: Parser) -> None:
         "--to",
         default="holdfast",
         metavar="TARGET",
-        help="output format, as for convert; `source` keeps the input's format (default: holdfast)",
+        help="output format, see the list of targets; `source` keeps the input's format (default: holdfast)",
     )
     parser.add_argument("--keep-last", type=int, metavar="N", help="remove all but the newest N checkpoints of a run")
     parser.add_argument(
@@ -80,7 +82,7 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
     if not set(drops) <= set(DROPS):
         raise UsageError("unknown kind of state in --drop", drop=arguments.drop, known=list(DROPS))
     with open_reader(
-        arguments, arguments.source, layer_numbers=arguments.to in (transfer.HOLDFAST, "source")
+        arguments, arguments.source, console, layer_numbers=arguments.to in (transfer.HOLDFAST, "source")
     ) as reader:
         source = reader.checkpoint
         absent = [kind for kind in drops if not holds(source, kind)]

@@ -33,7 +33,7 @@ from ..universal.tools.scan import gaps
 from ..universal.tools.verify import verify
 from .arguments import Parser, local_only
 from .console import Console
-from .source import open_path, resolve
+from .source import open_path, record_step, resolve
 from .verify import DigestedChunk, chunks_of, code_of, describe
 
 EXAMPLES: Final = """\
@@ -71,6 +71,7 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
         copies = [stack.enter_context(Reader(open_path(copy))) for copy in arguments.copies]
         made = _restore_manifest(path, copies, dry_run=arguments.dry_run)
         checkpoint = load(path, lambda error: None)
+        record_step(console, checkpoint, path)
         with closing(open_files(checkpoint.root, links=checkpoint.home is not None)) as files:
             damages = [chunk for chunk in chunks_of(checkpoint) if chunk.fault(files)]
         damaged = stack.enter_context(Reader(checkpoint))

@@ -23,7 +23,8 @@ from ..universal.disk import explained
 from ..universal.errors import CheckpointError, ObjectStoreError, UsageError
 from ..universal.file_kinds import kinds_of
 from ..universal.model import Checkpoint
-from ..universal.retention import POINTER, committed, read_latest
+from ..universal.open import named_by_latest
+from ..universal.retention import POINTER, committed
 from ..universal.tools.metrics import step_of
 from .source import open_path
 
@@ -58,7 +59,6 @@ def list_run(folder: Place) -> RunListing:
     listing, opened = RunListing(), {}
     with explained(folder, "listing a folder"):
         entries = [folder / name for name in sorted(one.name for one in folder.iterdir()) if not name.startswith(".")]
-        has_pointer = (folder / POINTER).is_file()
     own_run = any(committed(path) and not path.name.endswith(".holdfast") and not _is_link(path) for path in entries)
     if isinstance(folder, Location) and not own_run:
         raise UsageError("at a URL, --keep-last prunes only Holdfast's checkpoints, and found none", path=str(folder))
@@ -82,8 +82,8 @@ def list_run(folder: Place) -> RunListing:
         groups.setdefault("" if own_run else re.sub(_NUMBER, "#", name), {})[name] = checkpoint
     listing.series = [_ordered(group, listing.untouched, foreign=not own_run) for group in groups.values()]
     listing.series = [series for series in listing.series if series]
-    if own_run and has_pointer:
-        listing.protected[read_latest(folder).name] = POINTER
+    if own_run and (named := named_by_latest(folder)) is not None:
+        listing.protected[named.name] = POINTER
     for newest in (series[-1] for series in listing.series):
         listing.protected |= dict.fromkeys(_best_names(newest.checkpoint), f"{newest.name}, as the best checkpoint")
     return listing

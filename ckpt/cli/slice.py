@@ -86,7 +86,7 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
         )
     if arguments.out == "-" and arguments.json:
         raise UsageError("--json cannot be combined with --out -, which writes the data to stdout")
-    with open_reader(arguments, arguments.source) as reader:
+    with open_reader(arguments, arguments.source, console) as reader:
         shards = shards_of(reader.checkpoint, arguments.states, rank, world, arguments.dim)
         total = sum(shard.nbytes for shard in shards)
         value = {"path": arguments.out, "rank": rank, "world": world, "tensors": len(shards), "bytes": total}
@@ -100,6 +100,7 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
                 for piece in stream(reader, shards):
                     sys.stdout.buffer.write(piece)
                 sys.stdout.buffer.flush()
+            console.name_steps()
             return 0
         with writing(place_of(arguments.out), console) as path, progress:
             write(path, stream(reader, shards))

@@ -14,7 +14,7 @@ from holdfast.proto.inputs.text import read_text
 from holdfast.proto.inputs.values import parse_path
 
 from ..remote.location import Location, Place
-from ..universal.accounting import AUTOEP, CONFIGS, SAVED_NAMES, is_private, unaccounted, with_unaccounted
+from ..universal.accounting import AUTOEP, CONFIGS, SAVED_NAMES, framework_of, is_private, unaccounted, with_unaccounted
 from ..universal.declared_ties import omitted_ties, with_declared_ties
 from ..universal.disk import explained, is_below, place_of
 from ..universal.errors import UsageError, ignoring_faults
@@ -23,8 +23,9 @@ from ..universal.model import Checkpoint
 from ..universal.model_names import MODEL_NAMES, has_layer_numbers, under_model_names
 from ..universal.open import is_ours, named_by_latest, open_checkpoint
 from ..universal.read import Reader
-from ..universal.retention import ITERATION, POINTER, committed, read_latest
+from ..universal.retention import ITERATION, POINTER, committed, newest_step, read_latest
 from ..universal.tools.adopt import default_home
+from ..universal.tools.metrics import step_of
 from ..universal.view import View
 from .arguments import variables
 from .console import Console
@@ -35,7 +36,7 @@ CACHE_BYTES_MIN: Final = 16 << 20
 
 
 def resolve(text: str | Place, *, adopted: bool = True) -> tuple[Place, bool]:
-    """Return the path to open, and whether it is in Holdfast's format. A run folder resolves to its `latest`.
+    """Return the path to open, and whether it is in Holdfast's format. A run folder resolves to its latest checkpoint.
 
     With `adopted`, the manifest next to another framework's files is preferred, because it holds their digests.
     """
@@ -46,6 +47,8 @@ def resolve(text: str | Place, *, adopted: bool = True) -> tuple[Place, bool]:
             raise UsageError("no such file or folder", path=str(path))
         if folder and is_ours(path):
             return path, True
+        if folder and (newest := newest_step(path)) is not None:
+            return newest, True
         named = _pointed_to(path) if folder else None
         if named is not None and committed(named):
             return read_latest(path), True
@@ -131,26 +134,64 @@ def _pointed_to(folder: Place) -> Place | None:
     return pointed_to(folder)
 
 
-def open_reader(arguments: argparse.Namespace, path: str, *, layer_numbers: bool = False) -> Reader:
+def record_step(console: Console, checkpoint: Checkpoint, path: str | Place) -> None:
+    """Have the result name the checkpoint that `path` has resolved to, and its step."""
+    place = place_of(path)
+    is_inside = checkpoint.root.resolve().parent == place.resolve() != checkpoint.root.resolve()
+    console.reading(place / checkpoint.root.name if is_inside else place, step_of(checkpoint))
+
+
+def _for_folder(checkpoint: Checkpoint, arguments: argparse.Namespace, *, unwrap: bool) -> Checkpoint:
+    """Apply --module, and remove the wrappers' prefixes if the target is a model folder."""
+    if module := getattr(arguments, "module", None):
+        from .modules import chosen_module
+
+        checkpoint = chosen_module(checkpoint, module)
+    kind = getattr(arguments, "to", "").partition(":")[0]
+    # A Trainer that was given a wrapped model needs its own names back.
+    is_folder = kind in ("hf", "peft") or (kind == "trainer" and framework_of(checkpoint) != kind)
+    if getattr(arguments, "layout", None) or not (is_folder or unwrap):
+        return checkpoint
+    from .model_folder import without_wrappers
+
+    return without_wrappers(checkpoint)
+
+
+def open_reader(
+    arguments: argparse.Namespace,
+    path: str,
+    console: Console | None = None,
+    *,
+    layer_numbers: bool = False,
+    unwrap: bool = False,
+) -> Reader:
     """Open a reader for the checkpoint at `path`, applying each --layout in order. The caller must close it.
 
     This is where every command gets the model's own tensor names, its ties and the names of its trained tensors. With
-    `layer_numbers`, a checkpoint of `Trainer(model=...)` keeps the names that a Trainer needs to resume from it.
+    `layer_numbers`, a checkpoint of `Trainer(model=...)` keeps the names that a Trainer needs to resume from it. With
+    `unwrap`, wrappers' prefixes are removed whatever the target is. `console` gets the step.
     """
     verify = not getattr(arguments, "no_verify", False)
     checkpoint = _with_every_file(open_path(path), place_of(path))
+    if console is not None:
+        record_step(console, checkpoint, path)
     if (names := parameter_names(arguments)) and MODEL_NAMES not in checkpoint.metadata:  # see from_job.for_target()
         from ..formats.frameworks.parameter_names import with_parameter_names
 
         checkpoint = with_parameter_names(checkpoint, names)
     has_config = any(topic in checkpoint.metadata for topic in CONFIGS)  # from_pretrained() compiles no block
-    named = with_declared_ties(under_model_names(checkpoint, compiled=not has_config))
+    named = under_model_names(checkpoint, compiled=not has_config)
+    named = with_declared_ties(_for_folder(named, arguments, unwrap=unwrap))
     if has_config:
         from ..formats.frameworks.adapters import with_trained_names
 
         named = with_trained_names(named)
     if layer_numbers and has_layer_numbers(checkpoint):
         named = replace(checkpoint, metadata={**checkpoint.metadata, **named.metadata})
+    if getattr(arguments, "weights_only", False):
+        from .modules import with_other_modules
+
+        named = with_other_modules(named)
     layouts: list[str] = getattr(arguments, "layout", [])
     if layouts:  # the user's mapping decides the names
         named = replace(named, metadata={key: value for key, value in named.metadata.items() if key != SAVED_NAMES})

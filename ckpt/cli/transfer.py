@@ -46,6 +46,8 @@ from ..universal.view import View, blocks
 from ..universal.write.writer import Details, WriteOptions, Writer
 from .console import Console, duration, human
 from .loadable import as_folder, under_loaders_names, unnamed_ties
+from .model_folder import folder_notes
+from .modules import dropped_modules
 from .second_copies import second_copies
 from .source import parameter_names
 from .url_target import scratch_of, stream_holdfast, writing
@@ -73,8 +75,12 @@ def run(reader: Reader, job: Transfer, arguments: argparse.Namespace, console: C
     kind = job.spec.partition(":")[0].partition(",")[0]
     options = _writer_options(kind, job, arguments)
     if not arguments.layout:
-        reader = under_loaders_names(reader, kind, console)
+        reader = under_loaders_names(reader, kind, console, release=getattr(arguments, "transformers", None))
+    modules = []
     if kind in ("hf", "peft"):
+        modules = dropped_modules(reader.checkpoint)
+        for note in folder_notes(reader.checkpoint) if kind == "hf" and not arguments.layout else ():
+            console.note(note)
         reader = as_folder(reader, kind, options, console, rename=not arguments.layout)
     elif kind != HOLDFAST:
         from ..formats.frameworks.from_job import for_target
@@ -86,7 +92,8 @@ def run(reader: Reader, job: Transfer, arguments: argparse.Namespace, console: C
     layout = kind_for(native if native in TARGETS else kind, reader.checkpoint)
     wanted = replace(job.wanted, kind=layout, masters=options.get("masters"), dtype=dtype)
     wanted = replace(wanted, memory_extra=wanted.memory_extra + _memory(reader))
-    wanted = replace(wanted, losses=tuple(dict.fromkeys([*_losses(reader), *unnamed_ties(reader.checkpoint, kind)])))
+    losses = [*modules, *_losses(reader), *unnamed_ties(reader.checkpoint, kind)]
+    wanted = replace(wanted, losses=tuple(dict.fromkeys([*wanted.losses, *losses])))
     repeated = second_copies(reader) if "tensors" not in keeps_of(layout).files else set()
     for jobs in range(arguments.jobs, 0, -1):  # use as many jobs as fit in memory, but at least one
         found = estimate(reader.checkpoint, scratch_of(job.target), wanted, jobs=jobs, bytes_read=job.bytes_read)
@@ -106,6 +113,10 @@ def run(reader: Reader, job: Transfer, arguments: argparse.Namespace, console: C
         *still_quantized(reader.checkpoint, dtype),
     ):
         console.note(note)
+    if kind in ("dcp", "fsdp2") and not (
+        "key_layout" in reader.checkpoint.topic("source") or {"model", "optim"} & {*options}
+    ):
+        console.note('the keys are "model" and "optim"; if the job has others, add model=KEY,optim=KEY to --to')
     if kind == "deepspeed-universal" and not parse_target(job.spec).variant:
         from ..formats.deepspeed.universal_write import default_form_note
 

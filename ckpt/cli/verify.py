@@ -61,7 +61,7 @@ def add(parser: Parser) -> None:
 def run(arguments: argparse.Namespace, console: Console) -> int:
     path, is_holdfast = resolve(arguments.path)
     mode = "quick" if arguments.quick else "sample" if arguments.sample else "full"
-    target: Checkpoint | Place = path if is_holdfast else _with_all_files(arguments)
+    target: Checkpoint | Place = path if is_holdfast else _with_all_files(arguments, console)
     found, read, proven = _verify(target, mode, arguments, console)
     root = target.root if isinstance(target, Checkpoint) else target
     for file in dict.fromkeys(fault.file for fault in found if fault.kind != "unexpected"):
@@ -71,7 +71,7 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
         console.note("no digests: only the structure was verified; `holdfast ckpt adopt --digest` adds them")
     for note in notes_of(target) if isinstance(target, Checkpoint) else ():
         console.note(note)
-    unchecked = _unchecked(target, arguments)
+    unchecked = _unchecked(target, arguments, console)
     covered = all(reason in NO_LOSS for reason in unchecked.values())
     value = {
         "path": str(path),
@@ -91,14 +91,14 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
     return code_of(found)
 
 
-def _with_all_files(arguments: argparse.Namespace) -> Checkpoint:
-    with open_reader(arguments, arguments.path, layer_numbers=True) as reader:
+def _with_all_files(arguments: argparse.Namespace, console: Console) -> Checkpoint:
+    with open_reader(arguments, arguments.path, console, layer_numbers=True) as reader:
         return reader.checkpoint
 
 
-def _unchecked(target: Checkpoint | Place, arguments: argparse.Namespace) -> dict[str, str]:
+def _unchecked(target: Checkpoint | Place, arguments: argparse.Namespace, console: Console) -> dict[str, str]:
     with ignoring_faults():  # the reason why it does not open is already among the faults
-        checkpoint = target if isinstance(target, Checkpoint) else _with_all_files(arguments)
+        checkpoint = target if isinstance(target, Checkpoint) else _with_all_files(arguments, console)
         return unchecked_files(checkpoint) | dict.fromkeys(unaccounted(checkpoint), UNACCOUNTED)
     return {}
 

@@ -29,7 +29,7 @@ from ..universal.inventory import with_files, with_neighbours
 from ..universal.model import BoxFilter, Checkpoint
 from ..universal.open import is_ours, named_by_latest, open_checkpoint
 from ..universal.read import Reader
-from ..universal.retention import POINTER, read_latest
+from ..universal.retention import POINTER, newest_step, read_latest
 from ..util.gc_pause import uncollected
 from .ledger import recording
 from .unrecognized import advice_for
@@ -106,6 +106,8 @@ def open_any(path: Place | str, wanted: BoxFilter | None = None) -> Checkpoint:
 def _open_url(url: Location, wanted: BoxFilter | None) -> Checkpoint:
     if is_ours(url):
         return open_checkpoint(url)
+    if (newest := newest_step(url)) is not None:
+        return open_checkpoint(newest)
     if (named := named_by_latest(url)) is not None and is_ours(named):
         return open_checkpoint(read_latest(url))
     from .from_url import open_url
@@ -116,6 +118,8 @@ def _open_url(url: Location, wanted: BoxFilter | None) -> Checkpoint:
 def _open_any(path: Path, wanted: BoxFilter | None) -> Checkpoint:
     if not path.exists():
         raise UsageError("no such file or folder", path=str(path))
+    if not is_ours(path) and (newest := newest_step(path)) is not None:
+        return open_any(newest, wanted)
     for name, knows, opens in FORMATS:
         if knows(path):
             try:
@@ -133,7 +137,9 @@ def _open_any(path: Path, wanted: BoxFilter | None) -> Checkpoint:
 
             found = accounted(with_files(found) if path.is_dir() else found, ledger)
             return with_neighbours(found, path, copy=False) if found.root.parent == path != found.root else found
-    if (path / POINTER).is_file():  # a Holdfast run folder; checked last because other formats also have this file
+    if (
+        path / POINTER
+    ).is_file():  # checkpoints with other names; checked last because other formats also have this file
         return open_any(read_latest(path), wanted)
     advice = advice_for(path, detect, lambda inner: _open_any(inner, wanted))
     raise UsageError(

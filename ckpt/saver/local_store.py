@@ -20,7 +20,7 @@ from ..universal.errors import CheckpointError
 from ..universal.folder_moves import remove_unfinished
 from ..universal.model import Checkpoint
 from ..universal.open import open_checkpoint
-from ..universal.retention import POINTER, committed, prune, remove_hidden, write_latest
+from ..universal.retention import NAME, POINTER, committed, committed_steps, prune, remove_hidden, write_latest
 from ..universal.write.journal import Journal
 from ..universal.write.save import GATHERED_BYTES, Part, put_parts, save_universal
 from ..universal.write.writer import Assembled, Details, WriteOptions, Writer
@@ -29,7 +29,7 @@ from .attempt import Attempt
 from .disk_space import is_disk_full, may_not_fit
 from .local_share import Reading
 from .parts import Work, merge, renamed
-from .step_selection import NAME, committed_steps, name_of
+from .step_selection import name_of
 
 log = logging.getLogger("holdfast.saver")
 

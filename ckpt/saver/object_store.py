@@ -14,7 +14,7 @@ from ..universal.disk import explained
 from ..universal.errors import ObjectStoreError
 from ..universal.manifest import decode, encode
 from ..universal.model import Checkpoint
-from ..universal.retention import POINTER, committed, read_pointer, remove_objects
+from ..universal.retention import NAME, POINTER, committed, committed_steps, read_pointer, remove_objects
 from ..universal.write.object_commit import commit, finish, new_id, sweep
 from ..universal.write.save import Part
 from ..universal.write.upload import upload_payload
@@ -24,7 +24,7 @@ from .board import ObjectBoard
 from .local_share import Reading
 from .parts import Work, merge
 from .shared_page import LISTED_STEPS
-from .step_selection import BRIEF_S, NAME, committed_steps, name_of, trainer_folders
+from .step_selection import BRIEF_S, name_of, trainer_folders
 
 log = logging.getLogger("holdfast.saver")
 

@@ -8,7 +8,6 @@ due = 20:   snapshots of all ranks ──▶ first step >= 20 that is complete o
 from __future__ import annotations
 
 import itertools
-import re
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
@@ -17,10 +16,10 @@ from holdfast.proto.ids import NO_STEP
 
 from ..memory.client import BufferInfo
 from ..remote.location import Place
-from ..universal.disk import if_readable, place_of
-from ..universal.retention import committed
+from ..universal.disk import place_of
+from ..universal.retention import committed, entry_names
+from ..universal.retention import committed_steps as committed_steps
 
-NAME: Final = re.compile(r"step-(\d{8,15})\Z")
 EVERY: Final = 1000
 KEEP: Final = 3
 """Defaults for the steps between checkpoints and the number of checkpoints to retain."""
@@ -66,27 +65,9 @@ def folder_of(folder: Place | str, trainer: int) -> Place:
     return place_of(folder) if trainer == 1 else place_of(folder) / f"trainer-{trainer}"
 
 
-def _names(folder: Place) -> list[str]:
-    names = []
-    with if_readable(folder, "listing checkpoints"):
-        names = sorted(path.name for path in folder.iterdir())
-    return names
-
-
 def trainer_folders(folder: Place) -> list[Place]:
     """Return the checkpoint folders of the script's trainers after the first."""
-    return [folder / name for name in _names(folder) if name.startswith("trainer-")]
-
-
-def committed_steps(folder: Place | str, newest: int | None = None) -> dict[int, Place]:
-    """Map the step of each committed checkpoint, or of the `newest` few, to its path, in ascending order.
-
-    The result is empty if the folder is missing. Raises ObjectStoreError if a store does not answer.
-    """
-    base = place_of(folder)
-    found = {int(match[1]): base / name for name in _names(base) if (match := NAME.match(name))}
-    steps = itertools.islice((step for step in sorted(found, reverse=True) if committed(found[step])), newest)
-    return {step: found[step] for step in sorted(steps)}
+    return [folder / name for name in entry_names(folder) if name.startswith("trainer-")]
 
 
 def next_due(last: int, every: int) -> int:

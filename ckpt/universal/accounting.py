@@ -44,6 +44,9 @@ AUTOEP: Final = "autoep"
 """Key of the topic `source`: the blocks of experts that have the names which DeepSpeed's AutoEP gave them."""
 CONFIGS: Final = ("model_config", "adapter_config", "generation_config", ADAPTER, MISREAD, SAVED_NAMES)
 """The topics that describe the model. Every target stores them, and every command passes them on."""
+FROZEN: Final = "frozen"
+"""Key of the topic `source`: whether DeepSpeed has "listed" the frozen parameters or "excluded" them, if that shows."""
+DCP: Final = "torch.distributed.checkpoint"
 UNNAMED: Final = "$optimizer"
 """Prefix of the placeholder name of a parameter that an optimizer identifies only by its index."""
 _RNG_FILES: Final = {"trainer": "rng_state", "accelerate": "random_states"}
@@ -80,16 +83,22 @@ class Keeps:
     """Optimizer states whose parameter is not known."""
     framework: str = ""
     """The framework that the target belongs to. Its own values are stored even if `values` is false."""
+    origin: str = ""
+    """The "framework" in the topic `source` of a checkpoint that already has this format."""
+    stray_frozen: bool = True
+    """Frozen parameters that are left over from a source that has excluded the others."""
     about: str = ""
 
 
 _FOREIGN: Final = Keeps(objects=False, rest=False, unnamed=False, reserved=_ANY_FORMAT)
 _NATIVE: Final = replace(_FOREIGN, ungrouped=False)
-_DEEPSPEED: Final = replace(_NATIVE, apart=False)
+_DEEPSPEED: Final = replace(_NATIVE, apart=False, origin="deepspeed")
+_ZERO3: Final = replace(_DEEPSPEED, weights=False, stray_frozen=False)
 _MASTERS: Final = replace(
     _FOREIGN,
     weights=False,
     reserved=rf"{_ANY_FORMAT}|metadata\.json|[^/]*\.distcp",
+    origin=DCP,
     about="parameters are the float32 masters",
 )
 _FOLDER: Final = replace(
@@ -104,9 +113,9 @@ _FILE: Final = replace(_NATIVE, masters=False, files=frozenset(), about="model, 
 TARGETS: Final[Mapping[str, Keeps]] = {
     "holdfast": Keeps(),
     "deepspeed": _DEEPSPEED,
-    "deepspeed:zero3": replace(_DEEPSPEED, weights=False, about="weights are the masters, rounded when loaded"),
+    "deepspeed:zero3": replace(_ZERO3, about="weights are the masters, rounded when loaded"),
     "deepspeed-universal": _DEEPSPEED,
-    "deepspeed-universal:zero3": replace(_DEEPSPEED, weights=False),
+    "deepspeed-universal:zero3": _ZERO3,
     "fsdp-ranks": replace(_NATIVE, unnamed=True, framework="fsdp-ranks"),
     "dcp": _MASTERS,
     "fsdp2": _MASTERS,
@@ -127,6 +136,11 @@ def keeps_of(kind: str, masters: bool | None = None) -> Keeps:
     return replace(found, masters=masters, weights=not masters, about="")
 
 
+def is_native(checkpoint: Checkpoint, keeps: Keeps) -> bool:
+    """Whether the target has the format in which the job saved the checkpoint, so that its values go back to it."""
+    return bool(keeps.origin) and checkpoint.topic("source").get("framework") == keeps.origin
+
+
 def kept(checkpoint: Checkpoint, keeps: Keeps) -> list[TensorState]:
     """Return the tensors that are written, in the form in which they are written."""
     checkpoint = checkpoint if keeps.apart else evened(checkpoint)
@@ -144,6 +158,8 @@ def _kept(tensor: TensorState, keeps: Keeps, checkpoint: Checkpoint, referenced:
         return keeps.optimizer and keeps.unnamed
     if is_optimizer(tensor):
         return keeps.optimizer and (keeps.ungrouped or tensor.name in grouped)
+    if tensor.role == "frozen" and not keeps.stray_frozen:
+        return checkpoint.topic("source").get(FROZEN) != "excluded"
     if tensor.state == "fp32" and not keeps.masters:
         # A master copy is written if the parameter has no other value.
         return not ({(tensor.name, "weight"), (tensor.name, "buffer")} & checkpoint.states.keys())
@@ -345,6 +361,12 @@ def notes_of(checkpoint: Checkpoint) -> list[str]:
     return [str(note) for note in notes] if isinstance(notes, list) else []
 
 
+def with_note(checkpoint: Checkpoint, note: str) -> Checkpoint:
+    """Return the checkpoint with one more note for the user."""
+    source = {**checkpoint.topic("source"), "notes": [*notes_of(checkpoint), note]}
+    return replace(checkpoint, metadata={**checkpoint.metadata, "source": source})
+
+
 def damaged_files(checkpoint: Checkpoint) -> dict[str, str]:
     """Map each non-weight file that the reader of a framework's folder found damaged to a description of the damage."""
     damaged = checkpoint.topic("source").get("damaged") if checkpoint.foreign else None
@@ -444,6 +466,8 @@ def _tensors(omitted: list[TensorState], keeps: Keeps) -> Iterator[str]:
         yield f"optimizer states are left out: {text}{why}"
     if masters:
         yield f"float32 master copies are left out: {len(masters)}"
+    if frozen := [tensor.name for tensor in omitted if tensor.role == "frozen" and not keeps.stray_frozen]:
+        yield f"ZeRO-3 loads all frozen parameters or none, so the few that the source has are left out: {some(frozen)}"
     if rng:
         yield "the RNG states are left out"
     if private:
@@ -485,7 +509,7 @@ def _values(checkpoint: Checkpoint, keeps: Keeps) -> Iterator[str]:
     if keeps.framework and any(not name.startswith(_RNG_FILES.get(keeps.framework, "")) for name in generators):
         yield f"the RNG states are in another framework's files, which {keeps.framework} does not load"
     if not keeps.rest:
-        if checkpoint.completeness.get("data", "absent") != "absent":
+        if checkpoint.completeness.get("data", "absent") != "absent" and not is_native(checkpoint, keeps):
             yield "the data position is left out"
         if SLOTS in checkpoint.metadata:
             yield "the private state of each rank is left out"
@@ -498,7 +522,9 @@ def _objects(checkpoint: Checkpoint, keeps: Keeps) -> Iterator[str]:
             values.pop("scheduler", None)
         objects = objects_in(values, deep=True)
     else:
-        objects = objects_in(checkpoint.metadata.get("client") if keeps.values else None)
+        objects = objects_in(
+            checkpoint.metadata.get("client") if keeps.values else None, deep=is_native(checkpoint, keeps)
+        )
     odd = [f"{place} ({name})" for place, name in objects if not name.startswith(TENSORS)]
     if odd:
         yield f"objects are converted to text: {some(odd)}"

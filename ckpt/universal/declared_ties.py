@@ -26,6 +26,7 @@ TIES: Final = (
     (_CAUSAL, "backbone.embeddings.weight", _HEAD),
     ("OPTForCausalLM", "model.decoder.embed_tokens.weight", _HEAD),
     (r"\w+ForConditionalGeneration", "model.language_model.embed_tokens.weight", _HEAD),
+    (r"\w+ForConditionalGeneration", "language_model.model.embed_tokens.weight", f"language_model.{_HEAD}"),
     ("WhisperForConditionalGeneration", "model.decoder.embed_tokens.weight", "proj_out.weight"),
     (rf"{_T5}ForConditionalGeneration", "shared.weight", _HEAD),
     (rf"{_T5}(ForConditionalGeneration|Model|EncoderModel)", "shared.weight", "encoder.embed_tokens.weight"),

@@ -7,7 +7,7 @@ The files are not touched: only the index is renamed.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any, Final
 
@@ -26,6 +26,19 @@ _HIDDEN: Final = WRAPPED - {"_orig_mod"}
 def unwrapped(name: str, wrappers: frozenset[str] = WRAPPED) -> str:
     """The name that a tensor or module would have without torch's wrappers."""
     return ".".join(part for part in name.split(".") if part not in wrappers)
+
+
+def renamed(checkpoint: Checkpoint, new: Callable[[str], str]) -> Checkpoint:
+    """The checkpoint with a new name for each parameter. No two may get the same one."""
+    tensors = [replace(tensor, name=new(tensor.name)) for tensor in checkpoint.states.values()]
+    return replace(
+        checkpoint,
+        states={tensor.key: tensor for tensor in tensors},
+        aliases={new(alias): new(owner) for alias, owner in checkpoint.aliases.items()},
+        groups=tuple(replace(group, params=tuple(map(new, group.params))) for group in checkpoint.groups),
+        steps={new(name): step for name, step in checkpoint.steps.items()},
+        copies={(new(key[0]), key[1]): slabs for key, slabs in checkpoint.copies.items() if key in checkpoint.states},
+    )
 
 
 def renamings(topic: Mapping[str, Any]) -> dict[str, str]:
@@ -58,10 +71,10 @@ def under_model_names(checkpoint: Checkpoint, *, hooks: bool = True, compiled: b
     if not isinstance(aliases, dict) or not all(isinstance(owner, str) for owner in aliases.values()):
         raise CorruptError("the model's tensor names cannot be read", topic=MODEL_NAMES)
 
-    renamed = renamings(checkpoint.topic(MODEL_NAMES)) if hooks else {}
+    keys = renamings(checkpoint.topic(MODEL_NAMES)) if hooks else {}
 
     def saved(path: str) -> str:
-        return unwrapped(renamed.get(unwrapped(path), path), _HIDDEN if compiled else WRAPPED)
+        return unwrapped(keys.get(unwrapped(path), path), _HIDDEN if compiled else WRAPPED)
 
     def own(name: str) -> str:
         layer, _, rest = name.partition(".")

@@ -1,4 +1,4 @@
-"""The `latest` pointer of a folder of checkpoints, and the pruning of old checkpoints.
+"""The latest checkpoint of a folder, its `latest` pointer, and the pruning of old checkpoints.
 
     runs/
       step-00000100/  step-00000200/     committed checkpoints
@@ -8,6 +8,8 @@ A pure function decides what to remove. The commit point of a removal is a renam
 deletion of any file, so a crash leaves the checkpoint either complete or unreadable. In object storage it is the
 deletion of COMMIT, and a request that fails raises ObjectStoreError. Invariants:
 
+* the latest checkpoint is the committed one with the highest step, for a resume and for every tool alike. The pointer
+  may lag behind, and decides only among checkpoints with other names;
 * "latest" is only ever set to a checkpoint that is committed at that time;
 * plan_prune() never selects the newest committed checkpoint or a protected one.
 """
@@ -15,8 +17,10 @@ deletion of COMMIT, and a request that fails raises ObjectStoreError. Invariants
 from __future__ import annotations
 
 import contextlib
+import itertools
 import math
 import os
+import re
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -26,12 +30,13 @@ from holdfast.proto.inputs.limits import InputError
 from holdfast.proto.inputs.text import decode
 
 from ..remote.location import Location, Place
-from .disk import Disk, explained, place_of
+from .disk import Disk, explained, if_readable, place_of
 from .errors import IncompleteError, UsageError
 from .folder_moves import withdraw
 from .manifest import COMMIT, MANIFEST
 from .objects import read_range
 
+NAME: Final = re.compile(r"step-(\d{8,15})\Z")
 POINTER: Final = "latest"
 ITERATION: Final = "latest_checkpointed_iteration.txt"
 """The equivalent of "latest" in a Megatron run. It contains a number (formats/dcp/megatron.py)."""
@@ -52,6 +57,30 @@ def committed(folder: Place) -> bool:
         with explained(folder, "looking for a checkpoint"):
             return (folder / COMMIT).is_file() and (folder / MANIFEST).is_file()
     return (folder / COMMIT).is_file()
+
+
+def entry_names(folder: Place) -> list[str]:
+    """Return the sorted names in a folder, or none if it is missing."""
+    names = []
+    with if_readable(folder, "listing checkpoints"):
+        names = sorted(path.name for path in folder.iterdir())
+    return names
+
+
+def committed_steps(folder: Place | str, newest: int | None = None) -> dict[int, Place]:
+    """Map the step of each committed checkpoint, or of the `newest` few, to its path, in ascending order.
+
+    The result is empty if the folder is missing. Raises ObjectStoreError if a store does not answer.
+    """
+    base = place_of(folder)
+    found = {int(match[1]): base / name for name in entry_names(base) if (match := NAME.match(name))}
+    steps = itertools.islice((step for step in sorted(found, reverse=True) if committed(found[step])), newest)
+    return {step: found[step] for step in sorted(steps)}
+
+
+def newest_step(folder: Place) -> Place | None:
+    """Return the checkpoint that `--resume latest` starts from, if a job has saved any in the folder."""
+    return next(iter(committed_steps(folder, newest=1).values()), None)
 
 
 def write_latest(folder: Place | str, name: str, disk: Disk | None = None) -> None:

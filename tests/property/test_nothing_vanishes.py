@@ -4,13 +4,18 @@
 
 Tensors are identified by dtype and bits, and other values by equality; both are unique in the job. The expected
 contents come from the job, not from Holdfast's reader. A conversion with losses is rejected without --allow-lossy.
+
+    a real program on 2 ranks ─▶ its own checkpoint ─▶ `ckpt reshard` ─▶ the same program on 3 ranks ─▶ the same losses
 """
 
 from __future__ import annotations
 
+import itertools
 import json
 import random
 import struct
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -31,7 +36,8 @@ from holdfast.ckpt.universal.errors import MappingError
 from holdfast.ckpt.universal.model import Checkpoint, ParamGroup, TensorState
 from holdfast.ckpt.universal.read import Reader
 
-from support.variants import sample_size
+from support import stacks, warm
+from support.variants import LONG, long_except, sample_size
 
 DEEPSPEED = ("deepspeed:zero1,dp=2", "deepspeed:zero3,dp=2", "deepspeed-universal")
 TARGETS = ("holdfast", "torch", "dcp:dp=2", "fsdp2:dp=3", "hf", *DEEPSPEED)
@@ -230,6 +236,88 @@ def test_steps_are_reported_as_omitted_if_the_target_cannot_store_them() -> None
     assert left_out(checkpoint, keeps_of("holdfast")) == []
     assert left_out(checkpoint, keeps_of("torch")) == ["the optimizer's steps are left out: b"], "it is in no group"
     assert left_out(checkpoint, keeps_of("hf"))[-1] == "the optimizer's steps are left out: a, b"
+
+
+# ---- round trips --------------------------------------------------------------------------------------------------
+
+PROGRAM = Path(warm.__file__).parent / "scripts" / "round_trip.py"
+SETUPS = [f"{a}-{b}" for a in ("transformers", "accelerate", "lightning") for b in ("ddp", "deepspeed", "fsdp2")]
+TRAININGS = list(itertools.product((False, True), (False, True), ("", "average", "second")))
+
+
+def cases_of_round_trip() -> list[dict[str, Any]]:
+    """Every combination of LoRA, compilation and a further module. Ties, stages and routes are in every pair."""
+    cases = []
+    for number, (lora, compiled, extra) in enumerate(TRAININGS):
+        case = {"name": f"case-{number}", "number": number, "lora": lora, "compiled": compiled, "extra": extra}
+        case |= {"tied": number % 4 in (1, 2), "stage": 2 + number % 2, "is_direct": number % 8 < 3, "resume": None}
+        cases.append(case)
+    return cases if LONG else cases[2::4]
+
+
+def observations(setup: str, ranks: int, cases: list[dict[str, Any]], folder: Path) -> list[dict[str, list[float]]]:
+    """Run the program under torchrun. Return each case's loss and the value of its further module, by step."""
+    program, backend = setup.split("-")
+    folder.mkdir()
+    (folder / "cases.json").write_text(json.dumps(cases))
+    modules = warm.LIGHTNING if program == "lightning" else warm.TRANSFORMERS
+    variables = {**stacks.environment(tuple(modules.split(","))), warm.RANKS: str(ranks), "GLOO_SOCKET_IFNAME": "lo"}
+    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", str(ranks)]
+    with open(log := folder / "output.log", "w") as file:
+        streams = {"stdin": subprocess.DEVNULL, "stdout": file, "stderr": file}
+        process = warm.Popen(
+            [*command, str(PROGRAM), program, backend, "cases.json"], cwd=folder, env=variables, **streams
+        )
+    try:
+        assert process.wait(1200) == 0, log.read_text()[-12_000:]
+    finally:
+        process.terminate()
+    return [json.loads((folder / f"{case['name']}.json").read_text()) for case in cases]
+
+
+def target_of(setup: str, case: dict[str, Any]) -> str:
+    """The format in which the program has saved, for three ranks."""
+    program, backend = setup.split("-")
+    if backend == "deepspeed":
+        return f"deepspeed:zero{case['stage']},dp=3"
+    if backend == "fsdp2" and (program in ("dcp", "lightning") or case["stage"] == 3):
+        return "fsdp2:dp=3"
+    return "trainer" if program == "transformers" else program
+
+
+def saved_keys(folder: Path) -> dict[Path, Any]:
+    """The keys and paths of each distributed checkpoint in a folder, as torch reads them."""
+    found = {file.parent: torch_dcp.FileSystemReader(file.parent).read_metadata() for file in folder.rglob(".metadata")}
+    return {path.relative_to(folder): (set(one.state_dict_metadata), one.planner_data) for path, one in found.items()}
+
+
+@pytest.mark.job
+@pytest.mark.slow("two jobs of a real program")
+@pytest.mark.parametrize("setup", long_except(["dcp-fsdp2", *SETUPS], "dcp-fsdp2"))
+def test_a_program_resumes_from_its_reshard_with_the_losses_of_an_unbroken_run(
+    capsys: Capture, tmp_path: Path, setup: str
+) -> None:
+    if setup.endswith("deepspeed"):
+        pytest.importorskip("deepspeed")
+    if setup in ("transformers-fsdp2", "accelerate-fsdp2"):
+        pytest.importorskip("accelerate", minversion="1.6")
+    cases = cases_of_round_trip()
+    unbroken = observations(setup, 2, cases, tmp_path / "saving")
+    for case in cases:
+        (saved,) = (tmp_path / "saving" / case["name"]).glob("checkpoint-2*")
+        out = tmp_path / case["name"] / saved.name
+        out.parent.mkdir()
+        source = saved if case["is_direct"] else out.parent / "universal"
+        assert case["is_direct"] or main(["convert", str(saved), str(source), "--no-sync"]) == 0, capsys.readouterr()
+        code = main(["reshard", str(source), str(out), "--to", target_of(setup, case), "--no-sync"])
+        assert code == 0, (case, capsys.readouterr().err)
+        assert saved_keys(out) == saved_keys(saved), case
+        case["resume"] = str(out)
+    resumed = observations(setup, 3, cases, tmp_path / "resuming")
+    for case, expected, found in zip(cases, unbroken, resumed, strict=True):
+        assert len({round(loss, 4) for loss, _ in expected.values()}) == 4, "a lost update would not show"
+        # The mean of three equal gradients is rounded, unlike that of two.
+        assert found == {step: pytest.approx(expected[step], rel=2e-6) for step in "23"}, case
 
 
 # ---- single cases -------------------------------------------------------------------------------------------------

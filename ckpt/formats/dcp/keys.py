@@ -60,7 +60,7 @@ def client(name: str) -> Meaning:
 
 def classify_keys(paths: Mapping[str, Path], names: Iterable[str]) -> dict[str, Meaning]:
     """Return the meaning of each key in `names`. `paths` is DCP's planner_data, which may lack some keys."""
-    full = {name: paths.get(name) or _split(name) for name in names}
+    full = {name: path_of(paths, name) for name in names}
     optimizers = _optimizers(full.values())
     owned = {name: _owner(path, optimizers) for name, path in full.items()}
     rooted = any(path[0] in ROOTS and len(path) > 1 for path in full.values())
@@ -115,8 +115,10 @@ def unique(meanings: Mapping[str, Meaning]) -> dict[str, Meaning]:
     return kept
 
 
-def _split(name: str) -> Path:
-    """Derive a path for a key that planner_data lacks, by splitting off a known first component."""
+def path_of(paths: Mapping[str, Path], name: str) -> Path:
+    """Return a key's path. If planner_data lacks it, a known first component is split off."""
+    if path := paths.get(name):
+        return path
     first, _, rest = name.partition(".")
     return (first, rest) if rest and first in (*ROOTS, *OPTIMIZERS) else (name,)
 

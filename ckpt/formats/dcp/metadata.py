@@ -28,6 +28,8 @@ from ..torch_files.read import is_counts, plain
 
 META: Final = "torch.distributed.checkpoint.metadata"
 METADATA: Final = ".metadata"
+FSDP_SUBFOLDERS: Final = ("pytorch_model_fsdp_0", "optimizer_0")
+"""Accelerate saves the model and the optimizer as separate checkpoints."""
 ZSTD: Final = re.compile(r"stream\.zstd/1(\.\d+)*")
 """The descriptor of torch's ZStandard extension, in the major version that is known."""
 ORIGINAL_SHAPE: Final = "nd_reformulated_orig_global_shape"
@@ -48,6 +50,8 @@ class DcpMetadata:
     version: str = ""
     compressed: set[Span] = field(default_factory=set)
     """The places that hold a zstd stream."""
+    folders: dict[str, str] = field(default_factory=dict)
+    """Top-level key -> its subfolder, if several checkpoints are combined."""
 
 
 def read_metadata(path: Path) -> DcpMetadata:
@@ -72,6 +76,7 @@ def read_subfolders(path: Path, names: Iterable[str]) -> DcpMetadata:
         whole.paths |= part.paths
         whole.compressed |= {moved[place] for place in part.compressed}
         whole.version = part.version
+        whole.folders |= {str(path[0]): name for path in part.paths.values()}
     return whole
 
 

@@ -26,24 +26,24 @@ from typing import Any, Final
 
 from ...dtypes import ITEM_BYTES
 from ...memory.metadata import as_json
-from ...universal.accounting import UNREAD, UNREAD_OPTIMIZER, some
+from ...universal.accounting import DCP, UNREAD, UNREAD_OPTIMIZER, some
 from ...universal.errors import CorruptError, IncompleteError, MappingError
 from ...universal.geometry import box_of, lengths_of, row_major
 from ...universal.hyperparameters import Small, numbers
 from ...universal.model import Box, BoxFilter, Checkpoint, Kept, Slab, Span
-from ..builder import CLIENT, Builder, small_in
+from ..builder import CLIENT, TOPICS, Builder, small_in
 from ..ledger import explain_bytes
 from ..pickles.inert import Instance
 from ..torch_files.optimizer import GUESSED, owners_of
 from ..torch_files.read import Stored, inner_tensors, opened, read_region
 from . import megatron
 from .compressed import decompressed, label_of, located
-from .keys import Meaning, assign_roles, classify_keys, client, groups_of, names_in, nested
-from .metadata import METADATA, DcpMetadata, read_metadata, read_subfolders
+from .key_layout import KEY_LAYOUT, KeyLayout, OptimizerKeys, Paths
+from .keys import Meaning, assign_roles, classify_keys, client, groups_of, names_in, nested, path_of
+from .metadata import FSDP_SUBFOLDERS, METADATA, DcpMetadata, read_metadata, read_subfolders
 
 BOXES: Final = frozenset([("_io", "BytesIO")])
 """The classes in which TransformerEngine's modules store their extra state."""
-FSDP_SUBFOLDERS: Final = ("pytorch_model_fsdp_0", "optimizer_0")
 
 
 @dataclass(slots=True)
@@ -62,6 +62,7 @@ class DcpContents:
     unsupported: set[str] = field(default_factory=set)
     """Keys of tensors whose stored values differ from their logical ones, such as conjugated views."""
     builder: Builder = field(default_factory=Builder)
+    optimizers: list[OptimizerKeys] = field(default_factory=list)
 
     def demote(self, keys: Iterable[str], why: str) -> None:
         """Treat keys that cannot be interpreted as the job's own values, and note why."""
@@ -119,8 +120,10 @@ def open(path: Path, wanted: BoxFilter | None = None) -> Checkpoint:
         "rng": "exact" if any("rng" in key for key in job) else "absent",
         "data": "exact" if any("data" in key for key in job) else "absent",
     }
-    source: dict[str, Any] = {"framework": "megatron" if is_megatron else "torch.distributed.checkpoint"}
+    source: dict[str, Any] = {"framework": "megatron" if is_megatron else DCP}
     source |= {"version": plan.version, "mesh": {}, **({"notes": found.notes} if found.notes else {})}
+    if not is_megatron:
+        source[KEY_LAYOUT] = _key_layout(found).as_json()
     if found.unsupported:
         source[UNREAD] = _unread(found)
     client = _with_milestones(found.builder.split_client(nested(plan.paths, job), tuples=True))
@@ -206,24 +209,77 @@ def _groups(found: DcpContents) -> None:
     model = {meaning.name for meaning in found.meanings.values() if meaning.kind == "value"}
     known = names_in(model)
     trained: set[str] = set()
-    for owner, groups in groups_of(found.meanings, found.values).items():
+    meanings = found.meanings.values()
+    optimizers = groups_of(found.meanings, found.values)
+    claims = Counter(name for groups in optimizers.values() for name in _named_members(groups))
+    for owner, groups in optimizers.items():
         members = [name for _, params in groups for name in params]
+        param_names = [list(hyper["param_names"]) for hyper, _ in groups if "param_names" in hyper]
         names: dict[Any, str] | None = None
         if not all(isinstance(name, str) for name in members):
             names = _numbered(found, owner, groups)
-        elif not model or model.issuperset(map(known, members)):
+        # Optimizers of two modules may use the same names, and then nothing shows which is the model's.
+        elif all(claims[name] == 1 for name in members) and (not model or model.issuperset(map(known, members))):
             names = {name: name for name in members}
         if names is None:
             keys = [key for key, meaning in found.meanings.items() if meaning.owner == owner]
             place = ".".join(map(str, owner)) or "state"
             found.demote(keys, f"{place}: the optimizer's states cannot be matched to parameters reliably")
             continue
+        first = len(found.builder.hyper)
+        is_renamed = any(known(names[member]) != member for member in members)
+        found.optimizers.append(
+            OptimizerKeys(
+                path=list(owner),
+                flat=any(meaning.owner == owner and meaning.kind == "group" and meaning.name for meaning in meanings),
+                groups=list(range(first, first + len(groups))),
+                members=[params for _, params in groups] if is_renamed else [],
+                param_names=[] if any("param_names" in hyper for hyper, _ in groups) else param_names,
+            )
+        )
         for hyper, params in groups:
             own = [name for name in (known(names[member]) for member in params) if name not in trained]
             found.builder.group(len(found.builder.hyper), hyper, own)
             trained.update(own)
     chunks = {key: len(chunks) for key, (_, _, chunks) in found.plan.tensors.items()}
     found.meanings = assign_roles(found.meanings, trained, chunks)
+
+
+def _named_members(groups: list[tuple[dict[str, Any], list[Any]]]) -> set[str]:
+    return {member for _, params in groups for member in params if isinstance(member, str)}
+
+
+def _key_layout(found: DcpContents) -> KeyLayout:
+    """Describe the keys of the model and the optimizers. The job's own values have theirs in the topic "client"."""
+    plan = found.plan
+    tensors = {key: m for key, m in found.meanings.items() if m.kind in ("value", "optim") and key in plan.tensors}
+    steps = {key: meaning for key, meaning in found.meanings.items() if meaning.kind == "step"}
+    roots = Counter(_root(path_of(plan.paths, key), m.name) for key, m in tensors.items() if m.kind == "value")
+    layout = KeyLayout(
+        model=list(max(roots, key=roots.__getitem__, default=("model",))),
+        optimizers=found.optimizers or [OptimizerKeys()],
+        step_dtype=next((plan.tensors[key][0] if key in plan.tensors else "" for key in steps), "F32"),
+        unsplit=[key for key in plan.values if _has_dictionary(found.values[key])],
+        folders=plan.folders,
+        ranks=len({Path(place.file).name.removeprefix("__").partition("_")[0] for place in plan.places.values()}) or 1,
+        has_topics=any(key.startswith(f"{TOPICS}.") for key in found.meanings),
+    )
+    expected = Paths(layout, [list(names) for names in found.builder.members.values()])
+    elsewhere: dict[str, dict[str, list[Any]]] = {}
+    for key, meaning in (tensors | steps).items():
+        state = "weight" if meaning.kind == "value" else meaning.state
+        if (path := path_of(plan.paths, key)) != expected.of(meaning.name, state):
+            elsewhere.setdefault(state, {})[meaning.name] = list(path)
+    return replace(layout, elsewhere=elsewhere)
+
+
+def _root(path: tuple[Any, ...], name: str) -> tuple[Any, ...]:
+    """Return the part of a tensor's path that is not in its name."""
+    return next((path[:at] for at in reversed(range(len(path))) if ".".join(map(str, path[at:])) == name), ())
+
+
+def _has_dictionary(value: Any) -> bool:
+    return isinstance(value, dict) or (isinstance(value, list) and any(map(_has_dictionary, value)))
 
 
 def _numbered(

@@ -16,16 +16,17 @@ from __future__ import annotations
 
 import contextlib
 import math
+import os
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from ...universal.accounting import AUTOEP, UNREAD, UNREAD_OPTIMIZER, UNREAD_VALUES, some
+from ...universal.accounting import AUTOEP, FROZEN, UNREAD, UNREAD_OPTIMIZER, UNREAD_VALUES, some
 from ...universal.errors import CorruptError, IncompleteError, MappingError, UnsupportedError
 from ...universal.model import Checkpoint, Kept
-from ..builder import Builder
+from ..builder import TOPICS, Builder
 from ..pickles.inert import Global, Instance
 from ..torch_files.read import Stored, explain, plain, read_torch
 from .autoep import Stacked, stacks_of
@@ -502,6 +503,14 @@ def _owners(groups: Any, shapes: int, file: str) -> list[int]:
     raise CorruptError("the optimizer's groups do not match the model's", file=file, groups=len(groups), shapes=shapes)
 
 
+def _frozen_parameters(main: Mapping[str, Any], stage: int, *, has_lost_tie: bool) -> str:
+    """Return the value of FROZEN. Only ZeRO-2 and 3 list them, so exclude_frozen_parameters may leave no trace."""
+    if main.get("frozen_param_fragments") is not None:
+        return "listed"
+    is_unlisted = stage >= 2 and "frozen_param_fragments" in main
+    return "excluded" if main.get("module") is not None and (is_unlisted or has_lost_tie) else ""
+
+
 def finished(opened: Opened, found: OptimizerFacts, form: str = "") -> Checkpoint:
     """Add the metadata and aliases, and build the checkpoint."""
     main, builder = opened.main, opened.builder
@@ -513,6 +522,7 @@ def finished(opened: Opened, found: OptimizerFacts, form: str = "") -> Checkpoin
     for model in opened.models.values():
         builder.aliases.update(shared_of(model, ""))
         opened.compare(model)
+    frozen = _frozen_parameters(main, found.stage, has_lost_tie=not saved.issuperset(builder.aliases.values()))
     # With exclude_frozen_parameters, the files list ties between parameters that they do not contain.
     builder.aliases = {alias: owner for alias, owner in builder.aliases.items() if owner in saved}
     differing = sorted(opened.differing - {INFO})
@@ -522,6 +532,7 @@ def finished(opened: Opened, found: OptimizerFacts, form: str = "") -> Checkpoin
     trainer = {key: plain(main.get(key)) for key in ("global_steps", "global_samples", "skipped_steps")}
     optional = {
         UNREAD: unread,
+        FROZEN: frozen,
         "kept": opened.kept,
         "expert_layers": opened.expert_layers,
         "own_groups": opened.has_own_groups,
@@ -531,14 +542,17 @@ def finished(opened: Opened, found: OptimizerFacts, form: str = "") -> Checkpoin
     }
     metadata = {
         "trainer": trainer,
-        "client": builder.split_client(client),
-        "scheduler": builder.split_client(scheduler, "scheduler"),
+        "client": builder.split_client(client | ({INFO: plain(client[INFO])} if INFO in client else {}), tuples=True),
+        "scheduler": builder.split_client(scheduler, "scheduler", tuples=True),
         "scaler": {"state": found.scaler, **found.extra},
         "source": {
             "framework": "deepspeed",
             "version": plain(main.get("ds_version")),
             **({"plain_steps": True} if builder.has_plain_steps else {}),
             "mesh": mesh,
+            "tag": os.path.basename(os.path.abspath(opened.root)),
+            "is_universal": bool(form),
+            "has_topics": TOPICS in main,
             "stage": found.stage,
             "config": plain(main.get("ds_config")),
             "layers": opened.layers,

@@ -13,6 +13,7 @@ Invariant: every parameter that the model lists has an fp32 state. Otherwise the
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
@@ -32,8 +33,15 @@ SUB_GROUPS: Final = "zero3_sub_group_params"
 
 
 def detect(path: Path) -> bool:
-    """Whether the path is a folder with zero/ in it, or a parent whose latest_universal names one."""
-    return path.is_dir() and (folder_of(path, LATEST) / ZERO / GLOBAL_STATE).is_file()
+    """Whether the path is a folder with zero/ in it, or a parent whose latest_universal names one that is current."""
+    return path.is_dir() and (folder_of(path, LATEST) / ZERO / GLOBAL_STATE).is_file() and not _is_outdated(path)
+
+
+def _is_outdated(path: Path) -> bool:
+    """A job that has resumed from a universal checkpoint saves native ones, and updates only `latest`."""
+    native = folder_of(path)
+    steps = [re.fullmatch(r"\D*(\d+)(_universal)?", folder.name) for folder in (native, folder_of(path, LATEST))]
+    return native != path and native.is_dir() and bool(steps[0] and steps[1] and int(steps[0][1]) > int(steps[1][1]))
 
 
 def open(path: Path) -> Checkpoint:

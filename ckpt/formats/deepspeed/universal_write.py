@@ -13,7 +13,9 @@ files (write.py) have none of these limits. The invariants of write.py apply her
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
+from dataclasses import replace
 from importlib import metadata
 from pathlib import Path
 from typing import Any, Final
@@ -43,7 +45,7 @@ from .write import (
     clip_of,
     group_states,
     head_of,
-    steps_done,
+    tag_of,
     weights_dtype,
     write_models3,
     write_models12,
@@ -65,6 +67,13 @@ def _is_deepspeed_before(*release: int) -> bool:
     except metadata.PackageNotFoundError:
         return False
     return parse_version(version).release < release
+
+
+def _universal_tag(checkpoint: Checkpoint) -> str:
+    """Only DeepSpeed's default tag gets the usual suffix, because a job asks for any other by name."""
+    if checkpoint.topic("source").get("is_universal"):
+        return str(checkpoint.topic("source")["tag"])
+    return re.sub(r"^global_step\d+$", r"\g<0>_universal", tag_of(checkpoint))
 
 
 def default_form_note() -> str:
@@ -92,7 +101,7 @@ def write(reader: Reader, target: Path, *, variant: str = "", tag: str = "", dis
     is_mixed = not variant and _has_old_deepspeed()
     is_zero3 = variant == "zero3" if variant or is_mixed else checkpoint.topic("source").get("stage") == 3
     is_bare = is_zero3 and _needs_bare_tensors()
-    tag = tag or f"global_step{steps_done(checkpoint)}_universal"
+    tag = tag or _universal_tag(checkpoint)
     if not safe_path(tag) or "/" in tag:
         raise UsageError("the tag is not a valid folder name", tag=tag)
     layout = TargetWorld.of(checkpoint, dp=1, ep=1, sub_group=SUB_GROUP)
@@ -100,12 +109,12 @@ def write(reader: Reader, target: Path, *, variant: str = "", tag: str = "", dis
         raise UsageError("DeepSpeed does not support a pipeline under ZeRO-3: choose zero1")
     with Folder(target, disk=disk) as folder:
         job = DeepSpeedTarget(
-            reader, folder.folder(tag), folder.disk, 3 if is_zero3 else 1, layout, weights_dtype(checkpoint, "")
+            reader, folder.folder(tag), folder.disk, 3 if is_zero3 else 2, layout, weights_dtype(checkpoint, "")
         )
         hints = hints_of(checkpoint)
         (write_models3 if is_zero3 else write_models12)(job)
         if is_mixed and not layout.layers:
-            write_models3(job)
+            write_models3(replace(job, stage=3))
         for group in checkpoint.groups:
             states, at = group_states(checkpoint, list(group.params))
             for name in group.params:

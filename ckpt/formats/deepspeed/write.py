@@ -23,6 +23,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from ...universal.accounting import FROZEN, is_native, keeps_of
 from ...universal.disk import Disk
 from ...universal.dtype_conversion import FLOATS, float_dtype
 from ...universal.errors import UsageError
@@ -108,7 +109,7 @@ def write(
     dp, tp = dp or int(mesh.get("dp") or 1), tp or int(mesh.get("tp") or 1)
     parts = parts_of(reader, tp)
     asked, dtype = bool(dtype), weights_dtype(checkpoint, dtype)
-    tag = tag or f"global_step{steps_done(checkpoint)}"
+    tag = tag or tag_of(checkpoint)
     if not safe_path(tag) or "/" in tag:
         raise UsageError("the tag is not a valid folder name", tag=tag)
     with Folder(target, disk=disk) as folder:
@@ -136,6 +137,15 @@ def parts_of(reader: Reader, tp: int) -> list[Reader]:
 
     splits = divided(reader.checkpoint, tp)
     return [RankView(reader, splits, rank) for rank in range(tp)]
+
+
+def tag_of(checkpoint: Checkpoint) -> str:
+    """Return the source's tag, which Accelerate and Lightning ask for by name, or else DeepSpeed's default."""
+    source = checkpoint.topic("source")
+    tag = str(source.get("tag", ""))
+    return (
+        tag.removesuffix("_universal") if source.get("is_universal") else tag
+    ) or f"global_step{steps_done(checkpoint)}"
 
 
 def steps_done(checkpoint: Checkpoint) -> int:
@@ -166,14 +176,13 @@ def common_of(job: DeepSpeedTarget) -> dict[str, Any]:
     """Return the non-tensor contents of a model_states file."""
     metadata = job.checkpoint.metadata
     trainer = metadata.get("trainer") or {}
-    frozen = [t for t in job.checkpoint.states.values() if t.role == "frozen"]
     return {
         "buffer_names": [name for (name, _), t in job.checkpoint.states.items() if t.role == "buffer"],
         "optimizer": None,
         "param_shapes": [],
-        "frozen_param_shapes": Ordered({t.name: size(t.shape) for t in frozen}),
+        "frozen_param_shapes": _frozen_shapes(job),
         "shared_params": dict(job.checkpoint.aliases),
-        "frozen_param_fragments": Ordered(),
+        "frozen_param_fragments": None,
         "lr_scheduler": from_json(metadata.get("scheduler"), job.reader),
         "data_sampler": None,
         "random_ltd": None,
@@ -190,12 +199,20 @@ def common_of(job: DeepSpeedTarget) -> dict[str, Any]:
     }
 
 
+def _frozen_shapes(job: DeepSpeedTarget) -> Ordered | None:
+    """DeepSpeed looks up every frozen parameter of the job in a table, even in an empty one, unless it is None."""
+    shapes = Ordered({t.name: size(t.shape) for t in job.checkpoint.states.values() if t.role == "frozen"})
+    saved = job.checkpoint.topic("source").get(FROZEN)
+    return shapes if saved == "listed" or (shapes and job.stage > 1 and saved != "excluded") else None
+
+
 def client_of(job: DeepSpeedTarget) -> dict[str, Any]:
     """Return the job's client state, with the splitting rules adapted to the target's tensor-parallel size."""
-    found = client_values(job.reader, KNOWN - {"module"})
+    source = job.checkpoint.topic("source")
+    is_own = is_native(job.checkpoint, keeps_of("deepspeed"))
+    found = client_values(job.reader, KNOWN - {"module"}, data_objects=is_own, topics=source.get("has_topics", True))
     found.pop("module", None)  # stored with the module's tensors instead
     if isinstance(found.get(INFO), dict):
-        source = job.checkpoint.metadata.get("source") or {}
         names = [tensor.name for tensor in job.checkpoint.states.values() if tensor.role in ("param", "frozen")]
         source_tp = int((source.get("mesh") or {}).get("tp") or 1)
         found[INFO] = info_for(found[INFO], job.tp, source_tp, names, source.get("kept") or {})
@@ -239,16 +256,17 @@ def write_models12(job: DeepSpeedTarget) -> None:
     layout = job.layout
     common = common_of(job)
     module = None if layout.pp > 1 or layout.layers else module_of(job)
+    shapes = common["frozen_param_shapes"]
     frozen = None
-    if module and module.keys() >= common["frozen_param_shapes"].keys():  # or every rank would load rank 0's experts
-        frozen = Ordered({name: module[name] for name in common["frozen_param_shapes"]})
+    if module and shapes is not None and module.keys() >= shapes.keys():  # or every rank would load rank 0's experts
+        frozen = Ordered({name: module[name] for name in shapes})
     for stage in range(layout.pp):
         local = [layout.local(group, stage, 0) for group in layout.groups]
         value = {
             "module": module,
             **common,
             "param_shapes": [Ordered({name: size(shape_of(job, name)) for name in names}) for names in local],
-            "frozen_param_shapes": common["frozen_param_shapes"] if module else None,
+            "frozen_param_shapes": shapes if module else None,
             "frozen_param_fragments": frozen,
         }
         write_torch(job.folder / f"mp_rank_{job.mp(stage):02d}_model_states.pt", value, disk=job.disk)
@@ -354,6 +372,7 @@ def write_models3(job: DeepSpeedTarget) -> None:
     layout, checkpoint = job.layout, job.checkpoint
     common = common_of(job)
     module = Ordered(extra_of(job))
+    frozen = common["frozen_param_shapes"]
     for name in dict.fromkeys(t.name for t in checkpoint.states.values() if t.role in ("param", "frozen", "buffer")):
         buffer = value_of(checkpoint, name).role == "buffer"
         module[name] = weight_of(job, name) if buffer else Tensor(job.dtype, (0,), tuple)
@@ -362,11 +381,12 @@ def write_models3(job: DeepSpeedTarget) -> None:
     shapes = [Ordered({n: size(shape_of(job, n)) for n in part}) for _, part in layout.sub_groups()]
     for rank in range(layout.dp):
         slices = Ordered()
-        for name in common["frozen_param_shapes"]:
+        for name in frozen or ():
             value = value_of(checkpoint, name)
             shard = shard_group([value.elements], layout.dp, rank)
             slices[name] = shard.tensor(job.reader, [name], value.state)
-        model = {"module": module, **common, "param_shapes": shapes, "frozen_param_fragments": slices}
+        model = {"module": module, **common, "param_shapes": shapes}
+        model["frozen_param_fragments"] = None if frozen is None else slices
         name = f"zero_pp_rank_{rank}_mp_rank_{job.mp(0):02d}_model_states.pt"
         write_torch(job.folder / name, model, disk=job.disk)
 

@@ -64,6 +64,8 @@ def open(path: Path) -> Checkpoint:
     source = {"framework": FORMAT, "version": "", "mesh": {"dp": worlds[0]}, "notes": notes}
     metadata: dict[str, Any] = {"source": source | ({UNREAD: unread} if unread else {})}
     metadata[FRAMEWORK] = {"name": FORMAT, "optimizers": optimizers.entries, **_mesh_facts(models[0])}
+    present = {EXTRA: extras, SCHEDULER: extras and SCHEDULER in extras[0], CONFIG: CONFIG in names}
+    metadata["source"]["absent"] = [name for name, is_there in present.items() if not is_there]
     if extras and extras[0].get(SCHEDULER):
         metadata["scheduler"] = builder.split_client(extras[0][SCHEDULER], "scheduler", tuples=True)
     explain([extra.get(SCHEDULER) for extra in extras[1:]])  # every rank has the same schedule
@@ -71,6 +73,7 @@ def open(path: Path) -> Checkpoint:
     metadata["client"] = builder.split_client({**optimizers.rest, **({EXTRA: own} if any(own) else {})}, tuples=True)
     for name in [name for name in (MODEL_CONFIG, COMPANIONS + MODEL_CONFIG) if (path / name).is_file()][:1]:
         metadata["model_config"] = read_json(path, name)
+        metadata["source"]["config_beside"] = name == MODEL_CONFIG
         builder.parsed.append(name)
     builder.parsed += names & {CONFIG}
     kept: dict[str, Kept] = {"rng": "absent", "data": "absent", "optimizer": optimizers.completeness}

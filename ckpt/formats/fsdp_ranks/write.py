@@ -51,20 +51,23 @@ def write(reader: Reader, target: Path, *, dp: int | None = None, axis: str = ""
         raise UsageError("dp must be at least 1", dp=dp)
     extras = from_json(checkpoint.topic("client").get(EXTRA) or [{}], reader, data_objects=True)
     scheduler = from_json(checkpoint.metadata.get("scheduler"), reader, data_objects=True)
+    absent = checkpoint.topic("source").get("absent", ())
     with Folder(target, disk=disk) as folder:
         for rank in range(world):
             shard = partial(_shard, mesh=_mesh(facts, rank, world), rank=rank, world=world)
-            extra = {SCHEDULER: scheduler, **extras[rank % len(extras)]}
+            extra = {**({} if SCHEDULER in absent else {SCHEDULER: scheduler}), **extras[rank % len(extras)]}
             extra |= {key: value for key, value in (("rank", rank), ("world_size", world)) if key in extra}
-            files = {"model": model_of(reader, make=shard), EXTRA: extra}
+            files = {"model": model_of(reader, make=shard), **({} if EXTRA in absent else {EXTRA: extra})}
             if optimizers := state_dicts(reader, make=shard):
                 files["optim"] = optimizers[0]
             for kind, value in files.items():
                 write_torch(folder.path / FILE.format(kind, world, rank), value, disk=folder.disk)
-        folder.text(CONFIG, json.dumps({"FSDP_version": 2, "world_size": world}, indent=4))
+        if CONFIG not in absent:
+            folder.text(CONFIG, json.dumps({"FSDP_version": 2, "world_size": world}, indent=4))
         if config := checkpoint.topic("model_config"):
-            folder.folder(COMPANIONS.rstrip("/"))
-            folder.text(COMPANIONS + MODEL_CONFIG, json.dumps(config, indent=2) + "\n")
+            inside = "" if checkpoint.topic("source").get("config_beside") else COMPANIONS
+            folder.folder(inside)
+            folder.text(inside + MODEL_CONFIG, json.dumps(config, indent=2) + "\n")
         copy_files(reader, folder, renamed={name: COMPANIONS + name for name in facts.get("companions", ())})
 
 

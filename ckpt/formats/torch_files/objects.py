@@ -35,17 +35,20 @@ _BY_NEW: Final = ("Namespace", "AttributeDict")
 """Data classes that Python pickles with __new__. The others are pickled as calls."""
 
 
-def client_values(reader: Reader, taken: Collection[str] = ()) -> dict[str, Any]:
+def client_values(
+    reader: Reader, taken: Collection[str] = (), *, data_objects: bool = False, topics: bool = True
+) -> dict[str, Any]:
     """Return the job's own values, to be stored next to the model and optimizer in a framework's file.
 
-    Values whose names the format reserves (`taken`) are nested under one extra key.
+    Values whose names the format reserves (`taken`) are nested under one extra key. `data_objects` is as in
+    from_json(). Without `topics`, Holdfast's metadata is not added, for a target whose own entries imply it.
     """
     checkpoint = reader.checkpoint
-    client = from_json(checkpoint.metadata.get("client") or {}, reader)
-    topics = topics_of(checkpoint)
-    under = {key: value for key, value in client.items() if key in taken or (topics and key == TOPICS)}
+    client = from_json(checkpoint.metadata.get("client") or {}, reader, data_objects=data_objects)
+    added = topics_of(checkpoint) if topics else {}
+    under = {key: value for key, value in client.items() if key in taken or (added and key == TOPICS)}
     found = {key: value for key, value in client.items() if key not in under}
-    return {**found, **({unused("client", found): under} if under else {}), **({TOPICS: topics} if topics else {})}
+    return {**found, **({unused("client", found): under} if under else {}), **({TOPICS: added} if added else {})}
 
 
 def unused(name: str, taken: Collection[Any]) -> str:

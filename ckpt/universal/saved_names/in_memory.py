@@ -19,10 +19,10 @@ from ..errors import MappingError
 from ..model import Checkpoint
 from ..read import Reader
 from ..view import View
-from .choice import shapes_of
+from .choice import as_saved, shapes_of
 from .conventions import CONVENTIONS
-from .library_tables import CONVERTED_TYPES, model_types_of
-from .releases import current_name
+from .library_tables import CONVERTED_TYPES, RELEASE, model_types_of
+from .releases import current_name, is_saved_form
 from .view import SavedNames
 
 Renamings = tuple[tuple[str, str], ...]
@@ -38,6 +38,7 @@ _ATTENTION: Final = (
     (r"attention\.attention\.(?=query|key|value)(\w)\w+", r"attention.\1_proj"),
     (r"attention\.output\.dense", "attention.o_proj"),
 )
+_BARE_VISION: Final = (r"vision_tower\.vision_model\.", "vision_tower.")
 FAMILIES: Final[dict[str, Renamings]] = {
     " ".join(_FUSED): (),
     "minimax minimax_m2 mixtral": (_SPARSE,),
@@ -62,7 +63,7 @@ GENERATING_FAMILIES: Final[dict[str, Renamings]] = {
         (r"^language_model\.lm_head\.", "lm_head."),
         (r"^language_model\.model\.", "model.language_model."),
         (r"^(?=vision_tower|audio_tower|image_newline|multi_modal_projector)", "model."),
-        (r"vision_tower\.vision_model\.", "vision_tower."),
+        _BARE_VISION,
     ),
     "qwen2_vl qwen2_5_vl": (
         (r"^model\.(?!language_model|visual)", "model.language_model."),
@@ -70,6 +71,17 @@ GENERATING_FAMILIES: Final[dict[str, Renamings]] = {
     ),
 }
 """These apply only to the class ...ForConditionalGeneration."""
+_SINCE: Final[dict[object, tuple[int, ...]]] = {
+    "afmoe": (5, 4),
+    _BARE_VISION: (5, 6),
+    **dict.fromkeys(("deit", "ijepa", "vit"), (5, 9)),
+    **dict.fromkeys(("qwen2_audio", "voxtral"), (5, 10)),
+    **dict.fromkeys(("granitemoe", "granitemoehybrid", "granitemoeshared"), (5, 13)),
+    "gpt_neox": (5, 14),
+}
+"""The first release with a renaming or a type's names. The others came with 5.0, or with 4.52 if generating."""
+_CONVERTED: Final = (((5, 0), CONVERTED_TYPES), ((4, 52), "aria colpali emu3 fuyu mllama shieldgemma2 video_llava"))
+"""From a release on, the types whose names in memory may differ from the saved ones."""
 _BASE_PREFIXES: Final = {
     "GPT2LMHeadModel": "transformer.",
     "BloomForCausalLM": "transformer.",
@@ -79,19 +91,25 @@ _BASE_PREFIXES: Final = {
 _AUTOEP_TYPES: Final = ("deepseek_v2", "deepseek_v3", "mixtral", "qwen3_moe")
 
 
-def as_state_dict(reader: Reader) -> tuple[Reader, bool]:
-    """Return the model under the names of state_dict() as far as they are known, and whether they are."""
-    checkpoint = reader.checkpoint
-    source = checkpoint.topic("source")
-    config = checkpoint.topic("model_config")
-    is_saved = source.get("framework") in ("safetensors", "transformers", "trainer") or SAVED_NAMES in source
-    if not is_saved or "model_type" not in config:
+def as_state_dict(reader: Reader, version: str = RELEASE) -> tuple[Reader, bool]:
+    """Return the model under the names of state_dict() in a release, as far as they are known, and whether they are."""
+    if not is_saved_form(reader.checkpoint):
         return reader, True
+    config = reader.checkpoint.topic("model_config")
+    kind = config["model_type"]
+    release = _release_of(version)
+    if release < (5, 0) and not reader.checkpoint.groups:  # A later release may have saved the experts stacked.
+        reader = as_saved(reader)
+    checkpoint = reader.checkpoint
     is_generating = architecture_of(checkpoint).endswith("ForConditionalGeneration")
     families = FAMILIES | (GENERATING_FAMILIES if is_generating else {})
-    matching = [renamings for kinds, renamings in families.items() if config["model_type"] in kinds.split()]
-    is_known = bool(matching) or model_types_of(config).isdisjoint(CONVERTED_TYPES.split())
-    table = _table(checkpoint, [renaming for renamings in matching for renaming in renamings])
+    matching = [renamings for kinds, renamings in families.items() if kind in kinds.split()]
+    converted = next((kinds for since, kinds in _CONVERTED if release >= since), "")
+    is_known = bool(matching) or model_types_of(config).isdisjoint(converted.split())
+    is_generating = is_generating and any(kind in kinds.split() for kinds in GENERATING_FAMILIES)
+    is_changed = release >= _SINCE.get(kind, (4, 52) if is_generating else (5, 0))
+    renamings = [rule for rules in matching for rule in rules if is_changed and release >= _SINCE.get(rule, ())]
+    table = _table(checkpoint, renamings, is_fused=is_changed and kind in _FUSED)
     if not table or any(_EXPERT.fullmatch(name) for group in checkpoint.groups for name in group.params):
         return reader, is_known
     if "quantization_config" not in config or all(isinstance(recipe, str) for recipe in table.values()):
@@ -100,12 +118,16 @@ def as_state_dict(reader: Reader) -> tuple[Reader, bool]:
     return reader, False
 
 
-def _table(checkpoint: Checkpoint, renamings: list[tuple[str, str]]) -> dict[str, Any]:
+def _release_of(version: str) -> tuple[int, ...]:
+    """A major version alone stands for its last release."""
+    return (*(int(number) for number in re.findall(r"\d{1,9}", version)), 999, 999)[:2]
+
+
+def _table(checkpoint: Checkpoint, renamings: list[tuple[str, str]], *, is_fused: bool) -> dict[str, Any]:
     shapes = shapes_of(checkpoint)
     prefix = _BASE_PREFIXES.get(architecture_of(checkpoint), "")
     if not any(name.startswith(prefix) for name in shapes):
         renamings = [*renamings, (r"^(?!lm_head\.)", prefix)]
-    is_fused = checkpoint.topic("model_config")["model_type"] in _FUSED
     table: dict[str, Any] = {}
     experts: dict[tuple[str, str], dict[int, Any]] = {}
     for own in (*shapes, *checkpoint.aliases):

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+RELEASE: Final = "5.27"
 ALWAYS_FLOAT32: Final = {
     "afmoe": "expert_bias",
     "apertus1p5": "audio_tokenizer vision_tokenizer",

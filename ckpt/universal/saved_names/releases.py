@@ -7,16 +7,19 @@ bytes equal its owner's.
 
 from __future__ import annotations
 
+import contextlib
 import re
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 from typing import Final
 
+from ..accounting import SAVED_NAMES
 from ..declared_ties import with_declared_ties
 from ..model import Checkpoint, TensorState
 from ..read import Reader
 from ..view import View, blocks
 from .choice import shapes_of
+from .library_tables import RELEASE
 from .view import SavedNames
 
 _RENAMED: Final = {
@@ -34,6 +37,26 @@ OBSOLETE: Final = {
     "mt5 t5": _UNUSED_BIAS,
 }
 """By model type, the tensors of published files that the model no longer has."""
+
+
+def is_saved_form(checkpoint: Checkpoint) -> bool:
+    """Whether it is a transformers model under the names of save_pretrained()."""
+    source = checkpoint.topic("source")
+    is_saved = source.get("framework") in ("safetensors", "transformers", "trainer") or SAVED_NAMES in source
+    return is_saved and "model_type" in checkpoint.topic("model_config")
+
+
+def loading_release(checkpoint: Checkpoint, given: str | None = None) -> tuple[str, str]:
+    """Return the version of transformers that will load a conversion, and how that is known."""
+    if given:
+        return given, "as requested"
+    from importlib import metadata  # Most commands do not need it, and it is slow to import.
+
+    with contextlib.suppress(metadata.PackageNotFoundError):
+        return metadata.version("transformers"), "installed"
+    if saved := checkpoint.topic("model_config").get("transformers_version"):
+        return str(saved), "which saved the source"
+    return RELEASE, "the newest that Holdfast knows"
 
 
 def obsolete_names(checkpoint: Checkpoint) -> set[str]:

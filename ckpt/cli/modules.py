@@ -1,0 +1,195 @@
+"""Finds the modules that a checkpoint has besides its model, such as an average, and presents one of them alone.
+
+Readers keep such a module among the job's own values. Only the index changes here: no tensor is read.
+
+Invariant: a tensor that may be a weight is in the model, in one of other_modules(), or named in a note.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final
+
+from ..formats.builder import CLIENT
+from ..formats.configs import ADAPTER_CONFIG, GENERATION_CONFIG, MODEL_CONFIG
+from ..universal.accounting import CONFIGS, FRAMEWORK, SLOTS, framework_parts, is_private, is_unnamed, some, with_note
+from ..universal.errors import UsageError, ignoring_faults
+from ..universal.model import Checkpoint, TensorState
+from ..universal.model_names import renamed, unwrapped
+from ..universal.read import Reader
+from ..universal.view import is_optimizer
+
+Module = dict[str, TensorState]
+"""A module's tensors by their keys in its state dict."""
+Found = Iterator[tuple[tuple[str, ...], TensorState]]
+
+_CUSTOM: Final = r"(custom_checkpoint_\d+)\.pkl"
+"""The file of an object that is registered with Accelerate."""
+_STRUCTURE: Final = ("$tuple", "_modules", "_parameters", "_buffers")
+"""Keys that are no part of a tensor's name."""
+
+
+def other_modules(checkpoint: Checkpoint) -> dict[str, Module]:
+    """Return the containers of weights among the job's values, by their keys."""
+    shapes = {tensor.shape for tensor in checkpoint.states.values() if tensor.state == "weight"}
+    is_job = SLOTS in checkpoint.metadata
+
+    def is_weight(name: str, tensor: TensorState) -> bool:
+        # A job's state also has batches and statistics, which no script would put into a file.
+        is_matrix = len(tensor.shape) > 1 and (tensor.shape in shapes or not is_job)
+        return "F" in tensor.dtype and (is_matrix or name.rpartition(".")[2] in ("weight", "bias"))
+
+    containers: dict[str, Module] = {}
+    for path, tensor in _saved_tensors(checkpoint):
+        containers.setdefault(".".join(path[:-1] or path), {})[path[-1]] = tensor
+    return {key: module for key, module in containers.items() if any(map(is_weight, module, module.values()))}
+
+
+def _saved_tensors(checkpoint: Checkpoint) -> Found:
+    yield from _inside(checkpoint.topic("client"), (), checkpoint)
+    if SLOTS in checkpoint.metadata and any(state == "extra" for _, state in checkpoint.states):
+        from ..formats.frameworks.job_state import ranks_of
+
+        with Reader(checkpoint) as reader:
+            ranks = ranks_of(reader)
+        for rank in reversed(ranks):  # An object may be on one rank only, and otherwise rank 0 decides.
+            yield from _inside(rank.get("user"), (), checkpoint)
+    for name, span in checkpoint.opaque.items():
+        if (custom := re.fullmatch(_CUSTOM, name)) and isinstance(checkpoint.root, Path):
+            from ..formats.torch_files.read import read_torch
+
+            with ignoring_faults():  # The file is then named among those that are left out.
+                yield from _inside(read_torch(checkpoint.root, span.file), (custom[1],), checkpoint)
+
+
+def _inside(value: Any, path: tuple[str, ...], checkpoint: Checkpoint) -> Found:
+    """Yield each tensor outside the optimizers with its path. A pickled module counts as its state dict."""
+    if tensor := _tensor(value, checkpoint):
+        yield path, tensor
+    elif isinstance(value, dict) and "$object" in value:
+        for inner, tensor in _inside([value.get("state"), value.get("items")], (), checkpoint):
+            yield (*path, ".".join(inner[1:])), tensor
+    elif isinstance(value, (list, tuple)) or (isinstance(value, dict) and not (path and _is_optimizer(value))):
+        for key, item in value.items() if isinstance(value, dict) else enumerate(value):
+            if not _is_training_state(str(key), item):
+                yield from _inside(item, path if key in _STRUCTURE else (*path, str(key)), checkpoint)
+
+
+def _tensor(value: Any, checkpoint: Checkpoint) -> TensorState | None:
+    from ..formats.frameworks.job_state import TensorName
+    from ..formats.torch_files.read import Stored
+
+    match value:
+        case {"$tensor": str(name)}:
+            return checkpoint.states.get((name, "opaque"))
+        case TensorName(name=name, state=state):
+            return checkpoint.states.get((name, state))
+        case Stored():
+            return TensorState(CLIENT, "opaque", value.dtype, value.shape, value.slabs(), "opaque")
+    return None
+
+
+def _is_optimizer(value: Mapping[Any, Any]) -> bool:
+    return any(str(key).partition(".")[0] == "param_groups" for key in value)
+
+
+def _is_training_state(key: str, value: Any) -> bool:
+    """Readers leave parts of an optimizer under its key without its groups, and Lightning's loops have metrics."""
+    is_remainder = isinstance(value, dict) and value.keys() == {"state"}
+    return is_remainder or (isinstance(value, (dict, list)) and re.fullmatch(r"optim\w*|loops", key) is not None)
+
+
+def dropped_modules(checkpoint: Checkpoint) -> list[str]:
+    """Describe the loss if only the model's weights are written."""
+    if not (modules := other_modules(checkpoint)):
+        return []
+    listed = some(f"{key} ({len(module)} tensors)" for key, module in modules.items())
+    return [f"weights besides the model's are left out: {listed}; `export --module NAME` chooses what to write"]
+
+
+def with_other_modules(checkpoint: Checkpoint) -> Checkpoint:
+    """Return the checkpoint with the other modules among its weights, as MODULE.NAME."""
+    added = [
+        replace(tensor, name=f"{key}.{name}", state="weight", role="param")
+        for key, module in other_modules(checkpoint).items()
+        for name, tensor in module.items()
+    ]
+    return replace(checkpoint, states={tensor.key: tensor for tensor in added} | dict(checkpoint.states))
+
+
+def chosen_module(checkpoint: Checkpoint, key: str) -> Checkpoint:
+    """Return the model itself, another module or a submodule, as if nothing else had been saved.
+
+    Raises:
+        UsageError: No module has this key.
+    """
+    own = _model_key(checkpoint)
+    others = other_modules(checkpoint)
+    model = [t for t in checkpoint.states.values() if not (is_private(t) or is_optimizer(t) or is_unnamed(t.name))]
+    names = {tensor.name for tensor in model} | checkpoint.aliases.keys()
+    rest = replace(_without_values(checkpoint), states={tensor.key: tensor for tensor in model})
+    if key == own:
+        return with_note(rest, f"left out by --module: {some(others)}") if others else rest
+    every = with_other_modules(checkpoint)
+    prefix = f"{key}."
+    if not any(name.startswith(prefix) for name, _ in every.states):
+        prefix = prefix.removeprefix(f"{own}.")
+    tensors = [t for t in every.states.values() if t.key in rest.states or t.key not in checkpoint.states]
+    # A tensor that is tied across modules is stored under another module's name.
+    foreign = {alias: owner for alias, owner in checkpoint.aliases.items() if not owner.startswith(prefix)}
+    tensors += [replace(t, name=alias) for alias, owner in foreign.items() for t in model if t.name == owner]
+    states = {tensor.key: tensor for tensor in tensors if tensor.name.startswith(prefix)}
+    if not states:
+        known = [*filter(None, [own]), *others, *sorted({name.partition(".")[0] for name in names if "." in name})]
+        raise UsageError("--module names no module of the checkpoint", module=key, known=some(dict.fromkeys(known)))
+    aliases = {a: owner for a, owner in checkpoint.aliases.items() if a.startswith(prefix) and a not in foreign}
+    found = renamed(replace(rest, states=states, aliases=aliases), lambda name: name.removeprefix(prefix))
+    if left := [tensor.name for tensor in tensors if not tensor.name.startswith(prefix)]:
+        found = with_note(found, f"left out by --module: {some(dict.fromkeys(left))}")
+    return _with_own_config(found, checkpoint, prefix, names)
+
+
+def _model_key(checkpoint: Checkpoint) -> str:
+    """Return the key under which the job saved its model, or "" if the format has none."""
+    source = checkpoint.topic("source")
+    match source:
+        case {"key_layout": {"model": list(path)}}:
+            return ".".join(map(str, path))
+        case {"keys": {"model": str(key)}}:
+            return key
+    return {"deepspeed": "module", "lightning": "state_dict"}.get(str(source.get("framework")), "")
+
+
+def _without_values(checkpoint: Checkpoint) -> Checkpoint:
+    metadata = {topic: value for topic, value in checkpoint.metadata.items() if topic not in ("client", SLOTS)}
+    opaque = {name: span for name, span in checkpoint.opaque.items() if not re.fullmatch(_CUSTOM, name)}
+    return replace(checkpoint, groups=(), steps={}, metadata=metadata, opaque=opaque)
+
+
+def _with_own_config(module: Checkpoint, source: Checkpoint, prefix: str, model: set[str]) -> Checkpoint:
+    """The model's configuration also describes its average, but not a module with other names."""
+    entry = next((entry for entry in framework_parts(source, "models") if entry.get("prefix") == prefix), {})
+    metadata = dict(module.metadata)
+    if FRAMEWORK in metadata:
+        metadata[FRAMEWORK] = {**module.topic(FRAMEWORK), "models": [{**entry, "prefix": ""}]}
+    own = {_bare(name) for name, _ in module.states}
+    is_part = not entry and any(name.startswith(prefix) for name in model)
+    if "config" not in entry and (is_part or own & set(map(_bare, model))):
+        further = tuple(str(entry["prefix"]) for entry in framework_parts(source, "models") if entry.get("prefix"))
+        stored = {_bare(t.name) for t in source.states.values() if t.name in model and not t.name.startswith(further)}
+        lacking = [] if is_part else sorted(stored - own)
+        found = replace(module, metadata=metadata)
+        return with_note(found, f"the module lacks tensors that the model has: {some(lacking)}") if lacking else found
+    metadata = {topic: value for topic, value in metadata.items() if topic not in CONFIGS}
+    metadata |= {"model_config": entry["config"]} if "config" in entry else {}
+    configs = (MODEL_CONFIG, ADAPTER_CONFIG, GENERATION_CONFIG)
+    return replace(
+        module, metadata=metadata, opaque={name: s for name, s in module.opaque.items() if name not in configs}
+    )
+
+
+def _bare(name: str) -> str:
+    return unwrapped(name).removeprefix("module.")
