@@ -277,12 +277,20 @@ def write(
 
 
 def write_model(
-    reader: Reader, folder: Folder, *, dtype: str = "", file_bytes: int, masters: bool, adapter_files: bool = True
+    reader: Reader,
+    folder: Folder,
+    *,
+    dtype: str = "",
+    file_bytes: int,
+    masters: bool,
+    adapter_files: bool = True,
+    skipped: Collection[str] = (),
 ) -> None:
     """Write the weights, their config and the copied files into `folder`.
 
     The additional models of an Accelerate checkpoint go to model_1.safetensors and so on, and models that were read
     from subfolders go back there. Without `adapter_files`, an adapter is written as model.safetensors.
+    `skipped` has the prefixes of the models that the caller writes itself.
     """
     checkpoint = reader.checkpoint
     tensors = [(master_of if masters else value_of)(checkpoint, name) for name in parameters(checkpoint)]
@@ -302,14 +310,14 @@ def write_model(
         own = [tensor for tensor in tensors if prefix and _model_of(tensor.name, further) == prefix]
         if own and "folder" in model:
             _write_submodel(reader, folder, model, binned(own, file_bytes), about(prefix))
-        elif own:
+        elif own and prefix not in skipped:
             path = folder.path / f"model_{index}.safetensors"
             write_file(reader, path, own, about(prefix), folder.disk, prefix=prefix)
     tensors = [tensor for tensor in tensors if not _model_of(tensor.name, further)]
     adapter = is_adapter(checkpoint)
-    if adapter and adapter_files:
+    if adapter and adapter_files and "" not in skipped:
         write_file(reader, folder.path / ADAPTER, tensors, about(""), folder.disk)
-    elif tensors or not further:
+    elif (tensors or not further) and "" not in skipped:
         is_diffusers = adapter_files and "_diffusers_version" in _as_dict(model_config(checkpoint))
         stem = _stem(models[0] if models else {}, DIFFUSERS if is_diffusers else "model")
         _write_shards(reader, folder, stem, binned(tensors, file_bytes), about(""))

@@ -44,6 +44,8 @@ from .metadata import FSDP_SUBFOLDERS, METADATA, DcpMetadata, read_metadata, rea
 
 BOXES: Final = frozenset([("_io", "BytesIO")])
 """The classes in which TransformerEngine's modules store their extra state."""
+Groups = list[tuple[dict[str, Any], list[Any]]]
+"""An optimizer's groups: the hyperparameters, and the parameters' names or numbers."""
 
 
 @dataclass(slots=True)
@@ -206,47 +208,60 @@ def _groups(found: DcpContents) -> None:
     odd = [key for key, meaning in found.meanings.items() if meaning.kind == "group" and key not in found.values]
     if odd:
         found.demote(odd, f"{odd[0]}: the hyper-parameter is stored in several chunks")
-    model = {meaning.name for meaning in found.meanings.values() if meaning.kind == "value"}
-    known = names_in(model)
-    trained: set[str] = set()
-    meanings = found.meanings.values()
     optimizers = groups_of(found.meanings, found.values)
-    claims = Counter(name for groups in optimizers.values() for name in _named_members(groups))
+    matches = {owner: _parameters_of(found, owner, groups) for owner, groups in optimizers.items()}
+    claims = Counter(name for names in matches.values() for name in set((names or {}).values()))
+    trained: set[str] = set()
     for owner, groups in optimizers.items():
-        members = [name for _, params in groups for name in params]
-        param_names = [list(hyper["param_names"]) for hyper, _ in groups if "param_names" in hyper]
-        names: dict[Any, str] | None = None
-        if not all(isinstance(name, str) for name in members):
-            names = _numbered(found, owner, groups)
-        # Optimizers of two modules may use the same names, and then nothing shows which is the model's.
-        elif all(claims[name] == 1 for name in members) and (not model or model.issuperset(map(known, members))):
-            names = {name: name for name in members}
-        if names is None:
+        names = matches[owner]
+        # The optimizers of two modules may fit the same names, and then nothing shows which is the model's.
+        if names is None or any(claims[name] > 1 for name in names.values()):
             keys = [key for key, meaning in found.meanings.items() if meaning.owner == owner]
             place = ".".join(map(str, owner)) or "state"
             found.demote(keys, f"{place}: the optimizer's states cannot be matched to parameters reliably")
             continue
-        first = len(found.builder.hyper)
-        is_renamed = any(known(names[member]) != member for member in members)
-        found.optimizers.append(
-            OptimizerKeys(
-                path=list(owner),
-                flat=any(meaning.owner == owner and meaning.kind == "group" and meaning.name for meaning in meanings),
-                groups=list(range(first, first + len(groups))),
-                members=[params for _, params in groups] if is_renamed else [],
-                param_names=[] if any("param_names" in hyper for hyper, _ in groups) else param_names,
-            )
-        )
+        keys_in_source = _optimizer_keys(found, owner, groups, names)
+        found.optimizers.append(keys_in_source)
         for hyper, params in groups:
-            own = [name for name in (known(names[member]) for member in params) if name not in trained]
-            found.builder.group(len(found.builder.hyper), hyper, own)
+            own = [names[member] for member in params if names[member] not in trained]
+            settings = {
+                key: item for key, item in hyper.items() if key != "param_names" or not keys_in_source.param_names
+            }
+            found.builder.group(len(found.builder.hyper), settings, own)
             trained.update(own)
     chunks = {key: len(chunks) for key, (_, _, chunks) in found.plan.tensors.items()}
     found.meanings = assign_roles(found.meanings, trained, chunks)
 
 
-def _named_members(groups: list[tuple[dict[str, Any], list[Any]]]) -> set[str]:
-    return {member for _, params in groups for member in params if isinstance(member, str)}
+def _parameters_of(found: DcpContents, owner: tuple[Any, ...], groups: Groups) -> dict[Any, str] | None:
+    """Return the model's name for each member of an optimizer's groups, or None if they do not fit."""
+    members = [name for _, params in groups for name in params]
+    if not all(isinstance(name, str) for name in members):
+        return _numbered(found, owner, groups)
+    model = {meaning.name for meaning in found.meanings.values() if meaning.kind == "value"}
+    known = names_in(model)
+    names = {name: known(name) for name in members}
+    return names if not model or model.issuperset(names.values()) else None
+
+
+def _optimizer_keys(found: DcpContents, owner: tuple[Any, ...], groups: Groups, names: dict[Any, str]) -> OptimizerKeys:
+    """Describe the optimizer whose groups the builder gets next."""
+    flat = {
+        meaning.name: key.partition("param_groups.")[2].removesuffix("." + ".".join(map(str, meaning.key)))
+        for key, meaning in found.meanings.items()
+        if meaning.kind == "group" and meaning.name and meaning.owner == owner
+    }
+    members = [[flat.get(member, member) for member in params] for _, params in groups]
+    is_renamed = members != [[names[member] for member in params] for _, params in groups]
+    is_numbered = not all(isinstance(member, str) for member in names)
+    first = len(found.builder.hyper)
+    return OptimizerKeys(
+        path=list(owner),
+        flat=bool(flat),
+        groups=list(range(first, first + len(groups))),
+        members=members if is_renamed else [],
+        param_names=[list(hyper["param_names"]) for hyper, _ in groups if is_numbered and "param_names" in hyper],
+    )
 
 
 def _key_layout(found: DcpContents) -> KeyLayout:
@@ -282,9 +297,7 @@ def _has_dictionary(value: Any) -> bool:
     return isinstance(value, dict) or (isinstance(value, list) and any(map(_has_dictionary, value)))
 
 
-def _numbered(
-    found: DcpContents, owner: tuple[Any, ...], groups: list[tuple[dict[str, Any], list[Any]]]
-) -> dict[Any, str] | None:
+def _numbered(found: DcpContents, owner: tuple[Any, ...], groups: Groups) -> dict[Any, str] | None:
     """Assign names to the numbered states of a plain optimizer.state_dict(). Return None if they do not fit."""
     own_items = [m for m in found.meanings.values() if m.owner == owner and m.kind in ("optim", "step")]
     if not all(meaning.name.isdigit() for meaning in own_items):
@@ -302,8 +315,6 @@ def _numbered(
     if match is None or not states.keys() <= match[0].keys():
         return None
     names, guessed = match
-    for hyper, _ in groups:
-        hyper.pop("param_names", None)
     if guessed:
         found.notes.append(GUESSED)
     for key, meaning in found.meanings.items():

@@ -30,7 +30,7 @@ from ...universal.read import Reader
 from ...universal.write.output import Folder
 from ..pickles.inert import Global
 from ..pickles.pickling import Construct, dumps, size
-from ..streams import box_stream, copy_files, master_of, parameters, value_of
+from ..streams import BUFFER, MASTER, WEIGHT, box_stream, copy_files, master_of, parameters, value_of
 from ..torch_files.objects import client_values, from_json
 from ..torch_files.state_dict import hyper_of
 from ..torch_files.write import Tensor, archive_into
@@ -110,18 +110,16 @@ def _tensors(reader: Reader, layout: KeyLayout, dp: int, dim: int, *, masters: b
     """Yield the tensors and steps. If `masters` is None, the master copies stay among the optimizer's states."""
     checkpoint = reader.checkpoint
     paths = Paths(layout, [group.params for group in checkpoint.groups])
-    in_model = {tensor.name for tensor in checkpoint.states.values() if tensor.role != "optim"}
+    values = (WEIGHT, BUFFER) if masters is None else (WEIGHT, BUFFER, MASTER)
+    in_model = {name for name, state in checkpoint.states if state in values}
     for name in filter(in_model.__contains__, parameters(checkpoint)):
         value = value_of(checkpoint, name)
-        master = master_of(checkpoint, name)
-        chosen = master if masters else value
+        chosen = master_of(checkpoint, name) if masters else value
         yield from _chunks(reader, paths.of(name), chosen, dp if value.role != "buffer" else 1, dim)
         for alias in (alias for alias, owner in checkpoint.aliases.items() if owner == name):
             yield from _chunks(reader, paths.of(alias), chosen, dp, dim)
-        if masters is None and master is not value:
-            yield from _chunks(reader, paths.of(*master.key), master, dp, dim)
     for tensor in checkpoint.states.values():
-        if tensor.role == "optim":
+        if tensor.role == "optim" or (tensor.state == MASTER and masters is None):
             yield from _chunks(reader, paths.of(*tensor.key), tensor, dp, dim)
     for name, step in checkpoint.steps.items():
         tensors = [[["step"], layout.step_dtype, []]] if layout.step_dtype else []

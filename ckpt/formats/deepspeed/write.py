@@ -203,7 +203,9 @@ def _frozen_shapes(job: DeepSpeedTarget) -> Ordered | None:
     """DeepSpeed looks up every frozen parameter of the job in a table, even in an empty one, unless it is None."""
     shapes = Ordered({t.name: size(t.shape) for t in job.checkpoint.states.values() if t.role == "frozen"})
     saved = job.checkpoint.topic("source").get(FROZEN)
-    return shapes if saved == "listed" or (shapes and job.stage > 1 and saved != "excluded") else None
+    if not saved and job.stage == 1 and is_native(job.checkpoint, keeps_of("deepspeed")):
+        return None
+    return shapes if saved == "listed" or (shapes and saved != "excluded") else None
 
 
 def client_of(job: DeepSpeedTarget) -> dict[str, Any]:

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Mapping
 from pathlib import Path
 
-from ...universal.accounting import framework_parts
+from ...universal.accounting import framework_of, framework_parts
 from ...universal.disk import Disk
+from ...universal.errors import CorruptError
 from ...universal.file_kinds import kinds_of
+from ...universal.model import safe_path
 from ...universal.read import Reader
 from ...universal.write.output import Folder
 from ..safetensors import FILE_BYTES_MAX, write_model
@@ -31,9 +34,11 @@ def write(reader: Reader, target: Path, *, framework: str, masters: bool = False
             write_torch(folder.path / file, optimizer, disk=folder.disk)
         # Accelerate loads one file for each model, however large.
         file_bytes = FILE_BYTES_MAX if trainer else sys.maxsize
-        write_model(reader, folder, file_bytes=file_bytes, masters=masters, adapter_files=trainer)
+        pickled = checkpoint.topic("source").get("pickled", {}) if framework_of(checkpoint) == framework else {}
+        _write_pickles(reader, folder, pickled, masters=masters)
+        write_model(reader, folder, file_bytes=file_bytes, masters=masters, adapter_files=trainer, skipped=pickled)
         stems = [model.get("stem") for model in framework_parts(checkpoint, "models")]
-        if (under_fsdp or Path(FSDP_MODEL).stem in stems) and FSDP_MODEL not in checkpoint.opaque:
+        if (under_fsdp or Path(FSDP_MODEL).stem in stems) and not (folder.path / FSDP_MODEL).exists():
             write_torch(folder.path / FSDP_MODEL, model_of(reader, masters=masters), disk=folder.disk)
         schedulers = [name for name, kind in kinds_of(checkpoint.opaque).items() if kind == "scheduler"]
         for name in schedulers:
@@ -48,3 +53,16 @@ def write(reader: Reader, target: Path, *, framework: str, masters: bool = False
             step = progress.get("step") or progress.get("global_steps") or max(checkpoint.steps.values(), default=0)
             state = trainer_state({"global_step": int(step), "train_batch_size": progress.get("microbatch_size") or 1})
             folder.text(TRAINER_STATE, state)
+
+
+def _write_pickles(reader: Reader, folder: Folder, files: Mapping[str, str], *, masters: bool) -> None:
+    """Write the models that the source had pickled, by their prefixes, to files of the same names."""
+    further = [str(model["prefix"]) for model in framework_parts(reader.checkpoint, "models") if model.get("prefix")]
+    for prefix, file in files.items():
+        if not safe_path(file):
+            raise CorruptError("a model's file is outside the checkpoint", file=file)
+        tensors = model_of(reader, masters=masters).items()
+        own = {
+            name.removeprefix(prefix): t for name, t in tensors if next(filter(name.startswith, further), "") == prefix
+        }
+        write_torch(folder.path / file, own, disk=folder.disk)

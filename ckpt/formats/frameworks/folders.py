@@ -133,7 +133,7 @@ def open(path: Path) -> Checkpoint:
     notes = optimizers.notes + [f"{name} cannot be read: {why}" for name, why in damaged.items()]
     if adapter and ADAPTER_CONFIG not in names:
         notes.append(f"{ADAPTER_CONFIG} is missing; PEFT cannot load the adapter without it")
-    about = {"notes": notes, "damaged": damaged, UNREAD: unread}
+    about = {"notes": notes, "damaged": damaged, UNREAD: unread, "pickled": weights.pickled}
     metadata["source"] = {"framework": form, "version": "", "mesh": {}, **{k: v for k, v in about.items() if v}}
     intact = {kinds[name] for name in small}
     completeness: dict[str, Kept] = {topic: "exact" if topic in intact else "absent" for topic in ("scheduler", "rng")}
@@ -170,6 +170,8 @@ class _Weights:
     unread: list[str] = field(default_factory=list)
     models: list[dict[str, Any]] = field(default_factory=list)
     """Each model's entry in the topic "framework"."""
+    pickled: dict[str, str] = field(default_factory=dict)
+    """The file of each model that is one pickle, by the model's prefix."""
 
     def add(self, file: str, name: str) -> None:
         """Add the model in a file or an index. The names of its tensors start with `name`, unless that is empty."""
@@ -186,6 +188,8 @@ class _Weights:
             return
         shards = sorted(set(safetensors.read_index(self.root, file).values())) if file.endswith(".json") else [file]
         builder.parsed += [file, *shards]
+        if shards == [base]:
+            self.pickled[prefix] = base
         for shard in shards:
             if left := add_model(builder, read_torch(self.root, shard), prefix):
                 self.unread.append(f"entries of {shard} that are not tensors: {some(map(str, left))}")

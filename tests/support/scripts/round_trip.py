@@ -40,7 +40,13 @@ def llama(case):
 
 
 def compiled(case, model):
-    return torch.compile(model, backend="eager") if case.compiled else model
+    if not case.compiled:
+        return model
+    # ZeRO-3 cannot train the wrapper, and Lightning's FSDP2 cannot load its own checkpoint into it.
+    if (BACKEND, case.stage) == ("deepspeed", 3) or (BACKEND, PROGRAM) == ("fsdp2", "lightning"):
+        model.compile(backend="eager")
+        return model
+    return torch.compile(model, backend="eager")
 
 
 def optimizer_of(model):
@@ -179,9 +185,9 @@ def fresh_accelerate(case):
     unset_hf_deepspeed_config()
     PartialState._prepare_backend = lambda *_, **__: ("gloo", DistributedType.MULTI_CPU)
     if BACKEND == "fsdp2":
+        state = AcceleratorState(_from_accelerator=True)
         kind = "SHARDED_STATE_DICT" if case.stage == 3 else "FULL_STATE_DICT"
         plugin = FullyShardedDataParallelPlugin(fsdp_version=2, state_dict_type=kind, reshard_after_forward=True)
-        state = AcceleratorState(_from_accelerator=True)
         state.distributed_type = DistributedType.FSDP
         state.fsdp_plugin = plugin
 
@@ -328,7 +334,7 @@ if BACKEND == "deepspeed":
     deepspeed.init_distributed("gloo")
     INITIALIZE = deepspeed.initialize
 for given in json.loads(Path(CASES).read_text()):
-    print("case", given, flush=True)
+    print(f"case {given}\n", end="", flush=True)
     result = globals()[f"with_{PROGRAM}"](SimpleNamespace(**given))
     if dist.get_rank() == 0:
         Path(f"{given['name']}.json").write_text(json.dumps(result))

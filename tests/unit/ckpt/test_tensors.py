@@ -268,8 +268,6 @@ def test_damage_is_found_only_by_the_rank_that_reads_it(tmp_path: Path) -> None:
 def test_a_run_folder_loads_its_latest_checkpoint(tmp_path: Path) -> None:
     for step, scale in ((10, 20), (20, 21)):
         helpers.save(tmp_path / f"step-{step:08}", scale=scale)
-    with pytest.raises(UsageError, match="not a checkpoint"):
-        load(tmp_path)
-    for step in (20, 10):
-        write_latest(tmp_path, f"step-{step:08}")
-        assert same(load(tmp_path), load(tmp_path / f"step-{step:08}"))
+    assert same(load(tmp_path), load(tmp_path / "step-00000020"))
+    write_latest(tmp_path, "step-00000010")
+    assert same(load(tmp_path), load(tmp_path / "step-00000020")), "a resume ignores the pointer too"

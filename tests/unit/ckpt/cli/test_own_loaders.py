@@ -82,7 +82,7 @@ def test_the_model_is_found_under_any_nesting_of_dcps_keys(nesting, form):
 def test_the_optimizers_names_show_the_model_in_dcp(key, others):
     weights, named, _ = trained()
     dcp.save({**dict.fromkeys(others, trained()[0]), key: weights, "adam": named}, checkpoint_id="saved", no_dist=True)
-    assert ckpt("export saved model") == 0
+    assert ckpt("export saved model" + " --allow-lossy" * len(others)) == 0
     torch.testing.assert_close(load_file("model/model.safetensors"), dict(weights), **EXACT)
 
 

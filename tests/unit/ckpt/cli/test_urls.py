@@ -67,8 +67,9 @@ def writes(s3):
 def test_verbs_give_the_same_results_for_a_url_as_for_a_folder(s3, run, ckpt, tmp_path):
     url = copy_folder(run, s3.root / "run")
     (url / "step-00000002/weights/model-00001-of-00001.0123456789abcdef-0.safetensors").write_bytes(b"abandoned")
-    assert ckpt("inspect", f"{url}/") == {**ckpt("inspect", run), "path": str(url)}
-    assert ckpt("verify", url) == {**ckpt("verify", run), "path": f"{url}/step-00000002"}
+    read = [{"path": f"{url}/step-00000002", "step": 2}]
+    assert ckpt("inspect", f"{url}/") == {**ckpt("inspect", run), "path": str(url), "read": read}
+    assert ckpt("verify", url) == {**ckpt("verify", run), "path": f"{url}/step-00000002", "read": read}
     ckpt("diff", url / "step-00000001", run, code=1)
     expected, found = load(run, rank=1, world=2), load(str(url), rank=1, world=2)
     assert found.keys() == expected.keys()
@@ -116,7 +117,8 @@ def test_a_format_is_uploaded_with_its_index_last_and_read_back(s3, run, ckpt, t
     assert ckpt("convert", run, url, "--to", to, "--allow-lossy")["path"] == str(url)
     assert [request for request in s3.requests if request.method == "PUT"][-1].path.endswith(f"/{last}")
     local = download(url.parent, tmp_path / "a") / "out"
-    assert ckpt("inspect", url) == {**ckpt("inspect", local), "path": str(url)}
+    expected = json.dumps(ckpt("inspect", local)).replace(str(local), str(url))
+    assert ckpt("inspect", url) == json.loads(expected)
     ckpt("diff", url, local)
     s3.requests.clear()
     assert "already exists" in ckpt("convert", run, url, "--to", to, "--allow-lossy", code=2)

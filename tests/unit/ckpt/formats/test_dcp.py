@@ -273,9 +273,9 @@ def test_weights_of_16_bits_keep_their_type_and_can_be_the_start_of_a_job(tmp_pa
         assert torch.equal(found[name], tensor), name
         assert found[name].dtype == tensor.dtype
     if not target.startswith("torch"):
-        masters = {"model": {"w": torch.zeros(4, 4), "h": torch.zeros(5)}}
+        masters = {"w": torch.zeros(4, 4), "h": torch.zeros(5)}
         torch_dcp.load(masters, checkpoint_id=tmp_path / "out", no_dist=True)
-        assert all(torch.equal(master, tensors[name].float()) for name, master in masters["model"].items())
+        assert all(torch.equal(master, tensors[name].float()) for name, master in masters.items())
 
 
 # ---- Megatron-core ------------------------------------------------------------------------------------------------

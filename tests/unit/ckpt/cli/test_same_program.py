@@ -1,0 +1,352 @@
+"""What `holdfast ckpt` writes suits the program that it is meant for: its keys, tags, names, modules and step."""
+
+import copy
+import json
+import re
+from argparse import Namespace
+from importlib import metadata
+from pathlib import Path
+
+import pytest
+import torch
+import torch.distributed.checkpoint as dcp
+import transformers
+from safetensors.torch import load_file
+from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
+from torch.distributed.checkpoint.state_dict import StateDictOptions, get_state_dict
+from torch.optim.swa_utils import AveragedModel
+
+from holdfast.ckpt.cli import main
+from holdfast.ckpt.cli.targets import TO
+from holdfast.ckpt.formats import TARGETS
+from holdfast.runtime.protect.state.script_state import ScriptState
+
+from support import keeping, models
+from support.pretrained import assert_same_weights, randomized
+
+pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is")
+EXACT = {"rtol": 0, "atol": 0}
+SIZES = {"vocab_size": 16, "hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 2, "num_attention_heads": 2}
+
+
+@pytest.fixture(autouse=True)
+def _in_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def ckpt(line):
+    return main(line.split() + ["--no-sync"] * line.startswith(("convert", "reshard", "export", "merge")))
+
+
+def reshard(to, *, direct):
+    assert direct or ckpt("convert saved universal") == 0
+    assert ckpt(f"reshard {'saved' if direct else 'universal'} out --to {to}") == 0
+
+
+def trained(form="named"):
+    model = torch.nn.Sequential(torch.nn.Linear(4, 3), torch.nn.Linear(3, 2))
+    optimizer = torch.optim.AdamW(model.named_parameters() if form == "with names" else model.parameters())
+    model(torch.rand(4)).sum().backward()
+    optimizer.step()
+    weights, named = get_state_dict(
+        model, optimizer, options=StateDictOptions(flatten_optimizer_state_dict=form == "flat")
+    )
+    for name, state in named["state"].items() if form == "masters" else ():
+        state |= {"step": 1, "master": torch.rand_like(weights[name]), "more": {"norm": torch.rand(())}}
+    return weights, optimizer.state_dict() if form in ("numbered", "with names") else named
+
+
+def llama():
+    return randomized(
+        transformers.LlamaForCausalLM(transformers.LlamaConfig(**SIZES, architectures=["LlamaForCausalLM"]))
+    )
+
+
+# ---- a reshard changes only the layout ----------------------------------------------------------------------
+
+LAYOUTS = {
+    "torchtitan": lambda model, optim: {**model, "optimizer": optim, "dataloader": {"position": (3, 4)}},
+    "tutorial": lambda model, optim: {"app": {"model": model, "optim": optim, "ema": trained()[0], "step": 3}},
+    "lightning": lambda model, optim: {"state_dict": model, "optimizer_0": optim},
+    "list": lambda model, optim: {"state": {"net": model, "optimizers": [optim]}, "args": Namespace(rate=0.1)},
+    "two models": lambda model, optim: dict(
+        zip(["model", "a", "critic", "b"], [model, optim, *trained()], strict=True)
+    ),
+    "compiled": lambda model, optim: {"module": {f"_orig_mod.{n}": t for n, t in model.items()}, "optim": optim},
+}
+
+
+def everything_in(folder):
+    dcp_to_torch_save(folder, "all.pt")
+    return dcp.FileSystemReader(folder).read_metadata().planner_data, torch.load("all.pt", weights_only=False)
+
+
+def comparable(value):
+    if isinstance(value, dict):
+        return {key: comparable(item) for key, item in value.items()}
+    if isinstance(value, (list, tuple)):
+        return type(value)(map(comparable, value))
+    return (value.dtype, value.tolist()) if isinstance(value, torch.Tensor) else value
+
+
+@pytest.mark.parametrize("form", ["named", "flat", "numbered", "with names", "masters"])
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_a_reshard_of_dcp_has_the_keys_and_values_of_its_source(layout, form):
+    dcp.save(LAYOUTS[layout](*trained(form)), checkpoint_id="saved", no_dist=True)
+    reshard("fsdp2:dp=2", direct=len(layout + form) % 2)
+    assert comparable(everything_in("out")) == comparable(everything_in("saved"))
+
+
+def test_an_optimizer_that_was_saved_without_its_model_is_resharded():
+    dcp.save({"optimizer": trained("masters")[1]}, checkpoint_id="saved", no_dist=True)
+    reshard("fsdp2:dp=2", direct=True)
+    assert comparable(everything_in("out")) == comparable(everything_in("saved"))
+
+
+def test_the_options_of_a_target_replace_the_keys_of_the_source():
+    dcp.save(LAYOUTS["lightning"](*(state := trained())), checkpoint_id="saved", no_dist=True)
+    reshard("dcp:model=net,optim=adam", direct=True)
+    assert comparable(everything_in("out")[1]) == comparable({"net": state[0], "adam": state[1]})
+
+
+def save_as_deepspeed(tag, *, tied=False, **changes):
+    """Save a layer whose weight is frozen, as ZeRO-2 does with exclude_frozen_parameters."""
+    bias = torch.rand(2, requires_grad=True)
+    optimizer = torch.optim.AdamW([bias])
+    bias.sum().backward()
+    optimizer.step()
+    model = {"module": {"bias": bias.detach(), **({"head": torch.rand(2, 2)} if tied else {})}, "buffer_names": []}
+    model |= {"param_shapes": [{"bias": bias.shape}], "shared_params": {"head": "weight"} if tied else {}}
+    model |= {"frozen_param_shapes": None, "frozen_param_fragments": None, "global_steps": 1, "position": (3, 4)}
+    states = {"base_optimizer_state": optimizer.state_dict(), "single_partition_of_fp32_groups": [bias.detach()]}
+    Path("saved", tag).mkdir(parents=True)
+    torch.save(model | changes, f"saved/{tag}/mp_rank_00_model_states.pt")
+    torch.save(
+        {"optimizer_state_dict": states | {"zero_stage": 2}}, f"saved/{tag}/zero_pp_rank_0_mp_rank_00_optim_states.pt"
+    )
+    Path("saved/latest").write_text(tag)
+
+
+@pytest.mark.parametrize(("stage", "direct"), [(2, True), (2, False), (3, False)])
+def test_a_reshard_of_deepspeed_keeps_its_tag_and_lists_no_frozen_parameters(stage, direct):
+    save_as_deepspeed("pytorch_model", tied=stage == 2)
+    reshard(f"deepspeed:zero{stage},dp=2", direct=direct)
+    assert Path("out/latest").read_text() == "pytorch_model"
+    found = torch.load(min(Path("out/pytorch_model").glob("*model_states.pt")))
+    assert [found[key] for key in ("frozen_param_shapes", "frozen_param_fragments", "position")] == [None, None, (3, 4)]
+    assert "holdfast" not in found
+
+
+def test_a_frozen_tensor_that_zero3_cannot_load_is_dropped_only_with_consent(capsys):
+    save_as_deepspeed("best", tied=True)
+    assert ckpt("reshard saved out --to deepspeed:zero3") == 7
+    assert "are left out: head" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("tag", "universal"), [("best", "best"), ("global_step7", "global_step7_universal")])
+def test_a_tag_survives_deepspeeds_universal_format(tag, universal):
+    save_as_deepspeed(tag)
+    assert ckpt("convert saved between --to deepspeed-universal:zero2") == 0
+    assert ckpt("reshard between out --to deepspeed:zero2") == 0
+    assert [Path(name).read_text() for name in ("between/latest_universal", "out/latest")] == [universal, tag]
+
+
+def test_pickled_weights_keep_their_file_names():
+    Path("saved").mkdir()
+    files = {"pytorch_model.bin": trained()[0], "pytorch_model_1.bin": trained()[0]}
+    for name, weights in files.items():
+        torch.save(weights, f"saved/{name}")
+    reshard("accelerate", direct=False)
+    torch.testing.assert_close({path.name: torch.load(path) for path in Path("out").iterdir()}, files, **EXACT)
+
+
+# ---- names --------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("option", "installed", "saved_by", "said"),
+    [
+        ("", "4.57.6", "5.3.0", "4.57.6 (installed)"),
+        ("", "5.3.0", "4.51.0", "5.3.0 (installed)"),
+        ("", None, "4.51.0", "4.51.0 (which saved the source)"),
+        ("--transformers 4", "5.3.0", "5.3.0", "4 (as requested)"),
+    ],
+)
+def test_names_are_those_of_the_release_that_will_load_them(option, installed, saved_by, said, monkeypatch, capsys):
+    def version(_):
+        if installed is None:
+            raise metadata.PackageNotFoundError
+        return installed
+
+    model = transformers.MixtralForCausalLM(transformers.MixtralConfig(**SIZES, num_key_value_heads=2))
+    model.save_pretrained("saved")
+    config = json.loads(Path("saved/config.json").read_text())
+    Path("saved/config.json").write_text(json.dumps(config | {"transformers_version": saved_by}))
+    monkeypatch.setattr(metadata, "version", version)
+    assert ckpt(f"convert saved out.pt --to torch --allow-lossy {option}") == 0
+    assert f"names of transformers {said}" in capsys.readouterr().err
+    expected = load_file("saved/model.safetensors") if said.startswith("4") else model.state_dict()
+    torch.testing.assert_close(dict(torch.load("out.pt")["model"]), dict(expected), **EXACT)
+
+
+def compiled_blocks(model):
+    model.model.layers[1] = torch.compile(model.model.layers[1], backend="eager")
+    return model
+
+
+WRAPPERS = {
+    "compile": lambda model: torch.compile(model, backend="eager"),
+    "blocks": compiled_blocks,
+    "parallel": lambda model: torch.compile(torch.nn.DataParallel(model), backend="eager"),
+    "average": AveragedModel,
+    "holder": lambda model: torch.nn.ModuleDict({"model": model}),
+}
+
+
+@pytest.mark.parametrize("wrapper", WRAPPERS)
+def test_a_wrappers_prefix_does_not_reach_a_model_folder(wrapper):
+    model = llama()
+    dcp.save({"model": WRAPPERS[wrapper](copy.deepcopy(model)).state_dict()}, checkpoint_id="saved", no_dist=True)
+    model.config.save_pretrained("saved")
+    assert ckpt("export saved out") == ckpt("merge saved saved --out mean --to hf") == 0
+    for folder in ("out", "mean"):
+        torch.testing.assert_close(load_file(f"{folder}/model.safetensors"), dict(model.state_dict()), **EXACT)
+    assert ckpt("diff saved out --weights-only") == 0
+
+
+# ---- every weight is accounted for --------------------------------------------------------------------------
+
+
+def in_file(model, other):
+    torch.save({"model": model.state_dict(), "ema": other.state_dict(), "best": torch.rand(3)}, "saved")
+
+
+def in_dcp(model, other):
+    dcp.save(
+        {"model": model.state_dict(), "ema": AveragedModel(other).state_dict()}, checkpoint_id="saved", no_dist=True
+    )
+    model.config.save_pretrained("saved")
+
+
+def in_lightning(model, other):
+    callbacks = {"EMA": {"weights": other.state_dict()}}
+    torch.save({"state_dict": model.state_dict(), "callbacks": callbacks, "pytorch-lightning_version": "2.6"}, "saved")
+
+
+def in_accelerate(model, other):
+    model.save_pretrained("saved")
+    torch.save({}, "saved/random_states_0.pkl")
+    torch.save(other.state_dict(), "saved/custom_checkpoint_0.pkl")
+
+
+@pytest.mark.parametrize(
+    ("save", "key"),
+    [
+        (in_file, "ema"),
+        (in_dcp, "ema"),
+        (in_lightning, "callbacks.EMA.weights"),
+        (in_accelerate, "custom_checkpoint_0"),
+    ],
+)
+def test_a_second_module_is_chosen_by_name_or_dropped_with_consent(save, key, capsys):
+    save(model := llama(), other := llama())
+    assert ckpt("export saved out") == 7
+    assert f"left out: {key} (" in capsys.readouterr().err
+    assert ckpt("export saved out --allow-lossy") == ckpt(f"export saved other --module {key}") == 0
+    for folder, expected in (("out", model), ("other", other)):
+        torch.testing.assert_close(load_file(f"{folder}/model.safetensors"), dict(expected.state_dict()), **EXACT)
+    assert ckpt("diff saved out --weights-only") == ckpt("diff out saved --weights-only") == 1
+    assert ckpt(f"diff saved other --weights-only --module {key}") == 0
+
+
+def test_the_models_own_key_chooses_all_of_it_and_a_wrong_key_is_refused(capsys):
+    in_dcp(model := llama(), llama())
+    assert ckpt("export saved out --module model") == 0
+    assert_same_weights(type(model).from_pretrained("out"), model)
+    assert ckpt("export saved none --module critic") == 2
+    assert "model, ema" in capsys.readouterr().err
+
+
+def test_a_submodule_is_exported_with_a_tensor_that_it_shares(capsys):
+    teacher, student = llama(), llama()
+    student.lm_head = teacher.lm_head
+    torch.save({"model": torch.nn.ModuleDict({"teacher": teacher, "student": student}).state_dict()}, "saved")
+    assert ckpt("export saved both") == 0
+    assert "--module student" in capsys.readouterr().err
+    assert ckpt("export saved out --module student") == 0
+    torch.testing.assert_close(load_file("out/model.safetensors"), dict(student.state_dict()), **EXACT)
+
+
+def test_an_average_that_a_job_protects_is_a_second_module(host, tmp_path):
+    class Average:
+        def state_dict(self):
+            return other.state_dict()
+
+        def load_state_dict(self, state):
+            other.load_state_dict(state)
+
+    other = llama()
+    state = ScriptState({"model": llama(), "ema": Average()}, rank=0, world_size=1, device=torch.device("cpu"))
+    state.step = 1
+    keeping.Keeper(state, 0, 1, host.manager_socket).keep()
+    saved = keeping.save(host.manager_socket, 1, 1, tmp_path)
+    assert [ckpt(f"export {saved} out"), ckpt(f"export {saved} out --module ema")] == [7, 0]
+    assert_same_weights(type(other).from_pretrained("out"), other)
+
+
+def test_parameters_that_were_never_saved_are_mentioned(capsys):
+    save_as_deepspeed("best")
+    assert ckpt("export saved out") == 0
+    assert "without its frozen parameters" in capsys.readouterr().err
+    model = llama()
+    last = {name: tensor for name, tensor in model.state_dict().items() if ".1." in name}
+    dcp.save({"model": last}, checkpoint_id="partial", no_dist=True)
+    model.config.save_pretrained("partial")
+    assert ckpt("export partial last") == 0
+    assert "no parameters for the embedding, layer 0," in capsys.readouterr().err
+
+
+# ---- the latest checkpoint ----------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("pointer", ["step-00000010", "step-00000005", None])
+def test_every_command_reads_the_step_that_a_resume_would_and_names_it(pointer, capsys):
+    Path("run/step-00000030").mkdir(parents=True)  # not committed
+    for step in (10, 20):
+        tensors = models.llama(step, layers=0)
+        models.save(Path(f"run/step-{step:08}"), tensors, models.details(tensors, step))
+    if pointer:
+        Path("run/latest").write_text(pointer)
+    commands = [
+        "inspect run",
+        "verify run",
+        "repair run",
+        "diff run run/step-00000020",
+        "convert run a",
+        "export run b",
+    ]
+    for command in (*commands, "prune run c", "slice run --rank 0 --world 2 --out d", "merge run a --out e"):
+        assert ckpt(command) == 0
+        assert "read step 20 from run/step-00000020\n" in capsys.readouterr().err, command
+    assert ckpt("prune run --keep-last 1") == 0
+
+
+def test_a_universal_checkpoint_of_deepspeed_does_not_hide_a_later_native_one(capsys):
+    save_as_deepspeed("global_step1")
+    assert ckpt("convert saved between --to deepspeed-universal:zero2") == 0
+    for path in Path("between").iterdir():
+        path.rename(Path("saved", path.name))
+    save_as_deepspeed("global_step2", global_steps=2)
+    assert ckpt("inspect saved") == 0
+    assert "read step 2 from saved/global_step2" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("verb", ["convert", "reshard", "merge", "prune"])
+def test_the_help_has_every_option_of_every_target(verb, capsys):
+    with pytest.raises(SystemExit):
+        main([verb, "--help"])
+    assert TO in capsys.readouterr().out
+    entries = re.split(r"\n  (?=\S)", TO)[1:]
+    described = {kind: entry for entry in entries for kind in re.findall(r"[\w-]+", entry[:38].partition("\n")[0])}
+    for name, kind in TARGETS.items():
+        assert [option for option in kind.options if f" {option}=" not in described[name]] == [], name
