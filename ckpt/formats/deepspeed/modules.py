@@ -1,21 +1,25 @@
 """Finds the model's tensors in a rank's model_states file: its module, and its slices of frozen parameters.
 
-Only names and locations are read, never tensor data.
+The only tensor data that is read is that of the job's own values, to compare the ranks.
 
 Invariant: roles (param, frozen, buffer) come from the files and are never guessed from a name.
 """
 
 from __future__ import annotations
 
+import json
 import math
+import os
+import re
 from collections.abc import Collection, Mapping
+from pathlib import Path
 from typing import Any, Final
 
 from ...universal.errors import CorruptError
 from ...universal.geometry import full_box, share
 from ..builder import Builder
 from ..torch_files.optimizer import BUFFERS
-from ..torch_files.read import Stored, explain, is_counts
+from ..torch_files.read import Stored, every_tensor, explain, is_counts, opened, plain
 from .autoep import router_aliases, stacks_of
 from .zero import explain_padding
 
@@ -31,6 +35,9 @@ KNOWN: Final = frozenset(
 """Recognized keys. All others are the job's own: what it passed to save_checkpoint, and what its engine stores."""
 ENGINE: Final = ("optimizer", "data_sampler", "random_ltd", "sparse_tensor_module_names")
 """Keys that DeepSpeed's engine always writes, even if they are empty."""
+_LOCATION: Final = r'(?<="\$tensor": \[)"[^"]*", \d+'
+"""A tensor's file and offset in the text of plain()."""
+_COMPARED_BYTES_MAX: Final = 16 << 20
 Shapes = Mapping[str, tuple[int, ...]]
 
 
@@ -40,6 +47,22 @@ def job_of(model: Mapping[str, Any]) -> dict[str, Any]:
     module = model.get("module")
     extra = {k: v for k, v in module.items() if not isinstance(v, Stored)} if isinstance(module, dict) else {}
     return {**found, **({"module": extra} if extra else {})}
+
+
+def is_same(root: Path, one: Any, other: Any) -> bool:
+    """Whether two ranks have saved the same value. Tensors beyond _COMPARED_BYTES_MAX count as different."""
+    texts = [json.dumps(plain(value), sort_keys=True) for value in (one, other)]
+    if texts[0] == texts[1] or len({re.sub(_LOCATION, "", text) for text in texts}) > 1:
+        return texts[0] == texts[1]
+    tensors = [[tensor for _, tensor in every_tensor(value)] for value in (one, other)]
+    if len(tensors[0]) != len(tensors[1]) or sum(tensor.nbytes for tensor in tensors[0]) > _COMPARED_BYTES_MAX:
+        return False
+    return all(_stored_bytes(root, a) == _stored_bytes(root, b) for a, b in zip(*tensors, strict=True))
+
+
+def _stored_bytes(root: Path, tensor: Stored) -> bytes:
+    with opened(root / tensor.file) as fd:
+        return os.pread(fd, tensor.nbytes, tensor.offset)
 
 
 def shapes_of(model: Mapping[str, Any], file: str) -> list[dict[str, tuple[int, ...]]]:

@@ -40,6 +40,7 @@ from .modules import (
     add_module_replica,
     add_value,
     buffers_of,
+    is_same,
     job_of,
     shapes_of,
     shared_of,
@@ -180,7 +181,7 @@ class Opened:
         """Record which of the job's own values differ on another rank."""
         one, other = job_of(self.main), job_of(model)
         keys = (one.keys() | other.keys()) - {"optimizer"}
-        self.differing |= {key for key in keys if plain(one.get(key)) != plain(other.get(key))}
+        self.differing |= {key for key in keys - self.differing if not is_same(self.root, one.get(key), other.get(key))}
         if model is not self.main:
             explain([model.get("lr_scheduler"), *(other.get(key) for key in keys & one.keys())])
 

@@ -114,6 +114,7 @@ def extra_of(case, model):
 
 
 def observed(loss, extra, model):
+    assert any(isinstance(parameter, DTensor) for parameter in model.parameters()) == (BACKEND == "fsdp2")
     return [loss.item(), extra.update(model) if extra else 0.0]
 
 
@@ -178,6 +179,7 @@ def fresh_accelerate(case):
     """Accelerate keeps its state in the process, and offers DeepSpeed and FSDP only if it finds an accelerator."""
     from accelerate import DistributedType, FullyShardedDataParallelPlugin, PartialState
     from accelerate.state import AcceleratorState, GradientState
+    from accelerate.utils import TorchDynamoPlugin
     from transformers.integrations.deepspeed import unset_hf_deepspeed_config
 
     AcceleratorState._reset_state(True)
@@ -185,10 +187,10 @@ def fresh_accelerate(case):
     unset_hf_deepspeed_config()
     PartialState._prepare_backend = lambda *_, **__: ("gloo", DistributedType.MULTI_CPU)
     if BACKEND == "fsdp2":
-        state = AcceleratorState(_from_accelerator=True)
+        state = AcceleratorState(dynamo_plugin=TorchDynamoPlugin(), _from_accelerator=True)
         kind = "SHARDED_STATE_DICT" if case.stage == 3 else "FULL_STATE_DICT"
         plugin = FullyShardedDataParallelPlugin(fsdp_version=2, state_dict_type=kind, reshard_after_forward=True)
-        state.distributed_type = DistributedType.FSDP
+        state.distributed_type = PartialState().distributed_type = DistributedType.FSDP
         state.fsdp_plugin = plugin
 
 
