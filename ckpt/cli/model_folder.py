@@ -13,7 +13,7 @@ from typing import Final
 
 from ..formats.configs import is_adapter
 from ..universal.accounting import FROZEN, framework_parts, some, with_note
-from ..universal.declared_ties import TIES, architecture_of
+from ..universal.declared_ties import architecture_of
 from ..universal.model import Checkpoint
 from ..universal.model_names import renamed, unwrapped
 from ..universal.saved_names.choice import shapes_of
@@ -23,6 +23,11 @@ _OUTER: Final = r"((module|_forward_module|_original_module)\.)*"
 """The attributes of DDP, DeepSpeed, AveragedModel and Lightning's wrappers. They count only if all names have them."""
 _AVERAGED: Final = "n_averaged"
 """AveragedModel's own buffer."""
+_PLAIN_CLASSES: Final = (
+    r"\w+(ForCausalLM|LMHeadModel|ForMaskedLM|For(Sequence|Token)Classification|ForQuestionAnswering)"
+    r"|\w*(T5|Bart)ForConditionalGeneration"
+)
+"""The classes of transformers that never hold a complete model in one attribute."""
 _LAYER_COUNTS: Final = ("num_hidden_layers", "n_layer")
 _LAYERS_MAX: Final = 1 << 12
 
@@ -34,12 +39,11 @@ def without_wrappers(checkpoint: Checkpoint) -> Checkpoint:
     models: dict[str, list[str]] = {}
     for name in names:
         models.setdefault(next(filter(name.startswith, further), ""), []).append(name)
-    table = {}
+    table: dict[str, str] = {}
     for model, own in models.items():
         inner = {name: unwrapped(name.removeprefix(model)) for name in own}
-        prefix = _outer_prefix([name for name in inner.values() if name != _AVERAGED])
-        if not model and architecture_of(checkpoint):
-            prefix = _holder(inner.values(), architecture_of(checkpoint)) or prefix
+        wrapped = [name for name in inner.values() if name != _AVERAGED]
+        prefix = ("" if model else _holder(checkpoint, wrapped)) or _outer_prefix(wrapped)
         table |= {name: model + bare.removeprefix(prefix) for name, bare in inner.items()}
     changed = [name for name in names if table[name] != name]
     if not changed or len(set(table.values())) < len(table):
@@ -55,16 +59,20 @@ def _outer_prefix(names: list[str]) -> str:
     return match[0] if (match := re.match(_OUTER, common)) else ""
 
 
-def _holder(names: Collection[str], architecture: str) -> str:
-    """Return the attribute under which a LightningModule or the like holds a transformers model and nothing else."""
-    embeddings = {name for classes, name, _ in TIES if re.fullmatch(classes, architecture)}
-    if embeddings.intersection(names):
+def _holder(checkpoint: Checkpoint, names: list[str]) -> str:
+    """Return the attribute under which a LightningModule or the like holds the model of config.json, and no other."""
+    config = checkpoint.topic("model_config")
+    if (
+        is_saved_form(checkpoint)
+        or "auto_map" in config
+        or not re.fullmatch(_PLAIN_CLASSES, architecture_of(checkpoint))
+    ):
         return ""
-    prefixes = {name.removesuffix(end) for name in names for end in embeddings if name.endswith(f".{end}")}
-    # PEFT's own prefix is part of an adapter's names.
-    prefixes = {prefix.removesuffix("base_model.model.") for prefix in prefixes}
-    fitting = [prefix for prefix in prefixes if all(name.startswith(prefix) for name in names if name != _AVERAGED)]
-    return min(fitting, key=len, default="")
+    # These names start at the top of such a class. PEFT's own prefix is part of an adapter's names.
+    anchor = rf"(model\.embed_tokens|lm_head|{re.escape(str(config.get('model_type')))}\.embeddings)\."
+    matches = (re.match(rf"((?:[^.]+\.)*?)(base_model\.model\.)?{anchor}", name) for name in names)
+    prefix = min((match[1] for match in matches if match), key=len, default="")
+    return prefix if all(name.startswith(prefix) for name in names) else ""
 
 
 def folder_notes(checkpoint: Checkpoint) -> Iterator[str]:
@@ -72,8 +80,9 @@ def folder_notes(checkpoint: Checkpoint) -> Iterator[str]:
     shapes = shapes_of(checkpoint)
     if is_adapter(checkpoint):
         return
-    if held := _held_models(shapes):
-        yield f"the model's names begin with {some(held)}; for from_pretrained(), pass --module {held[0][:-1]}"
+    if not is_saved_form(checkpoint) and (held := _held_models(shapes)):
+        options = " or ".join(f"--module {prefix.removesuffix('.')}" for prefix in held)
+        yield f"a language model is inside another module; to export it alone for from_pretrained(), pass {options}"
     advice = "load the output over the model that the training started from"
     adapted = {name.partition(".lora_")[0] for name in shapes if ".lora_" in name and "base_model." in name}
     if checkpoint.topic("source").get(FROZEN) == "excluded":

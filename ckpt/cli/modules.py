@@ -130,9 +130,10 @@ def chosen_module(checkpoint: Checkpoint, key: str) -> Checkpoint:
     others = other_modules(checkpoint)
     model = [t for t in checkpoint.states.values() if not (is_private(t) or is_optimizer(t) or is_unnamed(t.name))]
     names = {tensor.name for tensor in model} | checkpoint.aliases.keys()
-    rest = replace(_without_values(checkpoint), states={tensor.key: tensor for tensor in model})
     if key == own:
-        return with_note(rest, f"left out by --module: {some(others)}") if others else rest
+        alone = _without_values(checkpoint)
+        return with_note(alone, f"left out by --module: {some(others)}") if others else alone
+    rest = replace(_without_values(checkpoint), states={tensor.key: tensor for tensor in model}, groups=(), steps={})
     every = with_other_modules(checkpoint)
     prefix = f"{key}."
     if not any(name.startswith(prefix) for name, _ in every.states):
@@ -166,7 +167,8 @@ def _model_key(checkpoint: Checkpoint) -> str:
 def _without_values(checkpoint: Checkpoint) -> Checkpoint:
     metadata = {topic: value for topic, value in checkpoint.metadata.items() if topic not in ("client", SLOTS)}
     opaque = {name: span for name, span in checkpoint.opaque.items() if not re.fullmatch(_CUSTOM, name)}
-    return replace(checkpoint, groups=(), steps={}, metadata=metadata, opaque=opaque)
+    states = {key: tensor for key, tensor in checkpoint.states.items() if not is_private(tensor)}
+    return replace(checkpoint, states=states, metadata=metadata, opaque=opaque)
 
 
 def _with_own_config(module: Checkpoint, source: Checkpoint, prefix: str, model: set[str]) -> Checkpoint:

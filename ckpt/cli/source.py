@@ -33,6 +33,8 @@ from .console import Console
 CACHE_BYTES: Final = 256 << 20
 CACHE_BYTES_MIN: Final = 16 << 20
 """Bounds on a mapping's block cache. Permuted reads return to the same blocks repeatedly."""
+_SPELLING: Final = ("key_layout", "tag", "is_universal", "has_topics", "frozen", "pickled")
+"""What a reshard needs of the topic `source`, and the manifest of an earlier release lacks."""
 
 
 def resolve(text: str | Place, *, adopted: bool = True) -> tuple[Place, bool]:
@@ -92,7 +94,9 @@ def _checked_by_reader(adopted: Checkpoint) -> Checkpoint:
         unknown = {*fresh.by_file(), *(() if "adapter_config" in adopted.metadata else ["adapter_config.json"])}
         parsed = tuple(name for name in fresh.parsed if name not in unknown)
         missed = [f"{name} (remove {adopted.home} and adopt again)" for name in _missed(adopted, fresh)[:1]]
-        return with_unaccounted(replace(adopted, parsed=parsed), [*missed, *unaccounted(fresh)])
+        spelling = {key: value for key, value in fresh.topic("source").items() if key in _SPELLING}
+        metadata = {**adopted.metadata, "source": spelling | adopted.topic("source")}
+        return with_unaccounted(replace(adopted, parsed=parsed, metadata=metadata), [*missed, *unaccounted(fresh)])
     return adopted
 
 

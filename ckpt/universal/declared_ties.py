@@ -47,7 +47,9 @@ _WITH_HEAD: Final = r"\w+(ForCausalLM|LMHeadModel|ForConditionalGeneration|ForMa
 
 def architecture_of(checkpoint: Checkpoint) -> str:
     """The model's class according to its config.json, or ""."""
-    names = checkpoint.topic("model_config").get("architectures")
+    config = checkpoint.topic("model_config")
+    text = config.get("text_config")  # transformers 4.57 saves Qwen2-VL's class there.
+    names = config.get("architectures") or (text.get("architectures") if isinstance(text, dict) else None)
     return str(names[0]) if isinstance(names, list) and names else ""
 
 

@@ -13,10 +13,12 @@ from __future__ import annotations
 import itertools
 import json
 import random
+import re
 import struct
 import subprocess
 import sys
 from collections.abc import Iterator
+from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
@@ -251,7 +253,8 @@ def cases_of_round_trip() -> list[dict[str, Any]]:
     for number, (lora, compiled, extra) in enumerate(TRAININGS):
         case = {"name": f"case-{number}", "number": number, "lora": lora, "compiled": compiled, "extra": extra}
         case |= {"tied": number % 4 in (1, 2), "stage": 2 + number % 2, "is_direct": number % 8 < 3, "resume": None}
-        cases.append(case)
+        # Accelerate 1.6 saves FSDP2 only in shards.
+        cases.append(case | {"is_sharded": case["stage"] == 3 or version("accelerate").startswith("1.6.")})
     return cases if LONG else cases[2::4]
 
 
@@ -280,7 +283,7 @@ def target_of(setup: str, case: dict[str, Any]) -> str:
     program, backend = setup.split("-")
     if backend == "deepspeed":
         return f"deepspeed:zero{case['stage']},dp=3"
-    if backend == "fsdp2" and (program in ("dcp", "lightning") or case["stage"] == 3):
+    if backend == "fsdp2" and (program in ("dcp", "lightning") or case["is_sharded"]):
         return "fsdp2:dp=3"
     return "trainer" if program == "transformers" else program
 
@@ -289,6 +292,12 @@ def saved_keys(folder: Path) -> dict[Path, Any]:
     """The keys and paths of each distributed checkpoint in a folder, as torch reads them."""
     found = {file.parent: torch_dcp.FileSystemReader(file.parent).read_metadata() for file in folder.rglob(".metadata")}
     return {path.relative_to(folder): (set(one.state_dict_metadata), one.planner_data) for path, one in found.items()}
+
+
+def file_names(folder: Path) -> set[str]:
+    """The files without the numbers of their ranks. DeepSpeed's script is not part of a checkpoint."""
+    names = {str(path.relative_to(folder)) for path in folder.rglob("*")} - {"zero_to_fp32.py"}
+    return {re.sub(r"(__|zero_pp_rank_)\d+", r"\1", name) for name in names}
 
 
 @pytest.mark.job
@@ -311,7 +320,7 @@ def test_a_program_resumes_from_its_reshard_with_the_losses_of_an_unbroken_run(
         assert case["is_direct"] or main(["convert", str(saved), str(source), "--no-sync"]) == 0, capsys.readouterr()
         code = main(["reshard", str(source), str(out), "--to", target_of(setup, case), "--no-sync"])
         assert code == 0, (case, capsys.readouterr().err)
-        assert saved_keys(out) == saved_keys(saved), case
+        assert (file_names(out), saved_keys(out)) == (file_names(saved), saved_keys(saved)), case
         case["resume"] = str(out)
     resumed = observations(setup, 3, cases, tmp_path / "resuming")
     for case, expected, found in zip(cases, unbroken, resumed, strict=True):

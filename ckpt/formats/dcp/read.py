@@ -251,7 +251,7 @@ def _optimizer_keys(found: DcpContents, owner: tuple[Any, ...], groups: Groups, 
         for key, meaning in found.meanings.items()
         if meaning.kind == "group" and meaning.name and meaning.owner == owner
     }
-    members = [[flat.get(member, member) for member in params] for _, params in groups]
+    members: list[list[Any]] = [[flat.get(member, member) for member in params] for _, params in groups]
     is_renamed = members != [[names[member] for member in params] for _, params in groups]
     is_numbered = not all(isinstance(member, str) for member in names)
     first = len(found.builder.hyper)
@@ -271,7 +271,7 @@ def _key_layout(found: DcpContents) -> KeyLayout:
     steps = {key: meaning for key, meaning in found.meanings.items() if meaning.kind == "step"}
     roots = Counter(_root(path_of(plan.paths, key), m.name) for key, m in tensors.items() if m.kind == "value")
     layout = KeyLayout(
-        model=list(max(roots, key=roots.__getitem__, default=("model",))),
+        model=list(roots.most_common(1)[0][0]) if roots else ["model"],
         optimizers=found.optimizers or [OptimizerKeys()],
         step_dtype=next((plan.tensors[key][0] if key in plan.tensors else "" for key in steps), "F32"),
         unsplit=[key for key in plan.values if _has_dictionary(found.values[key])],

@@ -43,12 +43,13 @@ FAMILIES: Final[dict[str, Renamings]] = {
     " ".join(_FUSED): (),
     "minimax minimax_m2 mixtral": (_SPARSE,),
     "phimoe": (_SPARSE, (r"\.gate\.weight", ".router.weight")),
-    "nemotron_h": ((r"^backbone\.", "model."),),
+    "nemotron_h": ((r"^backbone\.", "model."), (r"^model\.embedding\.", "model.embeddings.")),
     "granitemoe granitemoehybrid granitemoeshared": (
         (r"(?<=block_sparse_moe\.)input_linear\.weight", "experts.gate_up_proj"),
         (r"(?<=block_sparse_moe\.)output_linear\.weight", "experts.down_proj"),
         (r"\.router\.layer\.", ".router."),
     ),
+    "qwen3_5_moe_text": ((r"^model\.language_model\.", "model."),),
     "gpt_neox": ((r"^embed_out\.", "lm_head."),),
     "deit ijepa vit": (
         *_ATTENTION,

@@ -135,12 +135,13 @@ def with_dcp(case):
     fully_shard(model, mesh=init_device_mesh("cpu", (dist.get_world_size(),)))
     model = compiled(case, model)
     optimizer, scheduler = optimizer_of(model)
-    options = StateDictOptions(flatten_optimizer_state_dict=case.number % 3 == 2)
+    # torch 2.6 cannot load the flattened state of a tied parameter.
+    options = StateDictOptions(flatten_optimizer_state_dict=case.stage == 3 and not case.tied)
 
     def state():
         weights, moments = get_state_dict(model, optimizer, options=options)
-        weights = {name: value for name, value in weights.items() if "lora_" in name or not case.lora}
-        found = KEYS[case.number % len(KEYS)](weights, moments) | {"scheduler": scheduler.state_dict()}
+        trained = {name: value for name, value in weights.items() if "lora_" in name or not case.lora}
+        found = KEYS[case.number % len(KEYS)](trained, moments) | {"scheduler": scheduler.state_dict()}
         if case.extra == "second":
             found["critic"], found["critic_optimizer"] = get_state_dict(extra.module, extra.optimizer)
         elif extra:
@@ -152,7 +153,6 @@ def with_dcp(case):
     if case.resume:
         found, weights, moments = state()
         dcp.load(found, checkpoint_id=case.resume)
-        options.strict = not case.lora
         set_state_dict(model, optimizer, model_state_dict=weights, optim_state_dict=moments, options=options)
         scheduler.load_state_dict(found["scheduler"])
         if case.extra == "second":
@@ -188,7 +188,7 @@ def fresh_accelerate(case):
     PartialState._prepare_backend = lambda *_, **__: ("gloo", DistributedType.MULTI_CPU)
     if BACKEND == "fsdp2":
         state = AcceleratorState(dynamo_plugin=TorchDynamoPlugin(), _from_accelerator=True)
-        kind = "SHARDED_STATE_DICT" if case.stage == 3 else "FULL_STATE_DICT"
+        kind = "SHARDED_STATE_DICT" if case.is_sharded else "FULL_STATE_DICT"
         plugin = FullyShardedDataParallelPlugin(fsdp_version=2, state_dict_type=kind, reshard_after_forward=True)
         state.distributed_type = PartialState().distributed_type = DistributedType.FSDP
         state.fsdp_plugin = plugin
@@ -326,7 +326,21 @@ def with_lightning(case):
     return seen
 
 
-os.environ["HF_HUB_OFFLINE"] = "1"
+def allow_fsdp2_on_cpus():
+    """In torch 2.6, a CPU's streams have no events, and Gloo returns the sum when it is asked for the average."""
+    scatter = dist.reduce_scatter_tensor
+
+    def averaged(output, input, op, **options):
+        scatter(output, input / dist.get_world_size() if op == dist.ReduceOp.AVG else input, **options)
+
+    torch.cpu.Stream.record_event = lambda self: torch.cpu.Event()
+    torch.cpu.Stream.wait_event = lambda self, event: None
+    dist.reduce_scatter_tensor = averaged
+
+
+os.environ.update(HF_HUB_OFFLINE="1", ACCELERATE_TORCH_DEVICE="cpu")  # transformers 4 cannot load onto "cpu:0".
+if not hasattr(torch.cpu.Stream, "record_event"):
+    allow_fsdp2_on_cpus()
 torch.compiler.set_stance("force_eager")  # The wrapper changes the names. Tracing would only take time.
 dist.init_process_group("gloo", timeout=timedelta(minutes=5))
 if BACKEND == "deepspeed":
