@@ -245,7 +245,7 @@ def versions(session: nox.Session) -> None:
     pytest(session, end, "-n", "2", *BY_FILE, *files, **INTEROP)
     if end != "middle":
         pytest(session, end, "tests/interop/test_pipelines.py", "-k", "megatron", **INTEROP)
-    owners(session, end)
+    owners(session, end, "tests/property/test_nothing_vanishes.py")
 
 
 for _name in ENDS:

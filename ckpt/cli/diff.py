@@ -10,14 +10,16 @@ from __future__ import annotations
 import argparse
 import contextlib
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict
+from pathlib import Path
 from typing import Final
 
 from ..formats.configs import adapter_config, is_adapter, is_peft_model
 from ..formats.frameworks.adapters import AdapterView
+from ..formats.registry import open_any
 from ..universal.accounting import some, strange, unaccounted
-from ..universal.errors import UsageError
+from ..universal.errors import UsageError, ignoring_faults
 from ..universal.file_kinds import kinds_of, weight_files
 from ..universal.model import Checkpoint
 from ..universal.model_names import has_layer_numbers
@@ -91,6 +93,10 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
             unread = _unread_weights(a), _unread_weights(b)
             both = sorted((unread[0] | unread[1]) & a.checkpoint.opaque.keys() & b.checkpoint.opaque.keys())
             lone = (unread[0] | unread[1]).difference(both)
+            for side, names in () if arguments.common else zip((a, b), unread, strict=True):
+                other += [
+                    f"file {name}: only one checkpoint has these weights" for name in _modules(side, names & lone)
+                ]
             other += [f"file {name}: the bytes differ" for name in both if not same_file(a, b, name)]
             unchecked = {name: why for name, why in unchecked.items() if name not in both}
         lone |= {*strange(a.checkpoint), *strange(b.checkpoint)}
@@ -141,6 +147,16 @@ def _comparable(reader: Reader, other: Checkpoint, console: Console) -> Reader:
 def _unread_weights(reader: Reader) -> set[str]:
     """Return the files that may hold weights which the reader does not present."""
     return weight_files(reader.checkpoint.opaque) - second_copies(reader)
+
+
+def _modules(reader: Reader, files: set[str]) -> Iterator[str]:
+    """Yield the files that hold a further module, as opposed to a framework's loop state."""
+    checkpoint = reader.checkpoint
+    for name in sorted(files) if checkpoint.foreign and isinstance(checkpoint.root, Path) else ():
+        with ignoring_faults():  # The verdict names such a file as not compared.
+            tensors = open_any(checkpoint.root / checkpoint.opaque[name].file).states.values()
+            if any(tensor.state == "weight" and len(tensor.shape) > 1 for tensor in tensors):
+                yield name
 
 
 def _unchecked(a: Checkpoint, b: Checkpoint, arguments: argparse.Namespace) -> dict[str, str]:

@@ -101,7 +101,8 @@ def under_loaders_names(reader: Reader, kind: str, console: Console, *, release:
     else:
         console.note(
             "the output keeps the names of save_pretrained(), which may differ from those of this model's state_dict() "
-            f"in transformers {version} ({why}); to get those, convert a folder of save_pretrained(save_original_format=False)"
+            f"in transformers {version} ({why}); to get those, convert a folder of "
+            "save_pretrained(save_original_format=False)"
         )
     return _without_obsolete(reader, console)
 

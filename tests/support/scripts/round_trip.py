@@ -11,6 +11,7 @@ import os
 import sys
 from contextlib import nullcontext
 from datetime import timedelta
+from importlib.metadata import version
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -39,11 +40,17 @@ def llama(case):
     return model
 
 
+def takes_wrapper(case):
+    """ZeRO-3 cannot train torch.compile()'s wrapper, and some FSDP2 programs cannot load their own files into it."""
+    if BACKEND == "fsdp2" and PROGRAM != "dcp":
+        return PROGRAM != "lightning" and not version("accelerate").startswith("1.6.")
+    return (BACKEND, case.stage) != ("deepspeed", 3)
+
+
 def compiled(case, model):
     if not case.compiled:
         return model
-    # ZeRO-3 cannot train the wrapper, and Lightning's FSDP2 cannot load its own checkpoint into it.
-    if (BACKEND, case.stage) == ("deepspeed", 3) or (BACKEND, PROGRAM) == ("fsdp2", "lightning"):
+    if not takes_wrapper(case):
         model.compile(backend="eager")
         return model
     return torch.compile(model, backend="eager")
@@ -245,7 +252,9 @@ def with_transformers(case):
     model = llama(case)
     extra = extra_of(case, model)
     options = {"deepspeed": zero_config(case)} if BACKEND == "deepspeed" else {}
-    if case.compiled:
+    if BACKEND == "fsdp2" and not takes_wrapper(case):
+        compiled(case, model)
+    elif case.compiled:
         options |= {"torch_compile": True, "torch_compile_backend": "eager"}
     options |= {"max_steps": STEPS, "per_device_train_batch_size": 2, "learning_rate": 0.03, "max_grad_norm": 0.0}
     options |= {"report_to": [], "disable_tqdm": True, "optim": "adamw_torch", "remove_unused_columns": False}

@@ -259,6 +259,13 @@ def test_a_second_module_is_chosen_by_name_or_dropped_with_consent(save, key, ca
     assert ckpt(f"diff saved other --weights-only --module {key}") == 0
 
 
+def test_a_module_in_a_file_of_its_own_makes_a_difference():
+    llama().save_pretrained("saved")
+    torch.save(llama().state_dict(), "saved/ema.pt")
+    assert [ckpt("export saved out"), ckpt("export saved out --allow-lossy")] == [7, 0]
+    assert [ckpt("diff saved out --weights-only"), ckpt("diff saved out --weights-only --common")] == [1, 0]
+
+
 def test_the_models_own_key_chooses_all_of_it_and_a_wrong_key_is_refused(capsys):
     in_dcp(model := llama(), llama())
     assert ckpt("export saved out --module model") == 0
