@@ -18,7 +18,6 @@ import struct
 import subprocess
 import sys
 from collections.abc import Iterator
-from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
@@ -253,8 +252,7 @@ def cases_of_round_trip() -> list[dict[str, Any]]:
     for number, (lora, compiled, extra) in enumerate(TRAININGS):
         case = {"name": f"case-{number}", "number": number, "lora": lora, "compiled": compiled, "extra": extra}
         case |= {"tied": number % 4 in (1, 2), "stage": 2 + number % 2, "is_direct": number % 8 < 3, "resume": None}
-        # Accelerate 1.6 saves FSDP2 only in shards.
-        cases.append(case | {"is_sharded": case["stage"] == 3 or version("accelerate").startswith("1.6.")})
+        cases.append(case)
     return cases if LONG else cases[2::4]
 
 
@@ -283,7 +281,7 @@ def target_of(setup: str, case: dict[str, Any]) -> str:
     program, backend = setup.split("-")
     if backend == "deepspeed":
         return f"deepspeed:zero{case['stage']},dp=3"
-    if backend == "fsdp2" and (program in ("dcp", "lightning") or case["is_sharded"]):
+    if backend == "fsdp2" and (program in ("dcp", "lightning") or case["stage"] == 3):
         return "fsdp2:dp=3"
     return "trainer" if program == "transformers" else program
 
@@ -309,7 +307,7 @@ def test_a_program_resumes_from_its_reshard_with_the_losses_of_an_unbroken_run(
     if setup.endswith("deepspeed"):
         pytest.importorskip("deepspeed")
     if setup in ("transformers-fsdp2", "accelerate-fsdp2"):
-        pytest.importorskip("accelerate", minversion="1.6")
+        pytest.importorskip("accelerate", minversion="1.11")  # 1.4 has no FSDP2, and 1.6 fails its own resume.
     cases = cases_of_round_trip()
     unbroken = observations(setup, 2, cases, tmp_path / "saving")
     for case in cases:

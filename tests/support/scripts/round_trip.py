@@ -11,7 +11,6 @@ import os
 import sys
 from contextlib import nullcontext
 from datetime import timedelta
-from importlib.metadata import version
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -40,17 +39,11 @@ def llama(case):
     return model
 
 
-def takes_wrapper(case):
-    """ZeRO-3 cannot train torch.compile()'s wrapper, and some FSDP2 programs cannot load their own files into it."""
-    if BACKEND == "fsdp2" and PROGRAM != "dcp":
-        return PROGRAM != "lightning" and not version("accelerate").startswith("1.6.")
-    return (BACKEND, case.stage) != ("deepspeed", 3)
-
-
 def compiled(case, model):
     if not case.compiled:
         return model
-    if not takes_wrapper(case):
+    # ZeRO-3 cannot train the wrapper, and Lightning's FSDP2 cannot load its own checkpoint into it.
+    if (BACKEND, case.stage) == ("deepspeed", 3) or (BACKEND, PROGRAM) == ("fsdp2", "lightning"):
         model.compile(backend="eager")
         return model
     return torch.compile(model, backend="eager")
@@ -195,7 +188,7 @@ def fresh_accelerate(case):
     PartialState._prepare_backend = lambda *_, **__: ("gloo", DistributedType.MULTI_CPU)
     if BACKEND == "fsdp2":
         state = AcceleratorState(dynamo_plugin=TorchDynamoPlugin(), _from_accelerator=True)
-        kind = "SHARDED_STATE_DICT" if case.is_sharded else "FULL_STATE_DICT"
+        kind = "SHARDED_STATE_DICT" if case.stage == 3 else "FULL_STATE_DICT"
         plugin = FullyShardedDataParallelPlugin(fsdp_version=2, state_dict_type=kind, reshard_after_forward=True)
         state.distributed_type = PartialState().distributed_type = DistributedType.FSDP
         state.fsdp_plugin = plugin
@@ -252,9 +245,7 @@ def with_transformers(case):
     model = llama(case)
     extra = extra_of(case, model)
     options = {"deepspeed": zero_config(case)} if BACKEND == "deepspeed" else {}
-    if BACKEND == "fsdp2" and not takes_wrapper(case):
-        compiled(case, model)
-    elif case.compiled:
+    if case.compiled:
         options |= {"torch_compile": True, "torch_compile_backend": "eager"}
     options |= {"max_steps": STEPS, "per_device_train_batch_size": 2, "learning_rate": 0.03, "max_grad_norm": 0.0}
     options |= {"report_to": [], "disable_tqdm": True, "optim": "adamw_torch", "remove_unused_columns": False}
