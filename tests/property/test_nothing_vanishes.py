@@ -15,9 +15,9 @@ import json
 import random
 import re
 import struct
-import subprocess
 import sys
 from collections.abc import Iterator
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -37,7 +37,8 @@ from holdfast.ckpt.universal.errors import MappingError
 from holdfast.ckpt.universal.model import Checkpoint, ParamGroup, TensorState
 from holdfast.ckpt.universal.read import Reader
 
-from support import stacks, warm
+from support import warm
+from support.jobs import execute
 from support.variants import LONG, long_except, sample_size
 
 DEEPSPEED = ("deepspeed:zero1,dp=2", "deepspeed:zero3,dp=2", "deepspeed-universal")
@@ -253,7 +254,7 @@ def cases_of_round_trip() -> list[dict[str, Any]]:
         case = {"name": f"case-{number}", "number": number, "lora": lora, "compiled": compiled, "extra": extra}
         case |= {"tied": number % 4 in (1, 2), "stage": 2 + number % 2, "is_direct": number % 8 < 3, "resume": None}
         cases.append(case)
-    return cases if LONG else cases[2::4]
+    return cases if LONG else cases[2::5]
 
 
 def observations(setup: str, ranks: int, cases: list[dict[str, Any]], folder: Path) -> list[dict[str, list[float]]]:
@@ -261,18 +262,11 @@ def observations(setup: str, ranks: int, cases: list[dict[str, Any]], folder: Pa
     program, backend = setup.split("-")
     folder.mkdir()
     (folder / "cases.json").write_text(json.dumps(cases))
-    modules = warm.LIGHTNING if program == "lightning" else warm.TRANSFORMERS
-    variables = {**stacks.environment(tuple(modules.split(","))), warm.RANKS: str(ranks), "GLOO_SOCKET_IFNAME": "lo"}
+    variables = {warm.MODULES: warm.LIGHTNING if program == "lightning" else warm.TRANSFORMERS, warm.RANKS: str(ranks)}
+    variables |= {"GLOO_SOCKET_IFNAME": "lo", **({"DS_ACCELERATOR": "cpu"} if find_spec("deepspeed") else {})}
     command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", str(ranks)]
-    with open(log := folder / "output.log", "w") as file:
-        streams = {"stdin": subprocess.DEVNULL, "stdout": file, "stderr": file}
-        process = warm.Popen(
-            [*command, str(PROGRAM), program, backend, "cases.json"], cwd=folder, env=variables, **streams
-        )
-    try:
-        assert process.wait(1200) == 0, log.read_text()[-12_000:]
-    finally:
-        process.terminate()
+    ended = execute(folder, [*command, str(PROGRAM), program, backend, "cases.json"], env=variables, deadline_s=1200)
+    assert ended.code == 0, ended.out[-500:] + ended.err
     return [json.loads((folder / f"{case['name']}.json").read_text()) for case in cases]
 
 

@@ -28,6 +28,7 @@ from holdfast.ckpt.universal.retention import write_latest
 from holdfast.ckpt.universal.write.writer import Details, Writer
 
 from support import models
+from support.variants import long_except
 
 Capture = pytest.CaptureFixture[str]
 
@@ -427,7 +428,7 @@ sys.exit(main(["convert", {source!r}, {target!r}, "--resume", "--jobs", "1"]))
 
 
 @pytest.mark.job
-@pytest.mark.parametrize("at", [1, 20, 60, 84])
+@pytest.mark.parametrize("at", long_except([1, 20, 60, 84], 20, 84))
 def test_a_killed_conversion_leaves_nothing_readable_and_can_be_resumed(capsys: Capture, saved: Path, at: int) -> None:
     target = saved.parent / "b"
     text = KILLED.format(at=at, source=str(saved), target=str(target))

@@ -23,6 +23,7 @@ from holdfast.runtime.protect.state.script_state import ScriptState
 
 from support import keeping, models
 from support.pretrained import assert_same_weights, randomized
+from support.variants import long_except
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is")
 EXACT = {"rtol": 0, "atol": 0}
@@ -89,8 +90,17 @@ def comparable(value):
     return (value.dtype, value.tolist()) if isinstance(value, torch.Tensor) else value
 
 
-@pytest.mark.parametrize("form", ["named", "flat", "numbered", "with names", "masters"])
-@pytest.mark.parametrize("layout", LAYOUTS)
+FORMS = ("flat", "masters", "with names", "numbered", "named")
+
+
+@pytest.mark.parametrize(
+    ("layout", "form"),
+    [
+        pytest.param(layout, form, marks=() if form == FORMS[index % len(FORMS)] else pytest.mark.long)
+        for index, layout in enumerate(LAYOUTS)
+        for form in FORMS
+    ],
+)
 def test_a_reshard_of_dcp_has_the_keys_and_values_of_its_source(layout, form):
     dcp.save(LAYOUTS[layout](*trained(form)), checkpoint_id="saved", no_dist=True)
     reshard("fsdp2:dp=2", direct=len(layout + form) % 2)
@@ -316,7 +326,7 @@ def test_parameters_that_were_never_saved_are_mentioned(capsys):
 # ---- the latest checkpoint ----------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("pointer", ["step-00000010", "step-00000005", None])
+@pytest.mark.parametrize("pointer", long_except(["step-00000010", "step-00000005", None], "step-00000010"))
 def test_every_command_reads_the_step_that_a_resume_would_and_names_it(pointer, capsys):
     Path("run/step-00000030").mkdir(parents=True)  # not committed
     for step in (10, 20):

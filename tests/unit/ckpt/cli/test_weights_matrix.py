@@ -29,6 +29,7 @@ from support import warm
 from support.jobs import execute
 from support.scripts import model_sources
 from support.scripts.model_sources import STOP_TOKENS, TOKENS, TRAININGS, base_of, checkpoint_of, model_of
+from support.variants import long_except
 
 pytestmark = [
     pytest.mark.job,
@@ -136,7 +137,7 @@ CHAINS = [f"{first}, convert" for first in ("merge", "prune", "slice", "dcp:dp=2
 @pytest.mark.parametrize(
     ("command", "target"),
     [
-        *((command, "own") for command in ("convert", "merge", *CHAINS)),
+        *((command, "own") for command in ("convert", "merge")),
         ("convert", "fsdp2:dp=2"),
         ("merge", "torch"),
         *(pytest.param(command, "torch", marks=pytest.mark.long) for command in ("convert", "prune", *CHAINS)),
@@ -149,6 +150,12 @@ def test_the_owner_of_an_output_computes_the_logits_of_the_trained_model(root, t
     target = target if target != "own" else "peft" if source in ADAPTERS else "hf"
     weights = write(command, saved(root, source, 1), saved(root, source, 3), target, tmp_path / "out")
     assert_logits(loaded_by_owner(root, source, target, tmp_path / "out"), root, source, weights)
+
+
+@pytest.mark.parametrize("command", CHAINS)
+@pytest.mark.parametrize("source", long_except(SOURCES, "norms"))
+def test_the_owner_computes_those_logits_after_a_further_conversion(root, tmp_path, source, command):
+    test_the_owner_of_an_output_computes_the_logits_of_the_trained_model(root, tmp_path, source, command, "own")
 
 
 @pytest.mark.parametrize("source", SOURCES)

@@ -245,10 +245,16 @@ def test_memory_is_bounded_by_the_file_size(data: bytes) -> None:
 
 TWICE = b"\x80\x02)" + b"q\0h\0\x86" * 60  # expands to 2**60 empty tuples
 DEEP = b"\x80\x02)" + b"\x85" * 200_000
+AROUND = (b"}%bNs.", b"}(%bNu.", b"(%bNd.", b"\x8f(%b\x90.", b"(%b\x91.")
 
 
-@pytest.mark.parametrize("tuples", [TWICE, DEEP], ids=["wide", "deep"])
-@pytest.mark.parametrize("around", [b"}%bNs.", b"}(%bNu.", b"(%bNd.", b"\x8f(%b\x90.", b"(%b\x91."])
+@pytest.mark.parametrize(
+    ("tuples", "around"),
+    [
+        *(pytest.param(TWICE, around, id=f"wide-{index}") for index, around in enumerate(AROUND)),
+        *(pytest.param(DEEP, one, id=f"deep-{i}", marks=pytest.mark.long if i else ()) for i, one in enumerate(AROUND)),
+    ],
+)
 def test_nested_tuples_are_refused_as_keys_before_python_hashes_them(tuples: bytes, around: bytes) -> None:
     with pytest.raises(UnsupportedError, match="too deeply nested or expands"):
         loads(around % tuples, allowed=NONE)
