@@ -128,10 +128,12 @@ def _needs_model_names(a: Checkpoint, b: Checkpoint) -> bool:
 
 
 def _differ_in_wrappers(a: Checkpoint, b: Checkpoint) -> bool:
-    names = shapes_of(a).keys(), shapes_of(b).keys()
-    if names[0] == names[1]:
+    if shapes_of(a).keys() == shapes_of(b).keys():
         return False
-    return len(shapes_of(without_wrappers(a)).keys() & shapes_of(without_wrappers(b)).keys()) > len(names[0] & names[1])
+    bare = without_wrappers(a), without_wrappers(b)
+    gain = len(shapes_of(bare[0]).keys() & shapes_of(bare[1]).keys()) - len(shapes_of(a).keys() & shapes_of(b).keys())
+    # An adapter has other names than its model in any case.
+    return gain > 0 or (bare[0] is not a and is_adapter(b)) or (bare[1] is not b and is_adapter(a))
 
 
 def _comparable(reader: Reader, other: Checkpoint, console: Console) -> Reader:

@@ -176,8 +176,8 @@ def _write(readers: Sequence[Reader], arguments: argparse.Namespace, console: Co
     _refuse_idle_options(merged.checkpoint, arguments.to, arguments)
     for note in _notes(merged, weights, arguments):
         console.note(note)
-    if others := [key for one in every for key in other_modules(one) if key not in other_modules(merged.checkpoint)]:
-        console.note(f"only the model is averaged, and these modules are left out: {', '.join(dict.fromkeys(others))}")
+    if others := {key for one in every for key in other_modules(one)} - other_modules(merged.checkpoint).keys():
+        console.note(f"only the model is averaged, and these modules are left out: {', '.join(sorted(others))}")
     transfer.note_own_format(merged.checkpoint, arguments.to, console)
     job = transfer.Transfer(
         target=place_of(arguments.out),

@@ -20,12 +20,14 @@ from ..universal.errors import UsageError, ignoring_faults
 from ..universal.model import Checkpoint, TensorState
 from ..universal.model_names import renamed, unwrapped
 from ..universal.read import Reader
+from ..universal.saved_names.choice import shapes_of
 from ..universal.view import is_optimizer
 
 Module = dict[str, TensorState]
 """A module's tensors by their keys in its state dict."""
 Found = Iterator[tuple[tuple[str, ...], TensorState]]
 
+_TRAINING_STATE: Final = r"(.*[._])?optim(izer)?s?([._\d].*)?|loops"
 _CUSTOM: Final = r"(custom_checkpoint_\d+)\.pkl"
 """The file of an object that is registered with Accelerate."""
 _STRUCTURE: Final = ("$tuple", "_modules", "_parameters", "_buffers")
@@ -49,7 +51,10 @@ def other_modules(checkpoint: Checkpoint) -> dict[str, Module]:
 
 
 def _saved_tensors(checkpoint: Checkpoint) -> Found:
-    yield from _inside(checkpoint.topic("client"), (), checkpoint)
+    optimizer = checkpoint.topic("source").get("keys", {}).get("optimizer")
+    yield from _inside(
+        {key: item for key, item in checkpoint.topic("client").items() if key != optimizer}, (), checkpoint
+    )
     if SLOTS in checkpoint.metadata and any(state == "extra" for _, state in checkpoint.states):
         from ..formats.frameworks.job_state import ranks_of
 
@@ -99,7 +104,7 @@ def _is_optimizer(value: Mapping[Any, Any]) -> bool:
 def _is_training_state(key: str, value: Any) -> bool:
     """Readers leave parts of an optimizer under its key without its groups, and Lightning's loops have metrics."""
     is_remainder = isinstance(value, dict) and value.keys() == {"state"}
-    return is_remainder or (isinstance(value, (dict, list)) and re.fullmatch(r"optim\w*|loops", key) is not None)
+    return is_remainder or (isinstance(value, (dict, list)) and re.fullmatch(_TRAINING_STATE, key) is not None)
 
 
 def dropped_modules(checkpoint: Checkpoint) -> list[str]:
@@ -112,12 +117,14 @@ def dropped_modules(checkpoint: Checkpoint) -> list[str]:
 
 def with_other_modules(checkpoint: Checkpoint) -> Checkpoint:
     """Return the checkpoint with the other modules among its weights, as MODULE.NAME."""
-    added = [
-        replace(tensor, name=f"{key}.{name}", state="weight", role="param")
-        for key, module in other_modules(checkpoint).items()
-        for name, tensor in module.items()
-    ]
-    return replace(checkpoint, states={tensor.key: tensor for tensor in added} | dict(checkpoint.states))
+    added = {tensor.key: tensor for tensor in _as_weights(other_modules(checkpoint))}
+    return replace(checkpoint, states=added | dict(checkpoint.states))
+
+
+def _as_weights(modules: Mapping[str, Module]) -> Iterator[TensorState]:
+    for key, module in modules.items():
+        for name, tensor in module.items():
+            yield replace(tensor, name=f"{key}.{name}", state="weight", role="param")
 
 
 def chosen_module(checkpoint: Checkpoint, key: str) -> Checkpoint:
@@ -128,29 +135,36 @@ def chosen_module(checkpoint: Checkpoint, key: str) -> Checkpoint:
     """
     own = _model_key(checkpoint)
     others = other_modules(checkpoint)
-    model = [t for t in checkpoint.states.values() if not (is_private(t) or is_optimizer(t) or is_unnamed(t.name))]
-    names = {tensor.name for tensor in model} | checkpoint.aliases.keys()
-    if key == own:
-        alone = _without_values(checkpoint)
+    # DCP's reader takes every tensor below a key such as "app" for the model's.
+    paths = checkpoint.topic("source").get("key_layout", {}).get("elsewhere", {}).get("weight", {})
+    alone = _without_values(checkpoint)
+    if key == own and not paths:
         return with_note(alone, f"left out by --module: {some(others)}") if others else alone
-    rest = replace(_without_values(checkpoint), states={tensor.key: tensor for tensor in model}, groups=(), steps={})
-    every = with_other_modules(checkpoint)
-    prefix = f"{key}."
-    if not any(name.startswith(prefix) for name, _ in every.states):
-        prefix = prefix.removeprefix(f"{own}.")
-    tensors = [t for t in every.states.values() if t.key in rest.states or t.key not in checkpoint.states]
+
+    def full_name(name: str) -> str:
+        return unwrapped(".".join(map(str, paths.get(name) or filter(None, [own, name]))))
+
+    values = {t.key: t for t in alone.states.values() if not (is_optimizer(t) or is_unnamed(t.name))}
+    model = renamed(replace(alone, states=values, groups=(), steps={}), full_name)
+    tensors = [*model.states.values(), *_as_weights(others)]
+    names = [*(tensor.name for tensor in tensors), *model.aliases]
+    places = (key, f"{own.rpartition('.')[0]}.{key}", f"{own}.{key}")
+    prefix = next((f"{place}." for place in places if any(name.startswith(f"{place}.") for name in names)), "")
+    if not prefix:
+        parts = sorted({name.partition(".")[0] for name, _ in values if "." in name})
+        known = some(dict.fromkeys([*filter(None, [own]), *others, *parts]))
+        raise UsageError("--module names no module of the checkpoint", module=key, known=known)
     # A tensor that is tied across modules is stored under another module's name.
-    foreign = {alias: owner for alias, owner in checkpoint.aliases.items() if not owner.startswith(prefix)}
-    tensors += [replace(t, name=alias) for alias, owner in foreign.items() for t in model if t.name == owner]
+    foreign = {alias: owner for alias, owner in model.aliases.items() if not owner.startswith(prefix)}
+    tensors += [replace(t, name=alias) for alias, owner in foreign.items() for t in tensors if t.name == owner]
     states = {tensor.key: tensor for tensor in tensors if tensor.name.startswith(prefix)}
-    if not states:
-        known = [*filter(None, [own]), *others, *sorted({name.partition(".")[0] for name in names if "." in name})]
-        raise UsageError("--module names no module of the checkpoint", module=key, known=some(dict.fromkeys(known)))
-    aliases = {a: owner for a, owner in checkpoint.aliases.items() if a.startswith(prefix) and a not in foreign}
-    found = renamed(replace(rest, states=states, aliases=aliases), lambda name: name.removeprefix(prefix))
+    aliases = {
+        alias: owner for alias, owner in model.aliases.items() if alias.startswith(prefix) and alias not in foreign
+    }
+    found = renamed(replace(model, states=states, aliases=aliases), lambda name: name.removeprefix(prefix))
     if left := [tensor.name for tensor in tensors if not tensor.name.startswith(prefix)]:
         found = with_note(found, f"left out by --module: {some(dict.fromkeys(left))}")
-    return _with_own_config(found, checkpoint, prefix, names)
+    return _with_own_config(found, checkpoint, prefix, is_part=bool(states.keys() & model.states.keys()))
 
 
 def _model_key(checkpoint: Checkpoint) -> str:
@@ -171,19 +185,21 @@ def _without_values(checkpoint: Checkpoint) -> Checkpoint:
     return replace(checkpoint, states=states, metadata=metadata, opaque=opaque)
 
 
-def _with_own_config(module: Checkpoint, source: Checkpoint, prefix: str, model: set[str]) -> Checkpoint:
-    """The model's configuration also describes its average, but not a module with other names."""
-    entry = next((entry for entry in framework_parts(source, "models") if entry.get("prefix") == prefix), {})
+def _with_own_config(module: Checkpoint, source: Checkpoint, prefix: str, *, is_part: bool) -> Checkpoint:
+    """The model's configuration may also describe a part of it or its average, but not a module with other names."""
+    models = framework_parts(source, "models")
+    entry = next((entry for entry in models if entry.get("prefix") == prefix), {})
     metadata = dict(module.metadata)
     if FRAMEWORK in metadata:
         metadata[FRAMEWORK] = {**module.topic(FRAMEWORK), "models": [{**entry, "prefix": ""}]}
-    own = {_bare(name) for name, _ in module.states}
-    is_part = not entry and any(name.startswith(prefix) for name in model)
-    if "config" not in entry and (is_part or own & set(map(_bare, model))):
-        further = tuple(str(entry["prefix"]) for entry in framework_parts(source, "models") if entry.get("prefix"))
-        stored = {_bare(t.name) for t in source.states.values() if t.name in model and not t.name.startswith(further)}
-        lacking = [] if is_part else sorted(stored - own)
+    further = tuple(str(entry["prefix"]) for entry in models if entry.get("prefix"))
+    expected = {_bare(name) for name in shapes_of(source) if not name.startswith(further)}
+    own = set(map(_bare, [*shapes_of(module), *module.aliases]))
+    if is_part and not entry:
+        return replace(module, metadata=metadata)
+    if own & expected and "config" not in entry:
         found = replace(module, metadata=metadata)
+        lacking = sorted(expected - own)
         return with_note(found, f"the module lacks tensors that the model has: {some(lacking)}") if lacking else found
     metadata = {topic: value for topic, value in metadata.items() if topic not in CONFIGS}
     metadata |= {"model_config": entry["config"]} if "config" in entry else {}

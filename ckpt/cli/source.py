@@ -33,7 +33,7 @@ from .console import Console
 CACHE_BYTES: Final = 256 << 20
 CACHE_BYTES_MIN: Final = 16 << 20
 """Bounds on a mapping's block cache. Permuted reads return to the same blocks repeatedly."""
-_SPELLING: Final = ("key_layout", "tag", "is_universal", "has_topics", "frozen", "pickled")
+_SPELLING: Final = ("key_layout", "tag", "is_universal", "has_topics", "frozen", "lost_ties", "pickled")
 """What a reshard needs of the topic `source`, and the manifest of an earlier release lacks."""
 
 

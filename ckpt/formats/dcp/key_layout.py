@@ -62,6 +62,8 @@ class KeyLayout:
     """Empty if the steps are numbers instead of tensors."""
     unsplit: Sequence[str] = ()
     """The keys of containers that are stored as one value."""
+    sets: Sequence[str] = ()
+    """The keys of sets, which the metadata has as lists."""
     folders: Mapping[str, str] = field(default_factory=dict)
     """Top-level key -> the subfolder that has it as a checkpoint of its own."""
     ranks: int = 1

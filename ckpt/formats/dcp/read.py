@@ -267,6 +267,7 @@ def _optimizer_keys(found: DcpContents, owner: tuple[Any, ...], groups: Groups, 
 def _key_layout(found: DcpContents) -> KeyLayout:
     """Describe the keys of the model and the optimizers. The job's own values have theirs in the topic "client"."""
     plan = found.plan
+    files = {place.file for place in plan.places.values()}
     tensors = {key: m for key, m in found.meanings.items() if m.kind in ("value", "optim") and key in plan.tensors}
     steps = {key: meaning for key, meaning in found.meanings.items() if meaning.kind == "step"}
     roots = Counter(_root(path_of(plan.paths, key), m.name) for key, m in tensors.items() if m.kind == "value")
@@ -275,8 +276,9 @@ def _key_layout(found: DcpContents) -> KeyLayout:
         optimizers=found.optimizers or [OptimizerKeys()],
         step_dtype=next((plan.tensors[key][0] if key in plan.tensors else "" for key in steps), "F32"),
         unsplit=[key for key in plan.values if _has_dictionary(found.values[key])],
+        sets=[key for key in plan.values if isinstance(found.values[key], (set, frozenset))],
         folders=plan.folders,
-        ranks=len({Path(place.file).name.removeprefix("__").partition("_")[0] for place in plan.places.values()}) or 1,
+        ranks=len({Path(file).name.removeprefix("__").partition("_")[0] for file in files}) or 1,
         has_topics=any(key.startswith(f"{TOPICS}.") for key in found.meanings),
     )
     expected = Paths(layout, [list(names) for names in found.builder.members.values()])

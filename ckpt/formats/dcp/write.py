@@ -92,6 +92,8 @@ def write(
     taken = {item.key for item in items}
     values = client_values(reader, data_objects=is_native(checkpoint, keeps_of("dcp")), topics=layout.has_topics)
     for item in _leaves((), values, layout.unsplit):
+        if item.key in layout.sets:
+            item = replace(item, value=Construct(Global("builtins", "set"), (item.value,)))
         items.append(replace(item, path=("client", *item.path)) if item.key in taken else item)
     subfolders: dict[str, list[Item]] = {}
     for item in items:

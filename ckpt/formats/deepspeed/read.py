@@ -506,9 +506,9 @@ def _owners(groups: Any, shapes: int, file: str) -> list[int]:
 
 def _frozen_parameters(main: Mapping[str, Any], stage: int, *, has_lost_tie: bool) -> str:
     """Return the value of FROZEN. Only ZeRO-2 and 3 list them, so exclude_frozen_parameters may leave no trace."""
-    if main.get("frozen_param_fragments") is not None:
+    if main.get("frozen_param_shapes") is not None:
         return "listed"
-    is_unlisted = stage >= 2 and "frozen_param_fragments" in main
+    is_unlisted = stage >= 2 and "frozen_param_shapes" in main and TOPICS not in main
     return "excluded" if main.get("module") is not None and (is_unlisted or has_lost_tie) else ""
 
 
@@ -523,8 +523,8 @@ def finished(opened: Opened, found: OptimizerFacts, form: str = "") -> Checkpoin
     for model in opened.models.values():
         builder.aliases.update(shared_of(model, ""))
         opened.compare(model)
-    frozen = _frozen_parameters(main, found.stage, has_lost_tie=not saved.issuperset(builder.aliases.values()))
     # With exclude_frozen_parameters, the files list ties between parameters that they do not contain.
+    lost_ties = {alias: owner for alias, owner in builder.aliases.items() if owner not in saved}
     builder.aliases = {alias: owner for alias, owner in builder.aliases.items() if owner in saved}
     differing = sorted(opened.differing - {INFO})
     unread = [f"{UNREAD_VALUES}: {some(differing)}"] if differing else []
@@ -533,7 +533,8 @@ def finished(opened: Opened, found: OptimizerFacts, form: str = "") -> Checkpoin
     trainer = {key: plain(main.get(key)) for key in ("global_steps", "global_samples", "skipped_steps")}
     optional = {
         UNREAD: unread,
-        FROZEN: frozen,
+        FROZEN: _frozen_parameters(main, found.stage, has_lost_tie=bool(lost_ties)),
+        "lost_ties": lost_ties,
         "kept": opened.kept,
         "expert_layers": opened.expert_layers,
         "own_groups": opened.has_own_groups,

@@ -181,7 +181,7 @@ def common_of(job: DeepSpeedTarget) -> dict[str, Any]:
         "optimizer": None,
         "param_shapes": [],
         "frozen_param_shapes": _frozen_shapes(job),
-        "shared_params": dict(job.checkpoint.aliases),
+        "shared_params": {**job.checkpoint.topic("source").get("lost_ties", {}), **job.checkpoint.aliases},
         "frozen_param_fragments": None,
         "lr_scheduler": from_json(metadata.get("scheduler"), job.reader),
         "data_sampler": None,

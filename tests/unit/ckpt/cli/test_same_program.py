@@ -66,7 +66,7 @@ def llama():
 # ---- a reshard changes only the layout ----------------------------------------------------------------------
 
 LAYOUTS = {
-    "torchtitan": lambda model, optim: {**model, "optimizer": optim, "dataloader": {"position": (3, 4)}},
+    "torchtitan": lambda model, optim: {**model, "optimizer": optim, "dataloader": {"position": (3, 4), "seen": {5}}},
     "tutorial": lambda model, optim: {"app": {"model": model, "optim": optim, "ema": trained()[0], "step": 3}},
     "lightning": lambda model, optim: {"state_dict": model, "optimizer_0": optim},
     "list": lambda model, optim: {"state": {"net": model, "optimizers": [optim]}, "args": Namespace(rate=0.1)},
@@ -155,10 +155,11 @@ def test_a_frozen_tensor_that_zero3_cannot_load_is_dropped_only_with_consent(cap
 
 @pytest.mark.parametrize(("tag", "universal"), [("best", "best"), ("global_step7", "global_step7_universal")])
 def test_a_tag_survives_deepspeeds_universal_format(tag, universal):
-    save_as_deepspeed(tag)
+    save_as_deepspeed(tag, tied=True)
     assert ckpt("convert saved between --to deepspeed-universal:zero2") == 0
     assert ckpt("reshard between out --to deepspeed:zero2") == 0
     assert [Path(name).read_text() for name in ("between/latest_universal", "out/latest")] == [universal, tag]
+    assert torch.load(f"out/{tag}/mp_rank_00_model_states.pt")["frozen_param_fragments"] is None
 
 
 def test_pickled_weights_keep_their_file_names():
@@ -282,6 +283,14 @@ def test_the_models_own_key_chooses_all_of_it_and_a_wrong_key_is_refused(capsys)
     assert_same_weights(type(model).from_pretrained("out"), model)
     assert ckpt("export saved none --module critic") == 2
     assert "model, ema" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("key", ["model", "app.model", "ema", "app.ema"])
+def test_each_module_of_a_stateful_app_is_chosen_by_its_key(key):
+    modules = {"model": llama().state_dict(), "ema": llama().state_dict()}
+    dcp.save({"app": modules}, checkpoint_id="saved", no_dist=True)
+    assert ckpt(f"export saved out --module {key}") == 0
+    torch.testing.assert_close(load_file("out/model.safetensors"), dict(modules[key.removeprefix("app.")]), **EXACT)
 
 
 def test_a_submodule_is_exported_with_a_tensor_that_it_shares(capsys):
