@@ -61,6 +61,7 @@ INTEROP_SMOKE = tuple(f"tests/interop/{test}" for test in SMOKE_TESTS)
 TITAN_SMOKE = "tests/titan/test_titan_resume.py"
 ON_EACH_RELEASE = ("tests/cuda/test_jobs_on_each_release.py", "tests/cuda/test_recorded_names.py")
 ON_TRANSFORMERS_4 = "tests/interop/test_own_resume.py"
+ROUND_TRIPS = "tests/property/test_nothing_vanishes.py::test_a_program_resumes_from_its_reshard_like_an_unbroken_run"
 CI_TESTS = (*TESTS, "tests/gpu", *INTEROP_SMOKE, ON_TRANSFORMERS_4, TITAN_SMOKE)
 """Each of their files needs an entry in tests/costs.txt."""
 PYTEST = ("-m", "pytest", "-q", "--durations", "10", "-o", "faulthandler_timeout=3600")
@@ -245,7 +246,7 @@ def versions(session: nox.Session) -> None:
     pytest(session, end, "-n", "2", *BY_FILE, *files, **INTEROP)
     if end != "middle":
         pytest(session, end, "tests/interop/test_pipelines.py", "-k", "megatron", **INTEROP)
-    owners(session, end, "tests/property/test_nothing_vanishes.py")
+    owners(session, end, ROUND_TRIPS)
 
 
 for _name in ENDS:

@@ -52,7 +52,7 @@ class Console:
     def result(self, value: Mapping[str, Any], lines: Iterable[str]) -> None:
         """Print the result: `value` with --json, otherwise `lines`."""
         if self.json:
-            notes = {"notes": self.notes} if self.notes else {}
+            notes = {"notes": list(dict.fromkeys([*self.notes, *value.get("notes", ())]))} if self.notes else {}
             read = {"read": [{"path": path, "step": step} for path, step in self._read.items()]} if self._read else {}
             print(json.dumps(plain({**value, **notes, **read}), allow_nan=False))
         else:

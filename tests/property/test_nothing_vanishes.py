@@ -295,9 +295,7 @@ def file_names(folder: Path) -> set[str]:
 @pytest.mark.job
 @pytest.mark.slow("two jobs of a real program")
 @pytest.mark.parametrize("setup", long_except(["dcp-fsdp2", *SETUPS], "dcp-fsdp2"))
-def test_a_program_resumes_from_its_reshard_with_the_losses_of_an_unbroken_run(
-    capsys: Capture, tmp_path: Path, setup: str
-) -> None:
+def test_a_program_resumes_from_its_reshard_like_an_unbroken_run(capsys: Capture, tmp_path: Path, setup: str) -> None:
     if setup.endswith("deepspeed"):
         pytest.importorskip("deepspeed")
     if setup in ("transformers-fsdp2", "accelerate-fsdp2"):
