@@ -10,21 +10,25 @@ from __future__ import annotations
 import argparse
 import contextlib
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict
+from pathlib import Path
 from typing import Final
 
 from ..formats.configs import adapter_config, is_adapter, is_peft_model
 from ..formats.frameworks.adapters import AdapterView
+from ..formats.registry import open_any
 from ..universal.accounting import some, strange, unaccounted
-from ..universal.errors import UsageError
+from ..universal.errors import UsageError, ignoring_faults
 from ..universal.file_kinds import kinds_of, weight_files
 from ..universal.model import Checkpoint
 from ..universal.model_names import has_layer_numbers
 from ..universal.read import Reader
+from ..universal.saved_names.choice import shapes_of
 from ..universal.tools.diff import TensorDiff, compare, details, file_differences, same_file
 from .arguments import Parser, add_layout
 from .console import Console, table, unchecked_json, unchecked_lines
+from .model_folder import without_wrappers
 from .second_copies import second_copies
 from .source import open_reader, under_same_names
 
@@ -45,25 +49,33 @@ def add(parser: Parser) -> None:
     parser.add_argument(
         "--abs", type=float, default=0.0, metavar="X", help="treat values that differ by at most X as equal"
     )
-    parser.add_argument("--weights-only", action="store_true", help="compare only weights, buffers and weight ties")
+    parser.add_argument(
+        "--weights-only", action="store_true", help="compare only the weights, buffers and ties of all modules"
+    )
     parser.add_argument(
         "--tensors-only", action="store_true", help="do not compare weight ties, parameter groups, metadata or files"
     )
     parser.add_argument("--common", action="store_true", help="ignore tensors and files that only one checkpoint has")
     parser.add_argument("--all", action="store_true", help="also list equal tensors")
     parser.add_argument("--no-verify", action="store_true", help="do not verify digests while reading")
+    parser.add_argument(
+        "--module", metavar="NAME", help="compare only this module of the first checkpoint, as for export"
+    )
     add_layout(parser)
 
 
 def run(arguments: argparse.Namespace, console: Console) -> int:
     if arguments.ulp < 0 or not arguments.abs >= 0:
         raise UsageError("--ulp and --abs must not be negative")
-    unmapped = argparse.Namespace(no_verify=arguments.no_verify)
+    unmapped = argparse.Namespace(no_verify=arguments.no_verify, weights_only=arguments.weights_only)
     with contextlib.ExitStack() as stack:
-        sides = ((arguments, arguments.a), (unmapped, arguments.b))
+        sides = ((arguments, arguments.a, console), (unmapped, arguments.b, console))
         a, b = (stack.enter_context(open_reader(*side, layer_numbers=True)) for side in sides)
         if not arguments.layout and _needs_model_names(a.checkpoint, b.checkpoint):
             a, b = (stack.enter_context(open_reader(*side)) for side in sides)
+        if not arguments.layout and _differ_in_wrappers(a.checkpoint, b.checkpoint):
+            console.note("the checkpoints have different wrappers, so the names are compared without their prefixes")
+            a, b = (stack.enter_context(open_reader(*side, unwrap=True)) for side in sides)
         a, b = _comparable(a, b.checkpoint, console), _comparable(b, a.checkpoint, console)
         a, b = under_same_names([a, b], arguments, console)
         total = a.checkpoint.nbytes + b.checkpoint.nbytes
@@ -81,6 +93,10 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
             unread = _unread_weights(a), _unread_weights(b)
             both = sorted((unread[0] | unread[1]) & a.checkpoint.opaque.keys() & b.checkpoint.opaque.keys())
             lone = (unread[0] | unread[1]).difference(both)
+            for side, names in () if arguments.common else zip((a, b), unread, strict=True):
+                other += [
+                    f"file {name}: only one checkpoint has these weights" for name in _modules(side, names & lone)
+                ]
             other += [f"file {name}: the bytes differ" for name in both if not same_file(a, b, name)]
             unchecked = {name: why for name, why in unchecked.items() if name not in both}
         lone |= {*strange(a.checkpoint), *strange(b.checkpoint)}
@@ -111,6 +127,15 @@ def _needs_model_names(a: Checkpoint, b: Checkpoint) -> bool:
     return any(numbered) and not (all(numbered) and a.states.keys() & b.states.keys())
 
 
+def _differ_in_wrappers(a: Checkpoint, b: Checkpoint) -> bool:
+    if shapes_of(a).keys() == shapes_of(b).keys():
+        return False
+    bare = without_wrappers(a), without_wrappers(b)
+    gain = len(shapes_of(bare[0]).keys() & shapes_of(bare[1]).keys()) - len(shapes_of(a).keys() & shapes_of(b).keys())
+    # An adapter has other names than its model in any case.
+    return gain > 0 or (bare[0] is not a and is_adapter(b)) or (bare[1] is not b and is_adapter(a))
+
+
 def _comparable(reader: Reader, other: Checkpoint, console: Console) -> Reader:
     """Return only the adapter of a complete model if `other` is an adapter."""
     if not (is_adapter(other) and adapter_config(reader.checkpoint) and is_peft_model(reader.checkpoint)):
@@ -124,6 +149,16 @@ def _comparable(reader: Reader, other: Checkpoint, console: Console) -> Reader:
 def _unread_weights(reader: Reader) -> set[str]:
     """Return the files that may hold weights which the reader does not present."""
     return weight_files(reader.checkpoint.opaque) - second_copies(reader)
+
+
+def _modules(reader: Reader, files: set[str]) -> Iterator[str]:
+    """Yield the files that hold a further module, as opposed to a framework's loop state."""
+    checkpoint = reader.checkpoint
+    for name in sorted(files) if checkpoint.foreign and isinstance(checkpoint.root, Path) else ():
+        with ignoring_faults():  # The verdict names such a file as not compared.
+            tensors = open_any(checkpoint.root / checkpoint.opaque[name].file).states.values()
+            if any(tensor.state == "weight" and len(tensor.shape) > 1 for tensor in tensors):
+                yield name
 
 
 def _unchecked(a: Checkpoint, b: Checkpoint, arguments: argparse.Namespace) -> dict[str, str]:

@@ -26,6 +26,7 @@ TIES: Final = (
     (_CAUSAL, "backbone.embeddings.weight", _HEAD),
     ("OPTForCausalLM", "model.decoder.embed_tokens.weight", _HEAD),
     (r"\w+ForConditionalGeneration", "model.language_model.embed_tokens.weight", _HEAD),
+    (r"\w+ForConditionalGeneration", "language_model.model.embed_tokens.weight", f"language_model.{_HEAD}"),
     ("WhisperForConditionalGeneration", "model.decoder.embed_tokens.weight", "proj_out.weight"),
     (rf"{_T5}ForConditionalGeneration", "shared.weight", _HEAD),
     (rf"{_T5}(ForConditionalGeneration|Model|EncoderModel)", "shared.weight", "encoder.embed_tokens.weight"),
@@ -46,7 +47,9 @@ _WITH_HEAD: Final = r"\w+(ForCausalLM|LMHeadModel|ForConditionalGeneration|ForMa
 
 def architecture_of(checkpoint: Checkpoint) -> str:
     """The model's class according to its config.json, or ""."""
-    names = checkpoint.topic("model_config").get("architectures")
+    config = checkpoint.topic("model_config")
+    text = config.get("text_config")  # transformers 4.57 saves Qwen2-VL's class there.
+    names = config.get("architectures") or (text.get("architectures") if isinstance(text, dict) else None)
     return str(names[0]) if isinstance(names, list) and names else ""
 
 
