@@ -18,6 +18,7 @@ import griffe
 
 import holdfast
 from holdfast.ckpt.cli.app import VERBS
+from holdfast.ckpt.cli.targets import TO
 from holdfast.launcher import cli
 
 PAGES = [Path(__file__).parent / "reference" / name for name in ("api.md", "cli.md")]
@@ -62,6 +63,8 @@ def command_reference() -> Iterator[str]:
         verbs = [(command, verb) for verb in VERBS] if command == "ckpt" else []
         for words in ((command,), *verbs):
             text = OPTION.sub(unless_described, TORCHRUNS_OPTIONS.sub("", help_section(*words)))
+            if words[-1] != "convert":
+                text = text.replace(TO, "targets of --to: see holdfast ckpt convert")
             yield re.sub(r"\n.*:\n(?=\n|```)", "", text)  # the title of a group that is now empty
 
 

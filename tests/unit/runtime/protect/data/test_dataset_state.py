@@ -621,7 +621,7 @@ def test_inferred_attributes_are_refused_without_heuristics_unless_they_are_drop
         return lost, state
 
     _, state = resumed("on")
-    with pytest.raises(ConfigError, match=r"only the heuristics can restore: Cursor\.reads\. "):
+    with pytest.raises(ConfigError, match=r"only the heuristics restore: Cursor\.reads\. "):
         resumed("off", state)
     lost, state = resumed("drop", state)
     assert lost == ("Cursor.reads",)

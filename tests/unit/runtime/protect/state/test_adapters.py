@@ -248,7 +248,7 @@ def test_a_registered_object_is_restored_with_and_without_heuristics(switches, m
 def test_inferred_state_is_refused_without_heuristics_unless_it_is_dropped(change, name, monkeypatch):
     old, old_state = registering(monkeypatch, "on", 0, count=0)
     vars(old).update(change)
-    with pytest.raises(ConfigError, match=f"only the heuristics can restore: {name}"):
+    with pytest.raises(ConfigError, match=f"only the heuristics restore: {name}"):
         restart(old_state, registering(monkeypatch, "off", 1, count=0)[1])
     new, new_state = registering(monkeypatch, "drop", 1, count=0)
     restart(old_state, new_state)
