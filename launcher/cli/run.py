@@ -37,6 +37,7 @@ from holdfast.proto.inputs import limits
 from holdfast.proto.inputs.terminal import discard, printable
 from holdfast.proto.log import LEVELS, apply_level, job_log
 from holdfast.proto.unfinished_line import line_break
+from holdfast.runtime import registry
 from holdfast.runtime.base.compat import features
 from holdfast.runtime.base.compat.library import untested
 from holdfast.runtime.base.compat.other_names import INTERPRETER
@@ -104,13 +105,14 @@ def _usage_error(parser: argparse.ArgumentParser, message: str) -> NoReturn:
     raise Stopped(exits.USAGE, f"{message} (see holdfast run --help)")
 
 
-@uncollected()  # it imports torch
 def _choose_heuristics(mode: str) -> None:
     """Every process of the job reads the variable, also the fork server, which starts before the parser exists."""
     if mode in env.HEURISTICS_MODES:
         os.environ[env.HEURISTICS] = mode
+    registry.mode()  # The fork server could not report a bad value.
 
 
+@uncollected()  # it imports torch
 def parse(argv: Sequence[str]) -> tuple[argparse.Namespace, LocalRun]:
     """Parse and check the command line without starting anything.
 

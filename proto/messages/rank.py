@@ -208,6 +208,7 @@ class Join:
     """Whether one of those files has changed since."""
     libraries: str = ""
     """As JSON, the version of each library that it has imported."""
+    lacks_heuristics: bool = False
 
     @property
     def layers(self) -> Mapping[int, str]:

@@ -14,8 +14,10 @@ from holdfast.ckpt.step_evidence import epoch_conflict
 from holdfast.proto.errors import ConfigError, Fenced, PeerLost, SnapshotError
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase, Word
+from holdfast.proto.messages.drill import listed
 from holdfast.proto.messages.rank import Form, HeldBefore, Join, Participant, Restored, ScriptJoin, Source
 
+from .. import registry
 from ..base.device import rng
 from ..base.device.backend import Device, numerics_identity
 from ..base.device.determinism import is_repeatable
@@ -24,6 +26,7 @@ from ..base.rank.session import Session
 from ..base.recovery.disk import Checkpoints
 from ..base.recovery.memory import Memory
 from ..base.recovery.settings import ResumeReport
+from ..base.repeat import launch
 from ..base.snapshot.writer import Snapshots
 from ..base.state.reserved_memory import release_reserved
 from . import startup
@@ -299,7 +302,8 @@ class Restorer:
         self._rebuild.forget()
         self._state.gather()
         self.report_unprotected(self._state.objects.unrestored())
-        self.report_lost([*self._state.set_attributes(), *self._state.objects.lost(), *self._rebuild.lost])
+        attributes = self._session.guarded(self._state.set_attributes)
+        self.report_lost([*attributes, *self._state.objects.lost(), *self._rebuild.lost])
         for note in filter(None, (state.note for state in self._state.objects.implicit())):
             self._notify(note)
         if self.step:  # The script may have created its schedule after protect().
@@ -345,11 +349,17 @@ class Restorer:
     def report_outside(self, attributes: list[str]) -> None:
         """Report the state that searches have found, and these attributes of modules."""
         self.report_unprotected(self._state.outside.essential)
-        self.report_lost([*self._state.outside.variables, *attributes])
+        self._session.lost_values(self.step, [*self._state.outside.variables, *attributes])
+        self._report_dropped(attributes)
 
     def report_lost(self, names: Sequence[str]) -> None:
         """Report values that were not restored, and that may only feed a log."""
         self._session.lost_values(self.step, names)
+        self._report_dropped(names)
+
+    def _report_dropped(self, names: Sequence[str]) -> None:
+        if names and self.step and registry.mode() == "drop" and launch.is_new():
+            self._session.inexact(self.step, f"--heuristics drop continues without {listed(names)}")
 
     def report_unprotected(self, names: list[str]) -> None:
         """Report state that was not restored, and without which the recovery is not exact."""

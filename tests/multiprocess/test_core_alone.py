@@ -78,7 +78,8 @@ def test_a_script_keeps_its_bits_through_a_kill_without_the_folder_and_a_requeue
     logs = folder.glob("holdfast-runs/*/events.jsonl")
     events = [json.loads(line) for log in logs for line in log.read_text().splitlines()]
     (recovery,) = [event for event in events if event["event"] == "recovery"]
-    assert recovery["exact"]
+    assert (recovery["exact"], recovery["searched"]) == (True, False)
+    assert recovery["outcome"] in ("restored", "verified")
     assert recovery["resume_step"] > 0
     formed = [event for event in events if event["event"] == "formed"]
     assert {event["searched"] for event in formed} == {False}

@@ -257,7 +257,8 @@ def _form(job: Job, now_ns: int, division: Division, *, solo: bool) -> list[Acti
     hosting = job.partitioner.with_layers(joins, division.partition)
     formation = job.recoveries.on_formed(now_ns, decision, hosting, _size_note(job, len(members), present))
     record = formed_event(membership.generation, membership.members, division, formation, solo=solo)
-    if not membership.policy.owns_step and decision.step and not job.recoveries.in_progress:
+    is_known = membership.policy.owns_step and job.recoveries.searches
+    if not is_known and decision.step and not job.recoveries.in_progress:
         record["outcome"] = "restored"  # from another job's checkpoint, so there is nothing to compare with
     if not job.recoveries.searches:
         record["searched"] = False

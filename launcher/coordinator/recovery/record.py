@@ -76,7 +76,7 @@ class Recovery:
         if self.lost or self.noise is not None:
             return "restored"
         if self.recomputed is None:
-            return "exact"
+            return "exact" if self.has_searched else "restored"
         return "verified" if self.recomputed else "restored"
 
     @property
@@ -113,6 +113,8 @@ class Recovery:
             return f"{which} recomputed with the same result"
         if not self.resume_step:
             return "there was no snapshot yet, so the script started again"
+        if self.recomputed is None and not self.has_searched:
+            return "the declared state is back"
         if self.recomputed is not None and (equal := self.evidence.equal):
             parts = ", ".join(f"{part} ({ranks} rank{'s' * (ranks > 1)})" for part, ranks in sorted(equal.items()))
             return f"step {self.resume_step + 1} began with the same {parts}; its result was not compared"
@@ -245,6 +247,7 @@ class Recovery:
             f"{self._verdict()}"
         )
         if not self.has_searched:
+            event["searched"] = False
             line += " (other state was not searched for)"
         return event, line
 

@@ -184,7 +184,8 @@ class RecoveryTracker:
         self._announced.update(new)
         actions: list[Action] = [Record({"event": "values_lost", "lost": new})] if new else []
         if own := users_names(new):
-            actions.append(Announce(f"warning: the checkpoint lacks {listed(own)}, which training had changed"))
+            subject = "the checkpoint" if self.searches else "this launch"
+            actions.append(Announce(f"warning: {subject} lacks {listed(own)}, which training had changed"))
         return actions
 
     def on_resumed(self, step: int | None, committed_ns: int) -> list[Action]:

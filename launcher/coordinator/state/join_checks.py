@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from operator import attrgetter
 
 from holdfast.proto.exit_codes import left_early
@@ -13,7 +13,8 @@ from holdfast.proto.recovery.resume_step import Impossible, Reachable, Resume
 
 from .exactness import WHAT_HELPS
 
-SETTINGS = {
+SETTINGS: dict[str, Callable[[Join], object]] = {
+    "value of --heuristics": lambda join: "off" if join.lacks_heuristics else "on",
     "recovery mode": attrgetter("of_trainer.recovery"),
     "plan": attrgetter("plan"),
     "numerics": attrgetter("compute"),

@@ -264,7 +264,8 @@ class Session:
         """Connect to the agent, if there is one. See Identity for `own_loop`. Raises ConfigError."""
         apply_level()
         identity = identity_from_environment(own_loop=own_loop)
-        if not registry.has_heuristics() and cls.latest is None and not identity.rank and not identity.incarnation:
+        is_repeated = identity.incarnation or os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
+        if not registry.has_heuristics() and cls.latest is None and not identity.rank and not is_repeated:
             terminal.warning(NO_HEURISTICS)
         try:
             faults = parse_faults(identity.faults)
@@ -555,6 +556,7 @@ class Session:
         self.generation, self.reason = generation, member.reason
         self._prepare_generation(member)
         join = replace(rank.report(), generation=generation, incarnation=member.identity.incarnation)
+        join = replace(join, lacks_heuristics=not registry.has_heuristics())
         formed = member.join(self._with_address(_with_code(replace(join, drill=self.recorded_drill))))
         self.lease.renew(Phase.RECOVERING)
         self.solo, self._overtaken = formed.solo, formed.overtaken

@@ -12,7 +12,7 @@ import torch
 
 from ...base.objects.parts import ZERO_COUNTERS
 from ...base.state.extra_state import is_derived_flag
-from ...protect.state.module_flags import NUMBERS, ModuleAttributes, probed
+from ...protect.state.module_flags import NUMBERS, ModuleAttributes, is_restored, probed
 
 
 class NumericAttributes(ModuleAttributes):
@@ -57,7 +57,5 @@ class NumericAttributes(ModuleAttributes):
         names = [name for name, (module, key, _) in self._first.items() if (id(module), key) not in left_alone]
         return [name for name in names if repr(now.get(name)) != repr(kept.get(name))]
 
-
-def is_restored(module: torch.nn.Module, value: object) -> bool:
-    """Whether NumericAttributes restores a numeric attribute of `module` that has this value."""
-    return isinstance(value, float) or type(module).__module__.startswith("torch.nn.")
+    def check(self, kept: Mapping[str, float], differing: Collection[str]) -> None:
+        """restore() has set all that it can."""

@@ -80,7 +80,12 @@ class ModuleAttributes:
     def restore(self, kept: Mapping[str, float], left_alone: Collection[tuple[int, str]] = ()) -> list[str]:
         """Restore the result of capture(), and return the names of the attributes that differ unintentionally."""
         now = self._numbers() if kept else {}
-        return dropped([name for name, value in kept.items() if name not in now or now[name][2] != value])
+        return [name for name, value in kept.items() if name not in now or now[name][2] != value]
+
+    def check(self, kept: Mapping[str, float], differing: Collection[str]) -> None:
+        """Call when all declared state is back. Raises ConfigError if the heuristics would restore any more."""
+        now = self._numbers() if differing else {}
+        dropped([name for name in differing if name in now and is_restored(now[name][0], kept[name])])
 
     def _numbers(self) -> dict[str, tuple[torch.nn.Module, str, float]]:
         """Each attribute's module, key and value, by its stored name."""
@@ -90,6 +95,11 @@ class ModuleAttributes:
             for key, value in vars(module).items()
             if type(value) in NUMBERS
         }
+
+
+def is_restored(module: torch.nn.Module, value: object) -> bool:
+    """Whether the heuristics restore a numeric attribute of `module` that has this value."""
+    return isinstance(value, float) or type(module).__module__.startswith("torch.nn.")
 
 
 def _has_dense_gradient(parameter: torch.Tensor) -> bool:

@@ -516,7 +516,7 @@ class ScriptState:
             self.gradients.restore(metadata.get("gradients", {}), metadata.get("graded", ""), self._found.by_name)
         for flags, text in zip(self._flags, metadata.get("flags", []), strict=False):  # older checkpoints have none
             flags.restore(text)
-        self.set_attributes()
+        self._attributes.restore(self._kept_attributes)
         self.outside.load(metadata.get("outside", ()))
         self.metrics = (step, metadata.get("metrics", {}))
         extra = self._extra_histories.restored(metadata["extra"])
@@ -552,7 +552,9 @@ class ScriptState:
     def set_attributes(self) -> list[str]:
         """Restore the modules' numeric attributes from the loaded state. Returns the names that could not be set."""
         left_alone = {place for other in self.objects.implicit() for place in other.left_alone}
-        return self._attributes.restore(self._kept_attributes, left_alone)
+        differing = self._attributes.restore(self._kept_attributes, left_alone)
+        self._attributes.check(self._kept_attributes, differing)
+        return differing
 
     def protection(self, protection: Protection) -> Protection:
         """Add the state that snapshots include to a loop's description of itself."""

@@ -25,8 +25,8 @@ from ....base.state.digest import sample
 from ....base.state.dtensor import local_of, stored
 from ....base.state.inspection import all_items, attributes_of, is_of, slots_of
 from ....base.state.plain_data import CONTAINERS, SCALARS
+from ....protect.state.module_flags import is_restored
 from ....protect.state.values import is_storable
-from ..modules import is_restored
 from ..plain_values import kind_of
 from ..program_objects import ProgramObjects, attributes_to_store, hooks_of
 

@@ -42,6 +42,7 @@ from ...refusal import refuse, refuse_unless_supported
 from ...snapshot.sequence import repeats_script
 from ...state.objects import labelled
 from ..callback_roster import CallbackRoster
+from ..declared_objects import CallbackStates
 from ..driver import Driver, Settings, may_restore
 from ..interface import Integration, Parts, Scope, StepResult
 from ..own_checkpoint import OwnCheckpoint
@@ -226,6 +227,7 @@ class _Integration(Integration, TrainerCallback, RestoresHistories):  # type: ig
         objects = {"model": trainer.model_wrapped, "optimizer": trainer.optimizer.optimizer, "trainer": self}
         objects["scheduler"] = trainer.lr_scheduler
         objects["framework record"] = self._progress.record
+        objects["callback states"] = CallbackStates(lambda: labelled(self._roster.known()))
         if has_rollouts(trainer):
             objects["generated completions"] = Rollouts(trainer)
         if trainer.accelerator.scaler is not None:

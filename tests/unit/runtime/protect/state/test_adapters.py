@@ -19,6 +19,7 @@ from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
 from holdfast.runtime.heuristics.attributes import auxiliary_state
 from holdfast.runtime.protect.frameworks import framework_state as held
+from holdfast.runtime.protect.frameworks.declared_objects import CallbackStates
 from holdfast.runtime.protect.frameworks.save_hooks import objects_of_hooks, variables_of_hooks
 from holdfast.runtime.protect.state.script_state import ScriptState
 from holdfast.runtime.protect.state.values import Packer, Unpacker
@@ -255,6 +256,35 @@ def test_inferred_state_is_refused_without_heuristics_unless_it_is_dropped(chang
     assert name in new_state.objects.lost()
     assert new.count == 0
     assert torch.equal(new.average.weight, old.average.weight)
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda last: [1, last],
+        lambda last: [0.5] * 3 + [last / 2],
+        lambda last: [1] * 5000 + [last],
+        lambda last: {"best": (last, None), "mean": torch.tensor([last])},
+    ],
+)
+def test_an_attribute_is_not_refused_if_declared_state_has_brought_it_back(make, monkeypatch):
+    old, old_state = registering(monkeypatch, "on", 0, seen=[])
+    old.seen = make(2)
+    restart(old_state, registering(monkeypatch, "off", 1, seen=make(2))[1])
+    with pytest.raises(ConfigError, match=r"trainer\.seen"):
+        restart(old_state, registering(monkeypatch, "off", 1, seen=make(3))[1])
+
+
+@pytest.mark.parametrize("switch", ["on", "off"])
+def test_a_callbacks_state_dict_is_stored_without_heuristics_and_loaded_by_any_job(switch, monkeypatch):
+    monkeypatch.setenv(env.HEURISTICS, "off")
+    old, new = nn.Linear(2, 2), nn.Linear(2, 2)
+    stored = CallbackStates(lambda: {"Average": old, "Logger": object()}).state_dict()
+    monkeypatch.setenv(env.HEURISTICS, switch)
+    states = CallbackStates(lambda: {"Average": new})
+    states.load_state_dict(stored)
+    assert torch.equal(new.weight, old.weight)
+    assert bool(states.state_dict()) == (switch == "off")
 
 
 @pytest.mark.parametrize("switch", ["on", "off"])
