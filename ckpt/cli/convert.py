@@ -52,7 +52,9 @@ def add(parser: Parser) -> None:
     if parser.verb == "export":
         parser.set_defaults(to="hf")
         parser.add_argument(
-            "--module", metavar="NAME", help="export only the module with this key, such as model or ema"
+            "--module",
+            metavar="NAME",
+            help="export only the module with this key, such as model or ema; . is the model",
         )
         parser.add_argument("--dtype", default="", help="convert the weights to this dtype: bf16, fp16 or fp32")
         parser.add_argument("--shard-size", type=size, default=0, metavar="5G", help="maximum size of one output file")

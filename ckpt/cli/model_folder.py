@@ -12,7 +12,7 @@ from dataclasses import replace
 from typing import Final
 
 from ..formats.configs import is_adapter
-from ..universal.accounting import FROZEN, framework_parts, some, with_note
+from ..universal.accounting import FROZEN, framework_of, framework_parts, some, with_note
 from ..universal.declared_ties import architecture_of
 from ..universal.model import Checkpoint
 from ..universal.model_names import renamed, unwrapped
@@ -83,6 +83,13 @@ def folder_notes(checkpoint: Checkpoint) -> Iterator[str]:
     if not is_saved_form(checkpoint) and (held := _held_models(shapes)):
         options = " or ".join(f"--module {prefix.removesuffix('.')}" for prefix in held)
         yield f"a language model is inside another module; to export it alone for from_pretrained(), pass {options}"
+    elif copies := _copies(shapes):
+        yield f"the output also has a copy of the model; to export one alone, pass --module {' or '.join(copies)}"
+    elif holder := _possible_holder(checkpoint, shapes):
+        yield (
+            f"all names begin with {holder}; if a wrapper such as a LightningModule holds the model under that name, "
+            f"from_pretrained() needs an export with --module {holder}"
+        )
     advice = "load the output over the model that the training started from"
     adapted = {name.partition(".lora_")[0] for name in shapes if ".lora_" in name and "base_model." in name}
     if checkpoint.topic("source").get(FROZEN) == "excluded":
@@ -91,6 +98,30 @@ def folder_notes(checkpoint: Checkpoint) -> Iterator[str]:
         yield f"the source has an adapter, but not the parameters of its base model; {advice}"
     elif lacking := list(_lacking(checkpoint, shapes)):
         yield f"the source has no parameters for {some(lacking)}, which config.json describes; {advice}"
+
+
+def _copies(names: Collection[str]) -> list[str]:
+    """Return the top-level modules that have the same tensors as another one, or as all the rest."""
+    inner: dict[str, set[str]] = {}
+    for name in names:
+        top, _, rest = name.partition(".")
+        if rest and rest != _AVERAGED:
+            inner.setdefault(top, set()).add(rest.removeprefix("module."))
+    copies = []
+    for top, own in inner.items():
+        others = {key: part for key, part in inner.items() if key != top}
+        remainder = {f"{key}.{name}" for key, part in others.items() for name in part}
+        is_layer = top.isdecimal() or not any("." in name for name in own)
+        if not is_layer and (own == remainder or own in others.values()):
+            copies.append(top)
+    return copies
+
+
+def _possible_holder(checkpoint: Checkpoint, names: Collection[str]) -> str:
+    """Return the attribute that has all tensors, in a checkpoint of Lightning or with a config.json."""
+    tops = {name.partition(".")[0] for name in (*names, *checkpoint.aliases) if "." in name}
+    is_described = framework_of(checkpoint) == "lightning" or bool(checkpoint.topic("model_config"))
+    return tops.pop() if len(tops) == 1 and is_described and not is_saved_form(checkpoint) else ""
 
 
 def _held_models(names: Collection[str]) -> list[str]:

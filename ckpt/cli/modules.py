@@ -2,12 +2,13 @@
 
 Readers keep such a module among the job's own values. Only the index changes here: no tensor is read.
 
-Invariant: a tensor that may be a weight is in the model, in one of other_modules(), or named in a note.
+Invariant: a tensor is in the model, in one of other_modules(), or listed with the values that are left out.
 """
 
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -27,7 +28,8 @@ Module = dict[str, TensorState]
 """A module's tensors by their keys in its state dict."""
 Found = Iterator[tuple[tuple[str, ...], TensorState]]
 
-_TRAINING_STATE: Final = r"(.*[._])?optim(izer)?s?([._\d].*)?|loops"
+WHOLE: Final = "."
+"""The name by which --module chooses a model that has no key."""
 _CUSTOM: Final = r"(custom_checkpoint_\d+)\.pkl"
 """The file of an object that is registered with Accelerate."""
 _STRUCTURE: Final = ("$tuple", "_modules", "_parameters", "_buffers")
@@ -36,25 +38,29 @@ _STRUCTURE: Final = ("$tuple", "_modules", "_parameters", "_buffers")
 
 def other_modules(checkpoint: Checkpoint) -> dict[str, Module]:
     """Return the containers of weights among the job's values, by their keys."""
-    shapes = {tensor.shape for tensor in checkpoint.states.values() if tensor.state == "weight"}
-    is_job = SLOTS in checkpoint.metadata
-
-    def is_weight(name: str, tensor: TensorState) -> bool:
-        # A job's state also has batches and statistics, which no script would put into a file.
-        is_matrix = len(tensor.shape) > 1 and (tensor.shape in shapes or not is_job)
-        return "F" in tensor.dtype and (is_matrix or name.rpartition(".")[2] in ("weight", "bias"))
-
     containers: dict[str, Module] = {}
     for path, tensor in _saved_tensors(checkpoint):
         containers.setdefault(".".join(path[:-1] or path), {})[path[-1]] = tensor
-    return {key: module for key, module in containers.items() if any(map(is_weight, module, module.values()))}
+    weights = [tensor for tensor in checkpoint.states.values() if tensor.state == "weight"]
+    trained = Counter(tensor.shape for tensor in weights if tensor.role == "param")
+    return {key: module for key, module in containers.items() if _is_module(module, trained)}
+
+
+def _is_module(tensors: Module, trained: Counter[tuple[int, ...]]) -> bool:
+    """Whether they have the names of a state dict, or the shapes of most trained weights, as an average's list has.
+
+    A batch, a statistic or a loss's class weights have neither.
+    """
+    floats = {name: tensor for name, tensor in tensors.items() if "F" in tensor.dtype}
+    for name, tensor in floats.items():
+        if name.endswith((".weight", ".bias")) or (name == "weight" and len(tensor.shape) > 1):
+            return True
+    matching = (Counter(tensor.shape for tensor in floats.values()) & trained).total()
+    return matching > max(2, trained.total() / 2)
 
 
 def _saved_tensors(checkpoint: Checkpoint) -> Found:
-    optimizer = checkpoint.topic("source").get("keys", {}).get("optimizer")
-    yield from _inside(
-        {key: item for key, item in checkpoint.topic("client").items() if key != optimizer}, (), checkpoint
-    )
+    yield from _inside(checkpoint.topic("client"), (), checkpoint)
     if SLOTS in checkpoint.metadata and any(state == "extra" for _, state in checkpoint.states):
         from ..formats.frameworks.job_state import ranks_of
 
@@ -79,7 +85,7 @@ def _inside(value: Any, path: tuple[str, ...], checkpoint: Checkpoint) -> Found:
             yield (*path, ".".join(inner[1:])), tensor
     elif isinstance(value, (list, tuple)) or (isinstance(value, dict) and not (path and _is_optimizer(value))):
         for key, item in value.items() if isinstance(value, dict) else enumerate(value):
-            if not _is_training_state(str(key), item):
+            if key != "loops":  # Lightning's have the state of its metrics.
                 yield from _inside(item, path if key in _STRUCTURE else (*path, str(key)), checkpoint)
 
 
@@ -101,18 +107,13 @@ def _is_optimizer(value: Mapping[Any, Any]) -> bool:
     return any(str(key).partition(".")[0] == "param_groups" for key in value)
 
 
-def _is_training_state(key: str, value: Any) -> bool:
-    """Readers leave parts of an optimizer under its key without its groups, and Lightning's loops have metrics."""
-    is_remainder = isinstance(value, dict) and value.keys() == {"state"}
-    return is_remainder or (isinstance(value, (dict, list)) and re.fullmatch(_TRAINING_STATE, key) is not None)
-
-
 def dropped_modules(checkpoint: Checkpoint) -> list[str]:
     """Describe the loss if only the model's weights are written."""
     if not (modules := other_modules(checkpoint)):
         return []
     listed = some(f"{key} ({len(module)} tensors)" for key, module in modules.items())
-    return [f"weights besides the model's are left out: {listed}; `export --module NAME` chooses what to write"]
+    advice = f"`export --module NAME` writes one of them, and `--module {_model_key(checkpoint) or WHOLE}` the model"
+    return [f"weights besides the model's are left out: {listed}; {advice}"]
 
 
 def with_other_modules(checkpoint: Checkpoint) -> Checkpoint:
@@ -138,7 +139,7 @@ def chosen_module(checkpoint: Checkpoint, key: str) -> Checkpoint:
     # DCP's reader takes every tensor below a key such as "app" for the model's.
     paths = checkpoint.topic("source").get("key_layout", {}).get("elsewhere", {}).get("weight", {})
     alone = _without_values(checkpoint)
-    if key == own and not paths:
+    if key == WHOLE or (key == own and not paths):
         return with_note(alone, f"left out by --module: {some(others)}") if others else alone
 
     def full_name(name: str) -> str:
@@ -152,7 +153,7 @@ def chosen_module(checkpoint: Checkpoint, key: str) -> Checkpoint:
     prefix = next((f"{place}." for place in places if any(name.startswith(f"{place}.") for name in names)), "")
     if not prefix:
         parts = sorted({name.partition(".")[0] for name, _ in values if "." in name})
-        known = some(dict.fromkeys([*filter(None, [own]), *others, *parts]))
+        known = some(dict.fromkeys([own or WHOLE, *others, *parts]))
         raise UsageError("--module names no module of the checkpoint", module=key, known=known)
     # A tensor that is tied across modules is stored under another module's name.
     foreign = {alias: owner for alias, owner in model.aliases.items() if not owner.startswith(prefix)}

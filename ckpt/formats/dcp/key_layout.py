@@ -64,6 +64,8 @@ class KeyLayout:
     """The keys of containers that are stored as one value."""
     sets: Sequence[str] = ()
     """The keys of sets, which the metadata has as lists."""
+    streams: Sequence[str] = ()
+    """The keys of BytesIO objects, which the metadata has as bytes."""
     folders: Mapping[str, str] = field(default_factory=dict)
     """Top-level key -> the subfolder that has it as a checkpoint of its own."""
     ranks: int = 1

@@ -65,6 +65,8 @@ class DcpContents:
     """Keys of tensors whose stored values differ from their logical ones, such as conjugated views."""
     builder: Builder = field(default_factory=Builder)
     optimizers: list[OptimizerKeys] = field(default_factory=list)
+    streams: list[str] = field(default_factory=list)
+    """Keys of the values that were saved as a BytesIO."""
 
     def demote(self, keys: Iterable[str], why: str) -> None:
         """Treat keys that cannot be interpreted as the job's own values, and note why."""
@@ -167,6 +169,8 @@ def _read_values(found: DcpContents) -> None:
         with opened(found.root / file) as fd:
             for place, name in members:
                 with _item(plan, fd, place, BOXES, edges_only=False) as (source, value):
+                    if isinstance(value, Instance) and (value.cls.module, value.cls.name) in BOXES:
+                        found.streams.append(name)
                     found.values[name] = _taken(source, value, tensors=found.meanings[name].kind in ("group", "step"))
 
 
@@ -277,6 +281,7 @@ def _key_layout(found: DcpContents) -> KeyLayout:
         step_dtype=next((plan.tensors[key][0] if key in plan.tensors else "" for key in steps), "F32"),
         unsplit=[key for key in plan.values if _has_dictionary(found.values[key])],
         sets=[key for key in plan.values if isinstance(found.values[key], (set, frozenset))],
+        streams=found.streams,
         folders=plan.folders,
         ranks=len({Path(file).name.removeprefix("__").partition("_")[0] for file in files}) or 1,
         has_topics=any(key.startswith(f"{TOPICS}.") for key in found.meanings),

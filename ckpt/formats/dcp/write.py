@@ -94,6 +94,8 @@ def write(
     for item in _leaves((), values, layout.unsplit):
         if item.key in layout.sets:
             item = replace(item, value=Construct(Global("builtins", "set"), (item.value,)))
+        elif item.key in layout.streams:
+            item = replace(item, value=Construct(Global("_io", "BytesIO"), (), (item.value, 0, None), new=True))
         items.append(replace(item, path=("client", *item.path)) if item.key in taken else item)
     subfolders: dict[str, list[Item]] = {}
     for item in items:

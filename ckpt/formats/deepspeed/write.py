@@ -110,7 +110,7 @@ def write(
     parts = parts_of(reader, tp)
     asked, dtype = bool(dtype), weights_dtype(checkpoint, dtype)
     tag = tag or tag_of(checkpoint)
-    if not safe_path(tag) or "/" in tag:
+    if not safe_path(tag) or "/" in tag or tag == "latest":  # That is the name of the pointer.
         raise UsageError("the tag is not a valid folder name", tag=tag)
     with Folder(target, disk=disk) as folder:
         for rank, part in enumerate(parts):

@@ -1,6 +1,7 @@
 """What `holdfast ckpt` writes suits the program that it is meant for: its keys, tags, names, modules and step."""
 
 import copy
+import io
 import json
 import re
 from argparse import Namespace
@@ -268,6 +269,47 @@ def test_a_second_module_is_chosen_by_name_or_dropped_with_consent(save, key, ca
         torch.testing.assert_close(load_file(f"{folder}/model.safetensors"), dict(expected.state_dict()), **EXACT)
     assert ckpt("diff saved out --weights-only") == ckpt("diff out saved --weights-only") == 1
     assert ckpt(f"diff saved other --weights-only --module {key}") == 0
+
+
+def test_batches_and_statistics_are_no_modules_but_a_list_of_averages_is_one():
+    model = llama()
+    values = {"noise": torch.rand(model.lm_head.weight.shape), "metrics": {"confusion": torch.rand(3, 3)}}
+    values["loss"] = torch.nn.CrossEntropyLoss(torch.rand(3)).state_dict()
+    torch.save({"model": model.state_dict(), **values}, "saved")
+    assert ckpt("export saved out") == ckpt("diff saved out --weights-only") == 0
+    averages = [parameter.detach().clone() for parameter in model.parameters()]
+    for number, average in enumerate(({"shadow": averages}, {"state": llama().state_dict()})):
+        torch.save({"model": model.state_dict(), "swa_optimizer": average}, f"saved{number}")
+        assert ckpt(f"export saved{number} out{number}") == 7
+
+
+def test_a_model_without_a_key_is_chosen_by_a_dot(capsys):
+    model = llama()
+    dcp.save({**model.state_dict(), "ema": llama().state_dict()}, checkpoint_id="saved", no_dist=True)
+    assert ckpt("export saved out") == 7
+    assert "`--module .` the model" in capsys.readouterr().err
+    assert ckpt("export saved out --module .") == 0
+    torch.testing.assert_close(load_file("out/model.safetensors"), dict(model.state_dict()), **EXACT)
+
+
+def test_a_prefix_that_may_be_a_wrappers_and_a_copy_among_the_weights_are_named(capsys):
+    model = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.Linear(2, 2))
+    held = torch.nn.ModuleDict({"net": model})
+    torch.save({"state_dict": held.state_dict(), "pytorch-lightning_version": "2.6"}, "held")
+    assert ckpt("export held out") == 0
+    assert "--module net" in capsys.readouterr().err
+    held["ema"] = AveragedModel(model)
+    torch.save({"model": held.state_dict()}, "both")
+    assert ckpt("export both two") == 0
+    assert "--module net or ema" in capsys.readouterr().err
+
+
+def test_a_stream_of_bytes_stays_one_in_a_reshard():
+    dcp.save({"model": {"w": torch.rand(4, 2)}, "losses": io.BytesIO(b"abc")}, checkpoint_id="saved", no_dist=True)
+    assert ckpt("reshard saved once --to dcp:dp=2") == ckpt("reshard once twice --to dcp:dp=3") == 0
+    loaded = {"losses": io.BytesIO()}
+    dcp.load(loaded, checkpoint_id="twice", no_dist=True)
+    assert loaded["losses"].getvalue() == b"abc"
 
 
 def test_a_module_in_a_file_of_its_own_makes_a_difference():
