@@ -57,7 +57,7 @@ def launch(folder, name, source, launcher, *, first_on_path=None, code=0):
 
 @pytest.mark.slow("imports torch and transformers for another package")
 @pytest.mark.parametrize("name", SAVING)
-def test_a_script_keeps_its_bits_through_a_kill_without_the_folder_and_a_requeue_with_the_switch(name, core, tmp_path):
+def test_a_script_keeps_its_bits_through_kills_without_the_folder_and_after_a_requeue_with_it_off(name, core, tmp_path):
     source = manual.scripts(manual.QUICKSTART)[name]
     holdfast_run = ["holdfast.launcher.cli", "run"]
     plain = source.replace("run = holdfast.protect(model, optimizer)\n", "")
@@ -69,18 +69,17 @@ def test_a_script_keeps_its_bits_through_a_kill_without_the_folder_and_a_requeue
     command += ["--protect"] if name == "finetune.py" else []
     faults = ["--max-restarts", "1", "--faults", "rank=1,step=6;rank=0,step=18"]
     first = launch(folder, name, source, [*command, *faults], first_on_path=core, code=1)
-    second = launch(folder, name, source, [*command, "--heuristics", "off"])
+    second = launch(folder, name, source, [*command, "--heuristics", "off", "--faults", "rank=1,step=20"])
 
     expected = torch.load(tmp_path / "plain" / "weights.pt")
     torch.testing.assert_close(torch.load(folder / "weights.pt"), expected, rtol=0, atol=0)
     assert [output.count("heuristics are off") for output in (first, second)] == [1, 1], first + second
-    assert first.count("(other state was not searched for)") == 1, first
+    assert [output.count("(other state was not searched for)") for output in (first, second)] == [1, 1], first + second
     logs = folder.glob("holdfast-runs/*/events.jsonl")
     events = [json.loads(line) for log in logs for line in log.read_text().splitlines()]
-    (recovery,) = [event for event in events if event["event"] == "recovery"]
-    assert (recovery["exact"], recovery["searched"]) == (True, False)
-    assert recovery["outcome"] in ("restored", "verified")
-    assert recovery["resume_step"] > 0
+    recoveries = [event for event in events if event["event"] == "recovery"]
+    assert [(event["exact"], event["searched"]) for event in recoveries] == [(True, False)] * 2
+    assert all(event["outcome"] in ("restored", "verified") and event["resume_step"] for event in recoveries)
     formed = [event for event in events if event["event"] == "formed"]
     assert {event["searched"] for event in formed} == {False}
     assert max(event["resume_step"] for event in formed) > 12

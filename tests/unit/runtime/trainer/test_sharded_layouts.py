@@ -87,18 +87,26 @@ def assert_same(job, reference):
     assert all(engine.report == reference.engines[0].report for engine in job.engines)
 
 
-@pytest.mark.parametrize("zero", [1, 2, 3])
+VARIANTS = [
+    ({}, (1, 2, 3)),
+    ({"listed": True}, (2,)),
+    ({"checkpoint_activations": True, "accumulate": 2}, (3,)),
+    (MIXED, (1,)),
+    (MIXED | {"master_weights": True}, (3,)),
+    ({"autocast": torch.bfloat16}, (2,)),
+]
+"""The arguments, and the ZeRO stages with which CI runs them."""
+
+
 @pytest.mark.parametrize(
-    "arguments",
+    ("zero", "arguments"),
     [
-        {},
-        {"listed": True},
-        {"checkpoint_activations": True, "accumulate": 2},
-        MIXED,
-        MIXED | {"master_weights": True},
-        {"autocast": torch.bfloat16},
+        pytest.param(
+            zero, arguments, marks=() if zero in short else pytest.mark.long, id=f"{'-'.join(arguments)}-{zero}"
+        )
+        for arguments, short in VARIANTS
+        for zero in (1, 2, 3)
     ],
-    ids=lambda arguments: "-".join(arguments),
 )
 def test_three_replicas_have_the_bits_of_one_rank_through_a_kill(zero, arguments):
     reference = one_rank(**arguments)

@@ -301,7 +301,7 @@ class Own(DataLoader[Any]):
         yield ahead, "last"
 
 
-@pytest.mark.parametrize("after", [pytest.param(2, marks=pytest.mark.long), 4, 9], ids=lambda n: f"after {n}")
+@pytest.mark.parametrize("after", [2, 4, 9], ids=lambda n: f"after {n}")
 @pytest.mark.parametrize(
     "make",
     [

@@ -29,6 +29,7 @@ from holdfast.runtime.trainer.worker import Worker
 from support.protected import Host
 from support.scripts.lossy import DIM, WORDS, Block, Pairs
 from support.threaded_job import FakeGroup, FakeSession, ThreadedJob, assert_equal
+from support.variants import long_except
 
 pytestmark = pytest.mark.job
 
@@ -148,7 +149,7 @@ def any_partition(number: int, draw: random.Random) -> Partition:
 
 
 @pytest.mark.parametrize("seed", range(LONG))
-@pytest.mark.parametrize("model", MODELS)
+@pytest.mark.parametrize("model", long_except(MODELS, *MODELS.keys() - {"made by functions", "ZeRO-1"}))
 def test_layers_move_between_any_partitions_from_live_ranks_and_from_snapshots(
     host: Host, model: str, seed: int
 ) -> None:
