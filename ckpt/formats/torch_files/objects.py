@@ -48,7 +48,11 @@ def client_values(
     added = topics_of(checkpoint) if topics else {}
     under = {key: value for key, value in client.items() if key in taken or (added and key == TOPICS)}
     found = {key: value for key, value in client.items() if key not in under}
-    return {**found, **({unused("client", found): under} if under else {}), **({TOPICS: added} if added else {})}
+    if under:
+        found[unused("client", found)] = under
+    if added:
+        found[TOPICS] = added
+    return found
 
 
 def unused(name: str, taken: Collection[Any]) -> str:

@@ -110,6 +110,9 @@ def as_state_dict(reader: Reader, version: str = RELEASE) -> tuple[Reader, bool]
     is_generating = is_generating and any(kind in kinds.split() for kinds in GENERATING_FAMILIES)
     is_changed = release >= _SINCE.get(kind, (4, 52) if is_generating else (5, 0))
     renamings = [rule for rules in matching for rule in rules if is_changed and release >= _SINCE.get(rule, ())]
+    if any(_BARE_VISION in rules for rules in matching) and release < _SINCE[_BARE_VISION]:
+        # A later release may have saved the tower without that prefix, which only some towers have.
+        is_known = all(".vision_model." in name for name in shapes_of(checkpoint) if "vision_tower." in name)
     table = _table(checkpoint, renamings, is_fused=is_changed and kind in _FUSED)
     if not table or any(_EXPERT.fullmatch(name) for group in checkpoint.groups for name in group.params):
         return reader, is_known

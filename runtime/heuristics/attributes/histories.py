@@ -1,7 +1,7 @@
 """Tells the logs among a program's attributes from its data, by what their histories cost in each step.
 
 Nobody has asked to protect these values, so a dataset, a cache or a sliding window must not slow training. Such an
-attribute gets no history from then on, and is subject to inventory/limits.py.
+attribute gets no history from then on, and is subject to ../limits.py.
 """
 
 from __future__ import annotations

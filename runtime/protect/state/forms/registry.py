@@ -31,7 +31,7 @@ class StateForm:
         return None
 
     def adapter_of(self, thing: object) -> object:
-        """An object with a state_dict() that stands for `thing`, or None."""
+        """An adapter that gives `thing` a standard state_dict(), or None."""
         return None
 
     def declaration_of(self, thing: object) -> Declaration | None:

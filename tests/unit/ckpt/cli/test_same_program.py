@@ -12,7 +12,7 @@ import pytest
 import torch
 import torch.distributed.checkpoint as dcp
 import transformers
-from safetensors.torch import load_file
+from safetensors.torch import load_file, save_file
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 from torch.distributed.checkpoint.state_dict import StateDictOptions, get_state_dict
 from torch.optim.swa_utils import AveragedModel
@@ -199,6 +199,16 @@ def test_names_are_those_of_the_release_that_will_load_them(option, installed, s
     assert f"names of transformers {said}" in capsys.readouterr().err
     expected = load_file("saved/model.safetensors") if said.startswith("4") else model.state_dict()
     torch.testing.assert_close(dict(torch.load("out.pt")["model"]), dict(expected), **EXACT)
+
+
+@pytest.mark.parametrize(("prefix", "said"), [("vision_model.", "have the names of"), ("", "may differ")])
+def test_an_earlier_releases_names_are_not_claimed_for_a_vision_tower_of_a_later_one(prefix, said, capsys):
+    Path("saved").mkdir()
+    save_file({f"vision_tower.{prefix}post_layernorm.weight": torch.rand(2)}, "saved/model.safetensors")
+    config = {"model_type": "llava", "architectures": ["LlavaForConditionalGeneration"], "transformers_version": "5.8"}
+    Path("saved/config.json").write_text(json.dumps(config))
+    assert ckpt("convert saved out.pt --to torch --allow-lossy --transformers 4.51") == 0
+    assert said in capsys.readouterr().err
 
 
 def compiled_blocks(model):
