@@ -25,7 +25,8 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
 
 PROGRAM, BACKEND, CASES = sys.argv[1:]
-SAVED, STEPS = 2, 4
+SAVED = 2
+STEPS = 4
 WORDS = torch.arange(16).view(2, 8)
 SIZES = {"vocab_size": 32, "hidden_size": 8, "intermediate_size": 13, "num_hidden_layers": 1, "num_attention_heads": 2}
 

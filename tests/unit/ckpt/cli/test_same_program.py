@@ -346,7 +346,8 @@ def test_each_module_of_a_stateful_app_is_chosen_by_its_key(key):
 
 
 def test_a_submodule_is_exported_with_a_tensor_that_it_shares(capsys):
-    teacher, student = llama(), llama()
+    teacher = llama()
+    student = llama()
     student.lm_head = teacher.lm_head
     torch.save({"model": torch.nn.ModuleDict({"teacher": teacher, "student": student}).state_dict()}, "saved")
     assert ckpt("export saved both") == 0
