@@ -252,6 +252,15 @@ GROUPS: Final = {
             variable=env.SKIP_STEPS,
             parse=_steps,
         ),
+        Option(
+            "--audit-every",
+            "N",
+            "look for silent data corruption in one step of N: compute it twice, and compare the bits and the replicas "
+            "(default: never)",
+            DEFAULT.audit_every,
+            least=0,
+            variable=env.AUDIT_EVERY,
+        ),
     ),
     "several hosts": (
         Option(

@@ -91,6 +91,7 @@ class JobOptions:
     keep_global_batch: bool = False
     skip_bad_steps: int = 0
     skip_steps: str = ""
+    audit_every: int = 0
     budget: int = MANAGED_BUDGET
     faults: str = ""
     zero: str = ""

@@ -40,6 +40,7 @@ KEEP_GLOBAL_BATCH: Final = "HOLDFAST_KEEP_GLOBAL_BATCH"  # "1": --keep-global-ba
 GLOBAL_BATCHES: Final = "HOLDFAST_GLOBAL_BATCHES"  # after a restart: the batches that it keeps, see global_batch.py
 SKIP_BAD_STEPS: Final = "HOLDFAST_SKIP_BAD_STEPS"  # --skip-bad-steps
 SKIP_STEPS: Final = "HOLDFAST_SKIP_STEPS"  # --skip-steps
+AUDIT_EVERY: Final = "HOLDFAST_AUDIT_EVERY"  # --audit-every
 SETUP_RECORDS: Final = "HOLDFAST_SETUP_RECORDS"  # private folder of the host for the records of its ranks' setups
 TRAINING_SINCE: Final = "HOLDFAST_TRAINING_SINCE"  # in a repeated setup: files changed since this time are the job's
 SECOND_TRY: Final = "HOLDFAST_SECOND_TRY"  # after a repeated setup has failed: when its next try was ordered
@@ -78,6 +79,6 @@ OF_RANK: Final = (
     *(SNAPSHOT_EVERY, SNAPSHOTS, PROTECT, HANDOVER, WARM_STANDBYS, KEEP_RANKS, SETUP_RECORDS, SETUP_ALONE),
     *(SEED, TRAINING_SINCE, SECOND_TRY, OWNER, TRACE, MTBF, RESUME_NAMED, RESUME_STEP, RESUME_MAP, DRILL),
     *(KEEP_GLOBAL_BATCH, GLOBAL_BATCHES),
-    *(SKIP_BAD_STEPS, SKIP_STEPS),
+    *(SKIP_BAD_STEPS, SKIP_STEPS, AUDIT_EVERY),
 )
 """The variables that describe one rank of one job. A program that the rank starts must not act on them."""

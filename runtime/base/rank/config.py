@@ -52,6 +52,7 @@ class Identity:
     """Whether the job's layers may be repartitioned."""
     skip_bad_steps: int = 0
     skip_steps: str = ""
+    audit_every: int = 0
     """The values of the options with these names."""
     own_loop: bool = False
     """Whether all ranks restart when one is lost, as for a script with its own loop."""
@@ -60,3 +61,7 @@ class Identity:
     def places(self) -> int:
         """Exclusive upper bound on all rank numbers that the job may ever have."""
         return max(self.world_size, self.max_ranks)
+
+    def audits(self, step: int) -> bool:
+        """Whether --audit-every selects this step, counted from 1."""
+        return self.audit_every > 0 and step % self.audit_every == 0

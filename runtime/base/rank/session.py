@@ -143,6 +143,7 @@ def identity_from_environment(*, own_loop: bool = False) -> Identity:
         elastic=env.MIN_RANKS in os.environ,
         skip_bad_steps=int(get(env.SKIP_BAD_STEPS, "0")),
         skip_steps=get(env.SKIP_STEPS, ""),
+        audit_every=int(get(env.AUDIT_EVERY, "0")),
         own_loop=own_loop,
     )
     return as_implemented(identity)
