@@ -71,7 +71,7 @@ class WriteTracker:
 
 def _checksums(tensors: Mapping[_Key, torch.Tensor]) -> dict[_Key, int]:
     """Each checksum is computed by the device in its key, unless that is out of memory."""
-    found = {key: _host_checksum(tensor) for key, tensor in tensors.items() if key.gpu is None}
+    found = {key: host_checksum(tensor) for key, tensor in tensors.items() if key.gpu is None}
     for gpu in {key.gpu for key in tensors if key.gpu is not None}:
         keys = [key for key in tensors if key.gpu == gpu]
         with contextlib.suppress(torch.OutOfMemoryError):
@@ -79,7 +79,8 @@ def _checksums(tensors: Mapping[_Key, torch.Tensor]) -> dict[_Key, int]:
     return found
 
 
-def _host_checksum(tensor: torch.Tensor) -> int:
+def host_checksum(tensor: torch.Tensor) -> int:
+    """The checksum of a host tensor, which does not depend on its strides."""
     values = tensor.detach().resolve_conj().resolve_neg().contiguous()
     digest = xxhash.xxh3_128()
     if values.numel():
