@@ -156,6 +156,12 @@ class SnapshotMetadata(TypedDict):
     """Parameters that change between optimizer steps, and are therefore cloned at commit."""
     separate: NotRequired[bool]
     """Whether replicas snapshot their full state instead of one share each."""
+    shared: NotRequired[bool]
+    """Whether this snapshot has only a share of the state that replicas have in common."""
+    collectives: NotRequired[dict[str, int]]
+    """For each group of ranks that train weights together, its collectives since the generation began."""
+    checksums: NotRequired[dict[str, Any]]
+    """The "sums" and "must_agree" of ReplicaSums, if the replicas were compared for this snapshot."""
     metrics: NotRequired[dict[str, float]]
     """The scores that the script or its framework reported for this very step. Absent if there are none."""
     sharding: NotRequired[str]

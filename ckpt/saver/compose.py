@@ -76,6 +76,9 @@ class Composed:
     loss: float | None
     validates: bool
     validation_due: bool
+    ranks: list[SnapshotMetadata]
+    copies_differ: bool
+    """Whether two ranks have stored different weights or optimizer state for the same elements."""
 
     def rated(self, metric: float | None) -> Details:
         """Return the details with the metric by which the best checkpoints are selected."""
@@ -92,6 +95,7 @@ def compose(taken: Sequence[Taken | Description], *, job: str, time_s: float) ->
         raise SnapshotIncomplete("the ranks' states come from different generations", generations=generations)
     by_rank = _name_by_rank({share.taken.slot: share for share in shares})
     tensors, steps, step_dtype = _tensors(shares)
+    copies_differ = any(REPLICA in state and not state.startswith("buffer") for _, state in tensors)
     aliases = _aliases(shares, tensors, steps)
     groups = _groups(shares, aliases)
     trained = {name for group in groups for name in group.params}
@@ -115,7 +119,15 @@ def compose(taken: Sequence[Taken | Description], *, job: str, time_s: float) ->
     )
     if by_rank:
         details.metadata["trainer"][BY_RANK] = True
-    return Composed(parts, details, loss, bool(first["validates"]), bool(first["validation_due"]))
+    return Composed(
+        parts,
+        details,
+        loss,
+        validates=bool(first["validates"]),
+        validation_due=bool(first["validation_due"]),
+        ranks=[share.meta for share in shares],
+        copies_differ=copies_differ,
+    )
 
 
 def _name_by_rank(shares: Mapping[int, Share]) -> bool:

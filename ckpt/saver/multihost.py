@@ -268,6 +268,7 @@ class MultiHostSaver(Saver):
             shares = [value for host in chosen for value in attempt.read(host, "shares")]
             self._begin_write(step, is_in_place=any(share["in_place"] for share in shares))
             composed = compose([*map(Description.of, shares)], job=self._options.job, time_s=time.time())
+            self._gate.admit(composed, last=choice.last)
             work = assign(composed.parts, hosts)
             if self._host in work:
                 own = list(_own(work[self._host], {share.slot: share for share in ours}))
@@ -282,7 +283,7 @@ class MultiHostSaver(Saver):
             failures = self._failures.copy()
             if self._lead(step, last=True):
                 return all(count < 2 or failed <= self._newest_saved() for failed, count in failures.items())
-            if self._failures == failures or not self._lost.survey().coverage.lost:
+            if self._failures == failures or not (self._gate.has_refused or self._lost.survey().coverage.lost):
                 break
         return False
 

@@ -45,6 +45,7 @@ from .disk_space import is_disk_full, plan_early_prune
 from .interval import DueStep, Interval
 from .local_share import Overwritten, Reading, Taken, ranks_of, take
 from .ownership import Claim
+from .replica_gate import ReplicaGate
 from .shared_page import SaverPage
 from .step_selection import (
     BRIEF_S,
@@ -131,6 +132,7 @@ class Saver:
         self._losses: dict[int, float | None] = {}
         """The step that is being saved, with its validation loss once that has been seen."""
         self._duty = SaveDuty.NONE
+        self._gate = ReplicaGate()
 
     def stop(self) -> None:
         """Make run() write the newest state and return (any thread)."""
@@ -335,14 +337,16 @@ class Saver:
             "seconds": round(time.monotonic() - started, 3),
             "copy_seconds": round(self._released_s - started, 3),
         }
-        self._report({"event": "checkpoint_written", "step": step, "path": str(path), "bytes": nbytes, **seconds})
+        event = {"event": "checkpoint_written", "step": step, "path": str(path), "bytes": nbytes, **seconds}
+        self._report(event | {"sampled": True} if self._gate.is_sampled else event)
         self._tidy(step)
 
     def _write(self, step: int, taken: list[Taken], reading: Reading, *, last: bool) -> Checkpoint:
         composed = compose(taken, job=self._options.job, time_s=time.time())
         details = partial(self._details, composed, step, last=last)
-        self._prepare_folder()
         try:
+            self._gate.admit(composed, last=last)
+            self._prepare_folder()
             try:
                 return self._store.save(step, composed.parts, reading, details)
             except StorageError as error:

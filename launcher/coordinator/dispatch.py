@@ -40,6 +40,7 @@ from holdfast.proto.messages.rank import (
     Suspect,
     WhereAre,
 )
+from holdfast.proto.messages.replicas import ReplicaSums
 from holdfast.proto.messages.skips import StepFailed
 from holdfast.proto.messages.stalls import Stalls
 
@@ -97,11 +98,16 @@ def on_rank_message(  # noqa: C901
             return rank_events.on_goodbye(job, now_ns, rank, incarnation, step, ledger)
         case SnapshotReport():
             actions = job.recoveries.on_fingerprint(now_ns, rank, message.fingerprint) if message.fingerprint else []
+            actions += rank_events.redo_if_due(job, now_ns)
             return [*actions, *rank_events.on_holds(job, rank, message), *job.recoveries.amended_keep()]
         case Compared():
             return [*job.recoveries.on_compared(now_ns, rank, message), *job.recoveries.amended_keep()]
         case Fingerprint():
-            return [*job.recoveries.on_fingerprint(now_ns, rank, message), *job.recoveries.amended_keep()]
+            actions = job.recoveries.on_fingerprint(now_ns, rank, message)
+            return [*actions, *rank_events.redo_if_due(job, now_ns), *job.recoveries.amended_keep()]
+        case ReplicaSums():
+            actions = job.recoveries.on_replica_sums(rank, message)
+            return [*actions, *rank_events.redo_if_due(job, now_ns), *job.recoveries.amended_keep()]
     return []
 
 

@@ -14,6 +14,7 @@ from ..recovery.choice import RebuildChoice
 from .bad_steps import StepRedone
 from .drill import DrillReport, DrillState
 from .fingerprint import Compared, Fingerprint
+from .replicas import ReplicaSums
 from .skips import Skip, StepFailed
 
 SourceKind = Literal["live", "peer", "snapshot", "parity", "disk", "ready", "stale", "neighbours"]
@@ -445,6 +446,7 @@ _Progress = (
     | SnapshotReport
     | Fingerprint
     | Compared
+    | ReplicaSums
     | StepRedone
     | NonFinite
     | StepFailed

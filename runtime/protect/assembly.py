@@ -53,6 +53,7 @@ from .snapshot.deferral import ScriptDeferrer
 from .snapshot.external_launcher import connect, launch_of
 from .snapshot.left_step import LeftStep
 from .snapshot.progress_reporter import Reporter
+from .snapshot.replicas import ReplicaCheck
 from .snapshot.retention import ScriptRetention
 from .snapshot.sequence import Turn
 from .snapshot.snapshotter import Snapshotter
@@ -224,6 +225,7 @@ class _Assembly:
             retention=self.retention,
             reporter=self.reporter,
             deferrer=deferrer,
+            replicas=ReplicaCheck(state, session, snapshots, send),
             sudden_ends=sudden_ends,
             observers=self.observers,
         )

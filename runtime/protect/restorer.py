@@ -174,6 +174,7 @@ class Restorer:
         self._keeper.start_again()
         for wrapper in self._state.replicated:  # After the join, so that no rank waits long in the collective.
             fix_buckets(wrapper)
+        self._snapshotter.replicas.begin_generation()
         self._guard.starts()
 
     def report(self) -> Join:

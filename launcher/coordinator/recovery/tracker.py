@@ -21,6 +21,7 @@ from holdfast.proto.messages.rank import (
     RetentionDecision,
     SnapshotReport,
 )
+from holdfast.proto.messages.replicas import ReplicaSums
 from holdfast.proto.messages.skips import StepFailed
 from holdfast.proto.recovery.fallback import INEXACT, stages
 from holdfast.proto.recovery.interval import Burst
@@ -30,6 +31,7 @@ from holdfast.proto.trace import users_names
 from ..placement.repartition import Division
 from ..script.evidence import LOADER, difference_in
 from ..script.redo import ScriptRedo
+from ..script.replicas import Mismatch, Replicas
 from ..script.retention import Retention
 from ..script.verification import Difference, Verifier
 from ..state.actions import Action, Record
@@ -44,6 +46,9 @@ class RecoveryTracker:
 
     def __init__(self, membership: Membership, *, searches: bool = True) -> None:
         self._membership = membership
+        self._replicas = Replicas()
+        self._last_run = 0  # the last generation that was formed
+        self._unequal = ""  # why all ranks must restart now
         self.searches = searches
         self.count = 0
         """Number of reported recoveries, without planned changes."""
@@ -111,6 +116,7 @@ class RecoveryTracker:
             reported += [*(self.on_resumed(None, now_ns) if formed else []), *self._report(now_ns)]
             self._verifier = Verifier()
         self.redo = ScriptRedo()
+        self._replicas = Replicas()
         self._recovery, self.by_hand = None, ()
         self._every = 0
         self.exactness = self.exactness.next_trainer()
@@ -119,6 +125,7 @@ class RecoveryTracker:
     def start_over(self) -> None:
         """Forget what the steps of this launch have shown, because they are discarded."""
         self._verifier = Verifier()
+        self._replicas.invalid_from(1)
         self.redo = ScriptRedo()
         self.exactness = Exactness()
         self.by_hand = ()
@@ -140,6 +147,13 @@ class RecoveryTracker:
             earlier = decide_before(newest.step, list(joins.values()), kept, reachable(kept))
             if earlier is not None and earlier.step not in avoided and (ends or verifier.accepts(earlier.step)):
                 chosen = earlier
+        unequal = self._replicas.unequal_from(self._last_run)
+        if division.kept == division.partition and (0 < unequal <= chosen.step or verifier.is_mixed(chosen.step)):
+            kept = division.kept.number
+            earlier = decide_before(unequal or chosen.step, list(joins.values()), kept, reachable(kept))
+            if earlier is not None and earlier.step >= verifier.safe_step and not verifier.is_mixed(earlier.step):
+                chosen = earlier
+        self._last_run = self._membership.generation
         if any(source.kind in INEXACT for source in chosen.sources.values()):
             verifier.invalid_from(chosen.step + 1)  # The recorded steps are not those that will follow.
         verifier.formed(tuple(sorted(joins)), chosen.step, newest.step)
@@ -208,10 +222,43 @@ class RecoveryTracker:
         """Record what a rank of a `protect()` script computed in a step, and compare it if the step is recomputed."""
         if not self._membership.is_running(fingerprint.generation):
             return []
+        were_equal = not self._verifier.replicas_differ
         difference = self._verifier.record(rank, fingerprint)
+        actions: list[Action] = []
+        if were_equal and self._verifier.replicas_differ:
+            mismatch = Mismatch(fingerprint.step, is_out_of_step=self._verifier.is_out_of_step(fingerprint))
+            actions = self._on_mismatch(fingerprint.generation, mismatch)
         if self._resumed is not None:
-            return [] if self._is_comparing else self._report(now_ns)
-        return self._report_late(difference) if difference is not None and self._recovery is None else []
+            return actions if self._is_comparing else [*actions, *self._report(now_ns)]
+        if difference is not None and self._recovery is None:
+            actions += self._report_late(difference)
+        return actions
+
+    def on_replica_sums(self, rank: int, report: ReplicaSums) -> list[Action]:
+        """Compare a rank's checksums with those of its replicas. A survivor may send them after the fence."""
+        is_forming = self._recovery is not None and not self._recovery.formed_ns
+        if not (self._membership.is_running(report.generation) or is_forming):
+            return []
+        if (mismatch := self._replicas.compare(rank, report)) is None:
+            return self._replicas.on_equal(report, len(self._membership.members))
+        if report.is_shared:
+            self._verifier.note_mixed(report.step)
+        return self._on_mismatch(report.generation, mismatch)
+
+    def _on_mismatch(self, generation: int, mismatch: Mismatch) -> list[Action]:
+        membership = self._membership
+        if not self._replicas.goes_back(generation, mismatch):
+            return self._replicas.accept(mismatch)
+        self._invalid_from(mismatch.step)
+        if membership.is_running(generation):
+            membership.step = min(membership.step, mismatch.step - 1)
+            self._unequal = str(mismatch)
+        return []
+
+    def _invalid_from(self, step: int) -> None:
+        """The job goes back before `step`, so what the later steps have shown does not count."""
+        self._verifier.invalid_from(step)
+        self._replicas.invalid_from(step)
 
     def on_compared(self, now_ns: int, rank: int, compared: Compared) -> list[Action]:
         """Record what a rank has compared by itself."""
@@ -250,7 +297,7 @@ class RecoveryTracker:
     def _amended(self, keep: RetentionDecision) -> RetentionDecision:
         if keep.every and self._retention is not None:
             keep = replace(keep, awaited=self._retention.newest)
-        return replace(keep, inexact_since=self.exactness.since, replicas_differ=self._verifier.replicas_differ)
+        return replace(keep, inexact_since=self.exactness.since, replicas_differ=self._replicas.is_accepted)
 
     def on_planned_end(self) -> list[Action]:
         """Have all ranks snapshot their last step, if they do that only at intervals."""
@@ -271,9 +318,9 @@ class RecoveryTracker:
         """Record that the state of a rank of a `protect()` script is not finite."""
         if self._membership.is_running(report.generation):
             self.redo.record(now_ns, rank, report, len(self._membership.members))
-            self._verifier.invalid_from(report.since)
+            self._invalid_from(report.since)
         elif self._recovery is not None and not self._recovery.formed_ns:  # A survivor was saving its last step.
-            self._verifier.invalid_from(report.since)
+            self._invalid_from(report.since)
 
     def on_step_failed(self, now_ns: int, rank: int, report: StepFailed) -> None:
         """Record that a rank cannot complete a step."""
@@ -287,11 +334,14 @@ class RecoveryTracker:
             return []
         since = failed.report.remedy.since
         membership.step = min(membership.step, since - 1)
-        self._verifier.invalid_from(since)
+        self._invalid_from(since)
         return self.redo.failed.decide_after_check(failed)
 
     def decide_redo(self, now_ns: int) -> tuple[list[Action], str]:
         """Act on those reports if that is due. Also returns why all ranks must restart; empty if they need not."""
+        if reason := self._unequal:
+            self._unequal = ""
+            return [], reason
         return self._decide_redo() if now_ns >= (self.redo.due_ns or 0) else ([], "")
 
     def _decide_redo(self) -> tuple[list[Action], str]:
@@ -300,7 +350,7 @@ class RecoveryTracker:
         membership = self._membership
         decision = self.redo.decide(len(membership.members))
         membership.step = min(membership.step, decision.finding.since - 1)  # later steps are not progress
-        self._verifier.invalid_from(decision.finding.since)
+        self._invalid_from(decision.finding.since)
         return list(decision.actions), str(decision.finding) if decision.restarts else ""
 
     def _report(self, now_ns: int) -> list[Action]:

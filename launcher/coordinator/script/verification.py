@@ -182,7 +182,7 @@ class Verifier:
         if len(self._record) > RECORDED_STEPS:
             del self._record[min(step for step in self._record if not self._follows_snapshot(step))]
         if DIVERGED in new.parts:
-            self._note_mixed(new.step)
+            self.note_mixed(new.step)
             return None
         old = recorded.get(rank)
         recorded[rank] = new
@@ -245,8 +245,18 @@ class Verifier:
             if other is None or other.generation != new.generation:
                 continue
             if _different_parts(other, new) & {WEIGHTS, OPTIMIZER_STATE, REPLICATED}:
-                self._note_mixed(new.step)
+                self.note_mixed(new.step)
 
-    def _note_mixed(self, step: int) -> None:
+    def is_out_of_step(self, new: Fingerprint) -> bool:
+        """Whether a replica has run another number of collectives up to the same step."""
+        others = [self._record.get(new.step, {}).get(peer) for peer in new.peers]
+        return any(one and one.generation == new.generation and one.collectives != new.collectives for one in others)
+
+    def is_mixed(self, step: int) -> bool:
+        """Whether a snapshot of `step` would combine shares of different states."""
+        return step in self._mixed
+
+    def note_mixed(self, step: int) -> None:
+        """Record that the replicas which share the snapshot of `step` differ."""
         self.replicas_differ = True
         self._mixed = {step, *(self._mixed & self._record.keys())}

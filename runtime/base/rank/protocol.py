@@ -39,6 +39,7 @@ from holdfast.proto.messages.rank import (
     Restored,
     RetentionDecision,
 )
+from holdfast.proto.messages.replicas import ReplicaSums
 
 
 class RankProtocol:
@@ -77,7 +78,7 @@ class RankProtocol:
             case Restored(inexact_since=since):
                 self._hello = replace(self._hello, inexact_since=since)
                 return
-            case Committed() | Pace() | Fingerprint() | StepRedone(action="continued" | "skipped"):
+            case Committed() | Pace() | Fingerprint() | ReplicaSums() | StepRedone(action="continued" | "skipped"):
                 return
         self._holds[type(message)] = message
 

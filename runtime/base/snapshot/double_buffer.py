@@ -178,6 +178,10 @@ class SaverReservation:
         held_ns = now_ns - max(self._since[1], self._page.busy_ns)
         return due if patient(beat_age_ns=now_ns - self._page.beat_ns, held_ns=held_ns) else NO_STEP
 
+    def may_want(self, step: int, durability: Durability) -> bool:
+        """Whether a snapshot of `step` may become a periodic checkpoint (any thread)."""
+        return self._page is not None and (self._page.due <= step or NO_STEP < durability.due <= step)
+
     def fallback(self, steps: Sequence[int], durability: Durability) -> int:
         """Return the step that a stop must not overwrite (any thread).
 

@@ -90,6 +90,9 @@ class Snapshots:
         """What all ranks held at the last decision."""
         self.admits: Callable[[CopyJob], bool] = lambda job: True
         """Whether a state may become a snapshot. The copy thread asks before it touches a buffer."""
+        self.before_copy: Callable[[CopyJob], CopyJob] = lambda job: job
+        self.after_copy: Callable[[], None] = lambda: None
+        """The copy thread calls these for an admitted job with a buffer. The first may add to its metadata."""
         self.paused = False
         """Whether a drill will return to the newest snapshot. Steps are then only deferred, for a stop or an exit."""
         self.skipped = 0
@@ -448,8 +451,9 @@ class Snapshots:
             began_s = time.thread_time()
             try:
                 with self._device.after(job.mark):
-                    admitted = self.admits(job)
-                work = self._copy(job) if admitted and job.buffer >= 0 else None
+                    copies = self.admits(job) and job.buffer >= 0
+                    job = self.before_copy(job) if copies else job
+                work = self._copy(job) if copies else None
             except Exception as error:  # after any error, training continues unprotected, with a warning
                 self.skipped += 1
                 self._session.obstacle = self._copy_error = str(error)
@@ -500,6 +504,7 @@ class Snapshots:
             return None
         midway = partial(self._session.injector.at, "snapshot", job.step)
         buffer.write(job, self._session.identity.incarnation, self._tracker, midway)
+        self.after_copy()
         self.arenas.connect().copied(self._slot, job.buffer, job.step)
         self._table.record(job.buffer, job.step)
         self._copy_error = ""

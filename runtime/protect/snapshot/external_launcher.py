@@ -45,6 +45,7 @@ from holdfast.proto.lease import PAGE_BYTES, LeasePage
 from holdfast.proto.linux import ProcessHandle
 from holdfast.proto.log import terminal
 from holdfast.proto.messages.rank import RetentionDecision, SnapshotReport
+from holdfast.proto.messages.replicas import DIFFER, ReplicaSums
 from holdfast.proto.recovery.durability import Durability, decide_retention, reserved
 
 from ...base import torch_compat
@@ -148,7 +149,7 @@ class ExternalLauncher:
         session.identity = replace(session.identity, job=name, manager_socket=name, token=name)
         if session.injector.faults:
             session.injector = Injector(self._rank, session.injector.faults, self._lasting_page(name))
-        self._reports: SimpleQueue[SnapshotReport] = SimpleQueue()
+        self._reports: SimpleQueue[SnapshotReport | ReplicaSums] = SimpleQueue()
         self._past = NO_STEP
         self._every = 0
         self._ending = False
@@ -189,8 +190,11 @@ class ExternalLauncher:
         threading.Thread(target=self._collect, args=(step,), name="holdfast-keeping", daemon=True).start()
         return step
 
-    def send(self, snapshot_report: SnapshotReport) -> None:
-        """Report that this rank is past a step. Blocks only if the process is about to exit."""
+    def send(self, snapshot_report: SnapshotReport | ReplicaSums) -> None:
+        """Report checksums (any thread), or that this rank is past a step. That blocks if the process is exiting."""
+        if isinstance(snapshot_report, ReplicaSums):
+            self._reports.put(snapshot_report)
+            return
         if self._ending:
             threading.Event().wait()  # the saver is reading the buffers, so no further step may overwrite one
         if snapshot_report.step > self._past:  # a repeated report only waits for other hosts or for the saver
@@ -200,9 +204,11 @@ class ExternalLauncher:
     def _collect(self, due: int) -> None:
         """Deliver a retention decision once all ranks are past a step. All ranks see the same steps in order."""
         sealed, before, saving = due or NO_STEP, NO_STEP, NO_STEP
+        snapshot_report = SnapshotReport(0, NO_STEP, frozenset())
+        differ = False
         try:
             while True:
-                snapshot_report = self._reports.get()
+                snapshot_report = self._next_report()
                 held, wanted = self._count(snapshot_report, held=due in snapshot_report.steps)
                 sealed = due if held else sealed
                 durability = Durability(
@@ -213,10 +219,21 @@ class ExternalLauncher:
                     # every rank that counted this step is done with the previous one
                     self._store.delete_key(f"step {before}")
                 before, due = snapshot_report.step, snapshot_report.step + 1
-                self.on_retention(decide_retention({saving, sealed}, snapshot_report.step, durability))
+                differ = differ or (self._world_size > 1 and self._store.add("differ", 0) > 0)
+                decision = decide_retention({saving, sealed}, snapshot_report.step, durability)
+                self.on_retention(replace(decision, replicas_differ=differ))
         except dist.DistError as error:  # the store's host process has exited, so the job or this attempt is ending
             log.info("lost contact with the other ranks: %s", error)
             self.on_retention(RetentionDecision(0, snapshot_report.step, snapshot_report.steps, sealed))
+
+    def _next_report(self) -> SnapshotReport:
+        """Wait for the next report of a step, and meanwhile compare checksums with the first of their groups."""
+        while isinstance(report := self._reports.get(), ReplicaSums):
+            for group, checksum in report.sums.items():
+                first = self._store.compare_set(f"sum {report.step} {group}", "", str(checksum))
+                if int(first) != checksum and self._store.add("differ", 1) == 1:
+                    _notify(DIFFER.format(step=report.step))
+        return report
 
     def _count(self, snapshot_report: SnapshotReport, *, held: bool) -> tuple[bool, int]:
         """Wait until all ranks are past the step. Returns whether all `held` it, and rank 0's due checkpoint step.

@@ -140,7 +140,8 @@ class Reporter:
         sums: Callable[[], tuple[float, ...]] = tuple
         if sampled is None and self.comparison.has_noise:
             sums = self._fingerprinter.sums(state.listed)
-        return lambda: Fingerprint(generation, step, parts(), neighbours, passive=self._passive, sums=sums())
+        collectives = sum(state.collectives().values()) if neighbours else 0
+        return lambda: Fingerprint(generation, step, parts(), neighbours, self._passive, sums(), collectives)
 
     def _in_order(self, send: Callable[[], None]) -> None:
         if self._thread is None:

@@ -34,6 +34,7 @@ from ...base.snapshot.writer import LOOK_STEPS, Snapshots
 from ..state.script_state import ScriptState
 from .deferral import ScriptDeferrer
 from .progress_reporter import Reporter
+from .replicas import ReplicaCheck
 from .retention import ScriptRetention
 
 STOP_SPREADS_S: Final = 0.25
@@ -55,6 +56,7 @@ class Snapshotter:
         retention: ScriptRetention,
         reporter: Reporter,
         deferrer: ScriptDeferrer,
+        replicas: ReplicaCheck,
         sudden_ends: SuddenEnds,
         observers: Sequence[LoopObserver],
     ) -> None:
@@ -68,6 +70,7 @@ class Snapshotter:
         self._retention = retention
         self._reporter = reporter
         self._deferrer = deferrer
+        self.replicas = replicas
         self._sudden_ends = sudden_ends
         self._observers = observers
         self._proposal = CountOnlyProposal()
@@ -91,7 +94,9 @@ class Snapshotter:
             self._updated_at = step
             if not is_quiet:
                 self._propose(is_stopping=is_stopping)
-            if decision.replicas_differ:
+            if decision.replicas_differ and not self.replicas.are_known_to_differ:
+                must |= len(self._state.peers()) > 1  # The newest snapshot may be a mixture.
+                self.replicas.are_known_to_differ = True
                 self._state.keep_separately()
         commit = Commit(
             can_snapshot=updated and snapshots.enabled,
@@ -109,6 +114,8 @@ class Snapshotter:
             stride=stride,
         )
         action = decide(commit)
+        if updated:
+            self.replicas.committing(step, is_copied=action in COPIES)
         if action is Action.COUNT_ONLY and is_quiet:
             self._schedule.passed(step, time.monotonic())
             self._just_in_time.pass_over(step)
@@ -241,8 +248,19 @@ class Snapshotter:
             is_missing = self._snapshots.submitted != step if self._schedule.auto else step % self._schedule.every
             if is_missing and not self._state.gradients.has_uncommitted_update:
                 self.commit(step, must=True)
+            if self._snapshots.submitted == step and not self._state.gradients.has_uncommitted_update:
+                self.replicas.ending(step)
             self._retention.await_final(step, copy_again=lambda: self.commit(step, must=True))
+            self._separate_final(step)
         self._flush()
+
+    def _separate_final(self, step: int) -> None:
+        """Copy the final state again if its snapshot has turned out to be a share of replicas that differ."""
+        is_mixed = self._retention.decision.replicas_differ and len(self._state.peers()) > 1
+        if is_mixed and not self._state.gradients.has_uncommitted_update:
+            self.wait_before_update()
+            self._snapshots.discard(step)
+            self.commit(step, must=True)
 
     def _flush(self) -> None:
         """Copy the last committed step if it is only deferred."""

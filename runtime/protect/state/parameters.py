@@ -128,8 +128,12 @@ class Parameters:
 
     def are_all_reduced(self) -> bool:
         """Whether a wrapper has every parameter, and no hook can leave the replicas with different gradients."""
-        is_plain = not any(wrapper.parameters_to_ignore or wrapper._comm_hooks for wrapper in self._replicated)
-        return is_plain and self.by_name.keys() <= self.groups.keys()
+        ignores = any(wrapper.parameters_to_ignore for wrapper in self._replicated)
+        return not ignores and not self.has_comm_hooks() and self.by_name.keys() <= self.groups.keys()
+
+    def has_comm_hooks(self) -> bool:
+        """Whether a DDP wrapper leaves the reduction of its gradients to a hook."""
+        return any(wrapper._comm_hooks for wrapper in self._replicated)
 
     def part(self, rank: int, everywhere: Collection[str], layout: str) -> ModelPart:
         """Describe what `rank` holds. `everywhere` names the tensors whose group consists of all ranks."""

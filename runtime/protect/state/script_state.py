@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import asdict, replace
 from functools import partial
 from typing import Any, Final, cast
@@ -60,6 +60,7 @@ from .objects import ScriptObjects
 from .param_names import Named, Registered, named
 from .parameter_part import ParameterPart
 from .parameters import Parameters
+from .replica_groups import Declared, declared_by_torch, replica_groups
 from .stages import PIPELINE, Pipeline
 from .uneven_objects import UNEVEN
 
@@ -68,6 +69,7 @@ KEEPS_INITIAL_WEIGHTS: Final = "the resumed checkpoint lacks weights"
 
 MIRRORED_BYTES: Final = 3 << 20
 """Ranks that share a snapshot mirror their other tensors to other hosts. Above this size, parity costs less."""
+_OF_REPLICAS: Final = ("shared", "collectives", "checksums")
 
 
 def _digest(value: object) -> str:
@@ -127,6 +129,9 @@ class ScriptState:
         self._early: set[str] = set()
         self._thawed = False
         self._separate = bool(self._uneven) and parity  # whether the replicas were seen to differ
+        self.restored_from: Mapping[str, Any] = {}
+        """What the metadata of the loaded state says about its replicas."""
+        self._collectives_before: dict[str, int] = {}
         self._register()
         self._frozen = [p for wrapper in self.replicated for p in wrapper.parameters() if not p.requires_grad]
         found.others = {**found.extras, "DDP hooks": HookStates(self.replicated), **found.others}
@@ -162,6 +167,7 @@ class ScriptState:
         self._found = Parameters(self.objects, self._named, self.pipeline.shards if self.pipeline else {})
         self.untrained = self._found.untrained
         self._changes.moving |= self._found.rescaled
+        self.groups = replica_groups(self._declared_replicas())
         self._settle()
         self._list()
 
@@ -169,6 +175,28 @@ class ScriptState:
         if self._uneven_prefixes:  # Another rank has several modules, even if this one does not.
             return named(self.objects.modules, {label: {"": label} for label in self.objects.modules})
         return named(self.objects.modules, self.pipeline.renames if self.pipeline else None)
+
+    def _declared_replicas(self) -> Iterable[Declared]:
+        return declared_by_torch(self._found, self.replicated)
+
+    @property
+    def has_replicated_optimizers(self) -> bool:
+        """Whether replicas with equal weights and gradients have equal optimizer state."""
+        return self.objects.only_torch_optimizers and not self._found.elsewhere
+
+    @property
+    def has_equal_replicas(self) -> bool:
+        """Whether no hook, optimizer or update outside one is known that could make the replicas differ."""
+        is_plain = self.objects.only_torch_optimizers and not self._found.has_comm_hooks()
+        return is_plain and not (self._changes.moving or self._thawed)
+
+    def collectives(self) -> dict[str, int]:
+        """How many collectives this rank has run in each of its groups."""
+        return {group.name: group.collectives() - self._collectives_before.get(group.name, 0) for group in self.groups}
+
+    def count_collectives_from_here(self) -> None:
+        """Leave those of the setup out of collectives()."""
+        self._collectives_before = {group.name: group.collectives() for group in self.groups}
 
     def _settle(self) -> None:
         """Recompute the ranks with identical state, the plan digest and the origin."""
@@ -412,6 +440,9 @@ class ScriptState:
             "flags": [self._flags[0].capture(), trainable, self._flags[2].capture()],
             "switches": self.modes.capture(),
         }
+        if self.groups:
+            metadata["collectives"] = self.collectives()
+            metadata["shared"] = len(self._peers) > 1
         if self.metrics[0] == self.step and self.metrics[1]:
             metadata["metrics"] = self.metrics[1]
         for record in [other for other in self.others.values() if isinstance(other, FrameworkRecord)]:
@@ -492,6 +523,7 @@ class ScriptState:
             modules = list(zip(self._named.paths, self._named.modules, strict=True))
             metadata |= cast("SnapshotMetadata", settings.by_position(modules, list(self._found.by_name)))
         launch.restored(metadata["origin"])
+        self.restored_from = {key: value for key, value in metadata.items() if key in _OF_REPLICAS}
         for record in [other for other in self.others.values() if isinstance(other, FrameworkRecord)]:
             record.stored_facts = json.loads(metadata.get("framework", {}).get("facts", "{}"))
         if counts := metadata.get("grown"):

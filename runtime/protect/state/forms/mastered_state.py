@@ -12,7 +12,7 @@ from __future__ import annotations
 import hashlib
 from abc import ABC, abstractmethod
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
@@ -27,6 +27,7 @@ from ....base.state.optimizer import OptimizerState
 from ....base.state.owner import Entry, Region, Tensors, needed
 from ..param_names import Named
 from ..parameter_part import MOMENTUM, ParameterPart
+from ..replica_groups import Declared
 from ..script_state import ScriptState
 
 _OWN_STATES: Final = ("weight", MASTER)
@@ -72,6 +73,19 @@ class MasteredState(ScriptState, ABC):
         # A Watch also sums the elements of a Parameter, which detects writes through `.data`.
         self._weights = {name: nn.Parameter(part.weight, requires_grad=False) for name, part in self._parts.items()}
         return found
+
+    @abstractmethod
+    def _data_parallel_group(self) -> Any:
+        """The group whose members each update all of the same weights. None if they divide that work."""
+
+    def _declared_replicas(self) -> Iterator[Declared]:
+        yield from super()._declared_replicas()
+        if (group := self._data_parallel_group()) is None:
+            return
+        managed = {name: part.parameter for name, part in self._parts.items()}
+        for name, parameter in (self._found.by_name | managed).items():
+            if parameter.requires_grad and getattr(parameter, "allreduce", True):  # Experts have their own groups.
+                yield Declared(name, group, parameter.device)
 
     def _locations(self) -> list[int]:
         """A framework replaces the memory of these tensors when a script offloads and reloads them."""

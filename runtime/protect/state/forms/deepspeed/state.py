@@ -59,6 +59,10 @@ class DeepSpeedState(MasteredState):
             del found.parameters[name]
         return [by_name] if self._wraps else []
 
+    def _data_parallel_group(self) -> Any:
+        is_divided = self._engine.zero_optimization_stage() or flat_groups(self._engine.optimizer)
+        return None if is_divided else self._engine.data_parallel_group
+
     def _layout(self) -> object:
         return self._engine.zero_optimization_stage(), super()._layout()
 

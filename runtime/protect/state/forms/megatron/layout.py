@@ -36,6 +36,11 @@ def is_model(thing: object) -> bool:
     return groups is not None and is_a(thing, "MegatronModule", "megatron") and groups.model_parallel_is_initialized()
 
 
+def data_parallel_group() -> Any:
+    """The process group over which Megatron reduces the gradients of weights other than experts."""
+    return sys.modules[_GROUPS].get_data_parallel_group(with_context_parallel=True)
+
+
 def declaration_of(chunk: Any) -> Declaration | None:
     """None unless is_model() accepts it."""
     if not is_model(chunk):
@@ -52,7 +57,7 @@ def declaration_of(chunk: Any) -> Declaration | None:
     empty = Declaration(stage, replica=replica, is_optional=True)
     metadata = {
         "non_homogeneous_layers": True,
-        "dp_cp_group": groups.get_data_parallel_group(with_context_parallel=True),
+        "dp_cp_group": data_parallel_group(),
     }
     try:
         return _completed(empty, model.sharded_state_dict(metadata=metadata), prefix)

@@ -19,7 +19,7 @@ from ...param_names import Named
 from ...parameter_part import ParameterPart
 from ...stages import PIPELINE
 from ..mastered_state import MasteredState
-from .layout import is_model, optimizers_in, parts_of, sharded_parameters
+from .layout import data_parallel_group, is_model, optimizers_in, parts_of, sharded_parameters
 from .parts import Masters
 
 _MICROBATCH_NUMBERS: Final = ("current_microbatch", "te_cuda_graph_current_microbatch")
@@ -56,6 +56,9 @@ class MegatronState(MasteredState):
         for name in managed:
             del found.parameters[name]
         return taken
+
+    def _data_parallel_group(self) -> Any:
+        return data_parallel_group() if self._wrappers and not self._sharded_chunks() else None
 
     def _sharded_chunks(self) -> list[nn.Module]:
         return [chunk for chunk in self._chunks if self._wrappers and sharded_parameters(chunk)]

@@ -1,0 +1,149 @@
+"""Checks that a script's declared replicas are equal, by complete checksums.
+
+    a snapshot for a checkpoint ── in the copy thread ──┬─▶ its metadata ──▶ the saver (ckpt/saver/replica_gate.py)
+    an audited step, the last step ── at the commit ────┴─▶ ReplicaSums ──▶ launcher/coordinator/script/replicas.py
+    a restored state ──▶ one all-reduce in each group
+
+Invariant: only a restore runs a collective, because ranks that train may be at different steps.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+import torch
+import torch.distributed as dist
+
+from holdfast.ckpt.memory import metadata as blob
+from holdfast.proto.ids import NO_STEP
+from holdfast.proto.lease import Word
+from holdfast.proto.messages.replicas import OUT_OF_STEP, ReplicaSums
+
+from ...base.rank.session import Session
+from ...base.snapshot.buffer import CopyJob
+from ...base.snapshot.replica_check import replica_checksum
+from ...base.snapshot.replica_shards import marked
+from ...base.snapshot.writer import Snapshots
+from ...base.state.owner import Entry
+from ..state.replica_groups import ReplicaGroup
+from ..state.script_state import ScriptState
+
+log = logging.getLogger(__name__)
+
+
+class ReplicaCheck:
+    """One rank's side of the comparison. Main thread only, unless noted."""
+
+    def __init__(
+        self, state: ScriptState, session: Session, snapshots: Snapshots, send: Callable[[ReplicaSums], None]
+    ) -> None:
+        """`send` must not block."""
+        self.are_known_to_differ = False
+        self._state = state
+        self._session = session
+        self._snapshots = snapshots
+        self._send = send
+        self._audit_every = session.identity.audit_every
+        self._compared = NO_STEP  # The last step whose checksums this generation has sent.
+        self._committed = 0
+        self._pending: ReplicaSums | None = None
+        snapshots.before_copy = self._stamped
+        snapshots.after_copy = self._report_copy
+
+    def begin_generation(self) -> None:
+        """Compare the restored state, if there is one. Collective."""
+        state = self._state
+        self._compared = NO_STEP
+        self._committed = state.step
+        if state.step:
+            sums = self._sums(state.entries())
+            for group in state.groups:
+                self._check_restored(group, sums)
+        state.count_collectives_from_here()
+
+    def _check_restored(self, group: ReplicaGroup, sums: dict[str, int]) -> None:
+        state = self._state
+        stored = state.restored_from
+        snapshotted = stored.get("checksums", {"sums": {}})["sums"] if stored.get("shared") else {}
+        known = [values.get(group.name) for values in (sums, stored.get("collectives", {}), snapshotted)]
+        differ, out_of_step, was_mixed = _differ_in(group, known)
+        if differ and out_of_step:
+            self._session.fail(f"cannot resume: {OUT_OF_STEP.format(step=state.step)}")
+        if differ:
+            self._send(ReplicaSums(self._session.generation, state.step, sums))
+        elif was_mixed:
+            cause = "each had snapshotted only its share, so the restored state combines them"
+            self._session.inexact(state.step, f"the replicas differed after step {state.step}, and {cause}")
+
+    def committing(self, step: int, *, is_copied: bool) -> None:
+        """Compare the state after an update that ends an audited step, unless its snapshot does that."""
+        every = self._audit_every
+        is_audited = every and step // every > self._committed // every
+        self._committed = step
+        if is_audited and not is_copied:
+            self._compare_live(step)
+
+    def ending(self, step: int) -> None:
+        """Compare the final state, if a checkpoint or an audit needs that."""
+        if self._session.identity.checkpoints or self._audit_every:
+            self._snapshots.wait_for_copy()
+            self._compare_live(step)
+
+    def _compare_live(self, step: int) -> None:
+        if self._state.groups and step != self._compared and not self.are_known_to_differ:
+            self._compared = step
+            is_shared = len(self._state.peers()) > 1 and self._snapshots.submitted == step
+            self._send(self._report(step, self._state.entries(), is_shared=is_shared))
+
+    def _is_wanted(self, job: CopyJob) -> bool:
+        """Shares of replicas are also compared if that is cheap or there may be no later snapshot (any thread)."""
+        is_due = self._snapshots.saver.may_want(job.step, self._snapshots.durability)
+        if not job.replicas:
+            return bool(self._state.groups) and not self.are_known_to_differ and (is_due or self._audit_every > 0)
+        is_stopping = bool(self._session.lease.page.get(Word.STOP_REQUEST))
+        is_rare = self._snapshots.schedule.auto or self._compared == NO_STEP
+        return is_due or is_stopping or is_rare or self._audit_every > 0
+
+    def _stamped(self, job: CopyJob) -> CopyJob:
+        """Add the checksums to a snapshot's metadata (copy thread)."""
+        self._pending = None
+        # After a failure, a kernel that has never run may wait for a collective whose peer is lost.
+        if (job.is_late and self._compared == NO_STEP and job.mark is not None) or not self._is_wanted(job):
+            return job
+        report = self._pending = self._report(job.step, job.all_entries, is_shared=bool(job.replicas))
+        stamp, _ = blob.encode({"checksums": {"sums": report.sums, "must_agree": report.must_agree}})
+        metadata = blob.merged([blob.unmarked(job.metadata), stamp])
+        return replace(job, metadata=marked(metadata, replicated=bool(job.replicas)))
+
+    def _report_copy(self) -> None:
+        """Only a complete copy shows that the state did not change while it was read (copy thread)."""
+        if self._pending is not None:
+            self._compared = self._pending.step
+            self._send(self._pending)
+
+    def _report(self, step: int, entries: Sequence[Entry], *, is_shared: bool) -> ReplicaSums:
+        must_agree = self._audit_every > 0 and self._state.has_equal_replicas and not self.are_known_to_differ
+        return ReplicaSums(self._session.generation, step, self._sums(entries), is_shared, must_agree)
+
+    def _sums(self, entries: Sequence[Entry]) -> dict[str, int]:
+        stored = [entry for entry in entries if not entry.shared]
+        weights_only = not self._state.has_replicated_optimizers
+        try:
+            return {
+                group.name: replica_checksum(group.common(stored, weights_only=weights_only))
+                for group in self._state.groups
+            }
+        except torch.OutOfMemoryError:
+            log.warning("the replicas are not compared, because the device has no memory for their checksums")
+            return {}
+
+
+def _differ_in(group: ReplicaGroup, values: Sequence[int | None]) -> list[bool]:
+    """For each position, whether the members that know a value have different ones. Collective."""
+    lowest = torch.iinfo(torch.int64).min
+    pairs = [(lowest, lowest) if value is None else (value, -value) for value in values]
+    extremes = torch.tensor(pairs, dtype=torch.int64, device=group.device)
+    dist.all_reduce(extremes, dist.ReduceOp.MAX, group.groups[0])
+    return [most != lowest and most != -negated for most, negated in extremes.tolist()]
