@@ -135,12 +135,20 @@ def epoch_ends(reports: Collection[Join]) -> set[int]:
     return {*known, possible} - {0}
 
 
-def decide_before(step: int, reports: Sequence[Join], partition: int, reachable: Reachable) -> Resume | None:
-    """The newest snapshot before `step` that every rank can reach under that partition; None if there is none."""
+def decide_before(
+    step: int, reports: Sequence[Join], partition: int, reachable: Reachable, *, anywhere: bool = False
+) -> Resume | None:
+    """The newest snapshot before `step` that every rank can reach under that partition; None if there is none.
+
+    With `anywhere`, checkpoints count too, and so does the initial state if the ranks have no earlier one.
+    """
 
     def older(held: Reachable) -> dict[int, frozenset[int]]:
         return {slot: frozenset(one for one in steps if one < step) for slot, steps in held.items()}
 
-    reports = [replace(one, live_step=NO_STEP, held=older(one.under(partition)), disk=frozenset()) for one in reports]
-    decision = decide_resume(reports, older(reachable))
-    return decision if isinstance(decision, Resume) and not decision.fresh else None
+    def earlier(report: Join) -> Join:
+        disk = frozenset(one for one in report.disk if anywhere and one < step)
+        return replace(report, live_step=NO_STEP, held=older(report.under(partition)), disk=disk)
+
+    decision = decide_resume(list(map(earlier, reports)), older(reachable))
+    return decision if isinstance(decision, Resume) and (anywhere or not decision.fresh) else None

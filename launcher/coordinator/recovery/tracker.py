@@ -147,18 +147,27 @@ class RecoveryTracker:
             earlier = decide_before(newest.step, list(joins.values()), kept, reachable(kept))
             if earlier is not None and earlier.step not in avoided and (ends or verifier.accepts(earlier.step)):
                 chosen = earlier
-        unequal = self._replicas.unequal_from(self._last_run)
-        if division.kept == division.partition and (0 < unequal <= chosen.step or verifier.is_mixed(chosen.step)):
-            kept = division.kept.number
-            earlier = decide_before(unequal or chosen.step, list(joins.values()), kept, reachable(kept))
-            if earlier is not None and earlier.step >= verifier.safe_step and not verifier.is_mixed(earlier.step):
-                chosen = earlier
+        if division.kept == division.partition:
+            chosen = self._with_equal_replicas(chosen, division.kept.number, reachable)
         self._last_run = self._membership.generation
         if any(source.kind in INEXACT for source in chosen.sources.values()):
             verifier.invalid_from(chosen.step + 1)  # The recorded steps are not those that will follow.
         verifier.formed(tuple(sorted(joins)), chosen.step, newest.step)
         self.held_steps[self._membership.trainer] = chosen.step
         return chosen
+
+    def _with_equal_replicas(self, chosen: Resume, kept: int, reachable: Callable[[int], Reachable]) -> Resume:
+        """Avoid a step after which the replicas should not have differed, or whose snapshot combines them."""
+        verifier = self._verifier
+        unequal = self._replicas.unequal_from(self._last_run)
+        if not (0 < unequal <= chosen.step or verifier.is_mixed(chosen.step)):
+            return chosen
+        joins = list(self._membership.joins.values())
+        earlier = decide_before(unequal or chosen.step, joins, kept, reachable(kept), anywhere=bool(unequal))
+        least = max(verifier.safe_step, 1 if self.held_steps.get(self._membership.trainer) else 0)
+        if earlier is None or earlier.step < least or verifier.is_mixed(earlier.step):
+            return chosen
+        return earlier
 
     def on_formed(self, now_ns: int, decision: Resume, joins: Mapping[int, Join], size_note: str) -> Formation:
         """Record a new generation, and return what is inexact about it."""

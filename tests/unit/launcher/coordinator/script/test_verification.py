@@ -431,7 +431,10 @@ def test_ranks_that_ask_for_no_decision_still_learn_at_once_that_they_differ():
         return [dispatch.on_rank_message(job.coordinator, rank, 0, sent[rank], 1, foreign=False) for rank in RANKS]
 
     assert replies(6, 1, 1) == [[], []]
-    assert replies(7, 2, 3) == [[], [replace(keep, replicas_differ=True)]]
+    first, (event, warning, decision) = replies(7, 2, 3)
+    assert (first, decision) == ([], replace(keep, replicas_differ=True))
+    assert event.event["event"] == "replicas_differ"
+    assert "the replicas differ" in warning.line
     assert replies(8, 4, 5) == [[], []]
 
 

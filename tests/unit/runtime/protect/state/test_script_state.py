@@ -30,6 +30,7 @@ from holdfast.runtime.base.snapshot.commit_decision import SuddenEnds
 from holdfast.runtime.base.snapshot.writer import Snapshots
 from holdfast.runtime.protect.snapshot.deferral import ScriptDeferrer
 from holdfast.runtime.protect.snapshot.progress_reporter import Reporter
+from holdfast.runtime.protect.snapshot.replicas import ReplicaCheck
 from holdfast.runtime.protect.snapshot.retention import ScriptRetention
 from holdfast.runtime.protect.snapshot.snapshotter import Snapshotter
 from holdfast.runtime.protect.state.module_flags import WaitingGradients
@@ -345,6 +346,7 @@ def snapshot_parts(state, session):
         snapshots=snapshots,
         retention=retention,
         reporter=reporter,
+        replicas=ReplicaCheck(state, session, snapshots, lambda report: None),
         deferrer=ScriptDeferrer(state, snapshots.deferrer),
         sudden_ends=SuddenEnds(),
         observers=(),
