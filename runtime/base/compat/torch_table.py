@@ -7,6 +7,7 @@ from typing import Final
 
 from .features import (
     AMD_GPUS,
+    AUDIT,
     CUDA,
     GLOO,
     JOIN,
@@ -80,6 +81,8 @@ _TENSORS_AND_MODULES: Final = (
     Use((SKIPPED_WEIGHTS,), "torch.utils._python_dispatch", "TorchDispatchMode _get_current_dispatch_mode"),
     Use((SKIPPED_WEIGHTS,), "torch._ops:OpOverload", "self._schema"),
     Use((SKIPPED_WEIGHTS,), "torch.ops:aten", "_to_copy"),
+    Use((AUDIT,), "torch.utils._python_dispatch", "_get_current_dispatch_mode _pop_mode _push_mode"),
+    Use((AUDIT,), "torch.utils._python_dispatch:TorchDispatchMode", "ignore_compile_internals"),
     Use(_BOTH, "torch.autograd.grad_mode", "_unsafe_preserve_version_counter"),
     Use(
         _BOTH,
@@ -218,7 +221,7 @@ TORCH: Final = Library(
     "2.6",
     "2.16",
     (*_LAUNCHER, *_TENSORS_AND_MODULES, *_DATA, *_DATA_PARALLEL, *_INTERRUPTED_STEP, *_PROCESS_GROUPS),
-    tuple((feature, "2.9") for feature in (REBUILDABLE_GROUPS, TRAINER_WITH_GROUP, NCCL, GLOO, PLUGIN)),
+    tuple((feature, "2.9") for feature in (REBUILDABLE_GROUPS, TRAINER_WITH_GROUP, NCCL, GLOO, PLUGIN, AUDIT)),
 )
 PYTHON: Final = ("3.11", "3.14")
 """The oldest and the newest tested release of Python."""
