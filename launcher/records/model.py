@@ -130,11 +130,12 @@ class RedoneStep:
     microbatch: int | None = None
     layer: int | None = None
     samples: tuple[int, ...] = ()
+    operator: str | None = None
 
     @property
     def place(self) -> str:
         """Where the first bad value appeared, as far as it is known."""
-        known = {"rank": self.rank, "microbatch": self.microbatch, "layer": self.layer}
+        known = {"rank": self.rank, "microbatch": self.microbatch, "layer": self.layer, "operator": self.operator}
         shown = " ".join(map(str, self.samples[:SAMPLES])) + " ..." * (len(self.samples) > SAMPLES)
         parts = [f"{name} {value}" for name, value in known.items() if value is not None]
         return ", ".join(parts + [f"samples {shown}"] * bool(shown))
@@ -142,7 +143,7 @@ class RedoneStep:
     @property
     def text(self) -> str:
         """The trigger, cause, action and place as one phrase."""
-        trigger = self.trigger if self.trigger in ("spike", "error", "request") else f"non-finite {self.trigger}"
+        trigger = f"non-finite {self.trigger}" if self.trigger in ("loss", "gradient", "state") else self.trigger
         return f"{trigger}, cause: {self.cause}, {self.action}" + (f" ({self.place})" if self.place else "")
 
 
@@ -243,6 +244,9 @@ class RunModel:
         self.redone_counts: Counter[str] = Counter()
         self.requested_skips = 0
         """Number of redone steps by action."""
+        self.audited: Counter[str] = Counter()
+        """See RunSummary.audited."""
+        self._last_audited = (0, 0)  # trainer and step
         self.excluded: dict[tuple[int, str], ExcludedDevice] = {}
         """The devices that are currently excluded, by host and device."""
         self.tolerance: deque[tuple[float, int]] = deque(maxlen=4 * KEPT)
@@ -469,12 +473,15 @@ class RunModel:
                 rank, microbatch, layer = (event.get(name) for name in ("rank", "microbatch", "layer"))
                 trigger, cause, action = (str(event[name]) for name in ("trigger", "cause", "action"))
                 samples = tuple(map(int, event.get("samples", ())))
-                redone = RedoneStep(time, int(event["step"]), trigger, cause, action, rank, microbatch, layer, samples)
+                place = rank, microbatch, layer, samples, event.get("operator")
+                redone = RedoneStep(time, int(event["step"]), trigger, cause, action, *place)
                 self.redone.append(redone)
                 if trigger == "request":
                     self.requested_skips += 1
                 else:
                     self.redone_counts[redone.action] += 1
+            case "step_audited":
+                self._count_audit(event)
             case "device_excluded" | "device_cleared":
                 key = int(event["host"]), str(event["device"])
                 one = ExcludedDevice(time, str(event.get("name", key[0])), key[1], str(event.get("reason", "")))
@@ -484,6 +491,17 @@ class RunModel:
                 else:
                     self.excluded.pop(key, None)
                     self.log.append(LogLine(time, "device cleared", one.name))
+
+    def _count_audit(self, event: Fields) -> None:
+        position = int(event["trainer"]), int(event["step"])
+        if position > self._last_audited:  # A recovery repeats steps.
+            self._last_audited = position
+            self.audited.update(
+                steps=1,
+                products=int(event["products"]),
+                recomputed_steps=int(event["recomputed"]),
+                unchecked_steps=int(event["unchecked_ranks"] > 0),
+            )
 
     def _tolerate(self, time: float, hosts: int) -> None:
         if max(0, hosts) != self.tolerated:

@@ -49,6 +49,21 @@ class RunSummary:
     excluded_devices: list[dict[str, str]] = field(default_factory=list)
     requested_skips: int = 0
     """Number of updates that --skip-steps has omitted."""
+    audited: dict[str, int] = field(default_factory=dict)
+    """What --audit-every has checked: "steps", "products", "recomputed_steps" and "unchecked_steps"."""
+
+    @property
+    def audit(self) -> str:
+        """How much was audited, as a short phrase; empty if nothing was."""
+        if not self.audited:
+            return ""
+        recomputed = self.audited["recomputed_steps"]
+        details = [f"{recomputed:,} computed twice"] if recomputed else []
+        if recomputed < self.audited["steps"]:
+            details.append(f"{counted(self.audited['products'], 'product')} checked")
+        if unchecked := self.audited["unchecked_steps"]:
+            details.append(f"{counted(unchecked, 'step')} in which a rank checked nothing")
+        return f"{counted(self.audited['steps'], 'step')} audited ({', '.join(details)})"
 
     @property
     def redone(self) -> str:
@@ -107,6 +122,7 @@ def summarize(model: RunModel, now: float) -> RunSummary:
         verification=next((one for one in ("restored", "verified") if one in model.outcomes), ""),
         redone_steps=dict(model.redone_counts),
         requested_skips=model.requested_skips,
+        audited=dict(model.audited),
         excluded_devices=[
             {"host": one.host, "device": one.device, "reason": one.reason} for one in model.excluded.values()
         ],

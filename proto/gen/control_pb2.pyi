@@ -6,7 +6,7 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class RankMessage(_message.Message):
-    __slots__ = ("hello", "join", "address", "restored", "committed", "suspect", "goodbye", "holds", "ready", "where_are", "pace", "fingerprint", "compared", "replica_sums", "step_redone", "non_finite", "step_failed", "can_stay", "cannot_stay", "drill_report", "replay_differs")
+    __slots__ = ("hello", "join", "address", "restored", "committed", "suspect", "goodbye", "holds", "ready", "where_are", "pace", "fingerprint", "compared", "replica_sums", "step_redone", "step_audited", "non_finite", "step_failed", "can_stay", "cannot_stay", "drill_report", "replay_differs")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     JOIN_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -22,6 +22,7 @@ class RankMessage(_message.Message):
     COMPARED_FIELD_NUMBER: _ClassVar[int]
     REPLICA_SUMS_FIELD_NUMBER: _ClassVar[int]
     STEP_REDONE_FIELD_NUMBER: _ClassVar[int]
+    STEP_AUDITED_FIELD_NUMBER: _ClassVar[int]
     NON_FINITE_FIELD_NUMBER: _ClassVar[int]
     STEP_FAILED_FIELD_NUMBER: _ClassVar[int]
     CAN_STAY_FIELD_NUMBER: _ClassVar[int]
@@ -43,13 +44,14 @@ class RankMessage(_message.Message):
     compared: Compared
     replica_sums: ReplicaSums
     step_redone: StepRedone
+    step_audited: StepAudited
     non_finite: NonFinite
     step_failed: StepFailed
     can_stay: CanStay
     cannot_stay: CannotStay
     drill_report: DrillReport
     replay_differs: ReplayDiffers
-    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., join: _Optional[_Union[Join, _Mapping]] = ..., address: _Optional[_Union[Address, _Mapping]] = ..., restored: _Optional[_Union[Restored, _Mapping]] = ..., committed: _Optional[_Union[Committed, _Mapping]] = ..., suspect: _Optional[_Union[Suspect, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., holds: _Optional[_Union[SnapshotReport, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., where_are: _Optional[_Union[WhereAre, _Mapping]] = ..., pace: _Optional[_Union[Pace, _Mapping]] = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ..., compared: _Optional[_Union[Compared, _Mapping]] = ..., replica_sums: _Optional[_Union[ReplicaSums, _Mapping]] = ..., step_redone: _Optional[_Union[StepRedone, _Mapping]] = ..., non_finite: _Optional[_Union[NonFinite, _Mapping]] = ..., step_failed: _Optional[_Union[StepFailed, _Mapping]] = ..., can_stay: _Optional[_Union[CanStay, _Mapping]] = ..., cannot_stay: _Optional[_Union[CannotStay, _Mapping]] = ..., drill_report: _Optional[_Union[DrillReport, _Mapping]] = ..., replay_differs: _Optional[_Union[ReplayDiffers, _Mapping]] = ...) -> None: ...
+    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., join: _Optional[_Union[Join, _Mapping]] = ..., address: _Optional[_Union[Address, _Mapping]] = ..., restored: _Optional[_Union[Restored, _Mapping]] = ..., committed: _Optional[_Union[Committed, _Mapping]] = ..., suspect: _Optional[_Union[Suspect, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., holds: _Optional[_Union[SnapshotReport, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., where_are: _Optional[_Union[WhereAre, _Mapping]] = ..., pace: _Optional[_Union[Pace, _Mapping]] = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ..., compared: _Optional[_Union[Compared, _Mapping]] = ..., replica_sums: _Optional[_Union[ReplicaSums, _Mapping]] = ..., step_redone: _Optional[_Union[StepRedone, _Mapping]] = ..., step_audited: _Optional[_Union[StepAudited, _Mapping]] = ..., non_finite: _Optional[_Union[NonFinite, _Mapping]] = ..., step_failed: _Optional[_Union[StepFailed, _Mapping]] = ..., can_stay: _Optional[_Union[CanStay, _Mapping]] = ..., cannot_stay: _Optional[_Union[CannotStay, _Mapping]] = ..., drill_report: _Optional[_Union[DrillReport, _Mapping]] = ..., replay_differs: _Optional[_Union[ReplayDiffers, _Mapping]] = ...) -> None: ...
 
 class HostMessages(_message.Message):
     __slots__ = ("messages",)
@@ -463,7 +465,7 @@ class Committed(_message.Message):
     def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., loss: _Optional[float] = ..., first: bool = ..., protected_placement: _Optional[int] = ..., protected_step: _Optional[int] = ..., replica_mismatch: _Optional[str] = ..., committed_ns: _Optional[int] = ..., sealed_step: _Optional[int] = ..., due_step: _Optional[int] = ..., snapshot_every: _Optional[int] = ..., obstacle: _Optional[str] = ...) -> None: ...
 
 class StepRedone(_message.Message):
-    __slots__ = ("generation", "step", "trigger", "cause", "action", "rank", "microbatch", "layer", "samples")
+    __slots__ = ("generation", "step", "trigger", "cause", "action", "rank", "microbatch", "layer", "samples", "operator")
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     TRIGGER_FIELD_NUMBER: _ClassVar[int]
@@ -473,6 +475,7 @@ class StepRedone(_message.Message):
     MICROBATCH_FIELD_NUMBER: _ClassVar[int]
     LAYER_FIELD_NUMBER: _ClassVar[int]
     SAMPLES_FIELD_NUMBER: _ClassVar[int]
+    OPERATOR_FIELD_NUMBER: _ClassVar[int]
     generation: int
     step: int
     trigger: str
@@ -482,7 +485,20 @@ class StepRedone(_message.Message):
     microbatch: int
     layer: int
     samples: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., trigger: _Optional[str] = ..., cause: _Optional[str] = ..., action: _Optional[str] = ..., rank: _Optional[int] = ..., microbatch: _Optional[int] = ..., layer: _Optional[int] = ..., samples: _Optional[_Iterable[int]] = ...) -> None: ...
+    operator: str
+    def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., trigger: _Optional[str] = ..., cause: _Optional[str] = ..., action: _Optional[str] = ..., rank: _Optional[int] = ..., microbatch: _Optional[int] = ..., layer: _Optional[int] = ..., samples: _Optional[_Iterable[int]] = ..., operator: _Optional[str] = ...) -> None: ...
+
+class StepAudited(_message.Message):
+    __slots__ = ("generation", "step", "products", "is_recomputed")
+    GENERATION_FIELD_NUMBER: _ClassVar[int]
+    STEP_FIELD_NUMBER: _ClassVar[int]
+    PRODUCTS_FIELD_NUMBER: _ClassVar[int]
+    IS_RECOMPUTED_FIELD_NUMBER: _ClassVar[int]
+    generation: int
+    step: int
+    products: int
+    is_recomputed: bool
+    def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., products: _Optional[int] = ..., is_recomputed: bool = ...) -> None: ...
 
 class NonFinite(_message.Message):
     __slots__ = ("generation", "step", "tensor", "since", "epoch", "batch", "computed", "sharded", "can_redo", "may_skip", "failure")

@@ -12,6 +12,7 @@ _TRIGGERS: Final = {
     "gradient": "a non-finite gradient",
     "spike": "a spike in the loss or the gradient norm",
     "state": "non-finite weights, buffers or optimizer state",
+    "audit": "other bits when its audit repeated a computation",
 }
 _CAUSES: Final = {
     "transient": "a redo gave another result, so the fault was transient",
@@ -33,7 +34,7 @@ class StepRedone:
     generation: int
     step: int
     trigger: str
-    """What was suspicious: "loss", "gradient", "spike", "state" or "error". It is "request" for --skip-steps."""
+    """What was suspicious: "loss", "gradient", "spike", "state", "audit" or "error"; "request" for --skip-steps."""
     cause: str
     """One of "transient", "device" and "data", or "unknown" if the step could not be redone. "user" for a request."""
     action: str
@@ -44,6 +45,8 @@ class StepRedone:
     layer: int = -1
     samples: tuple[int, ...] = ()
     """The dataset indices of that microbatch."""
+    operator: str = ""
+    """The operator whose two results differed in an audit."""
 
     def event(self) -> dict[str, object]:
         """Return the entry for the event log, without the unknown fields."""
@@ -60,9 +63,22 @@ class StepRedone:
         where = f" ({', '.join(place)})" if place else ""
         return f"step {self.step} had {_TRIGGERS[self.trigger]}{where}: {_CAUSES[self.cause]}; {_ACTIONS[self.action]}"
 
-    def _place(self) -> dict[str, int]:
+    def _place(self) -> dict[str, object]:
         known = {"rank": self.rank, "microbatch": self.microbatch, "layer": self.layer}
-        return {name: value for name, value in known.items() if value >= 0}
+        place: dict[str, object] = {name: value for name, value in known.items() if value >= 0}
+        return place | ({"operator": self.operator} if self.operator else {})
+
+
+@dataclass(frozen=True, slots=True)
+class StepAudited:
+    """A control message from every rank: its part of a step has passed the audit of --audit-every."""
+
+    generation: int
+    step: int
+    products: int = 0
+    """The matrix products, convolutions and attention calls that it has repeated."""
+    is_recomputed: bool = False
+    """Whether a Trainer has computed the complete step a second time instead."""
 
 
 @dataclass(frozen=True, slots=True)

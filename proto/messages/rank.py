@@ -11,7 +11,7 @@ from ..global_batch import GlobalBatch
 from ..ids import NO_STEP
 from ..planning.plan import INITIAL_PARTITION, Partition, Stage
 from ..recovery.choice import RebuildChoice
-from .bad_steps import StepRedone
+from .bad_steps import StepAudited, StepRedone
 from .drill import DrillReport, DrillState
 from .fingerprint import Compared, Fingerprint
 from .replicas import ReplicaSums
@@ -448,6 +448,7 @@ _Progress = (
     | Compared
     | ReplicaSums
     | StepRedone
+    | StepAudited
     | NonFinite
     | StepFailed
     | CanStay

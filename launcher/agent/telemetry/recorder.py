@@ -277,5 +277,5 @@ class Recorder:
             figures += ", some state was not protected"
         else:
             figures += f", {summary.exactness}"
-        figures += f", {summary.redone}" if summary.redone else ""
+        figures += "".join(f", {phrase}" for phrase in (summary.redone, summary.audit) if phrase)
         job_log.info(f"report: {path} ({figures})")

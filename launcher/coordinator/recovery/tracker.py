@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
 from holdfast.proto.messages.agent import Announce
-from holdfast.proto.messages.bad_steps import BatchFailed
+from holdfast.proto.messages.bad_steps import BatchFailed, StepAudited
 from holdfast.proto.messages.drill import listed
 from holdfast.proto.messages.fingerprint import BATCH, Compared, Fingerprint
 from holdfast.proto.messages.rank import (
@@ -29,6 +29,7 @@ from holdfast.proto.recovery.resume_step import Reachable, Resume, decide_before
 from holdfast.proto.trace import users_names
 
 from ..placement.repartition import Division
+from ..script.audits import Audits
 from ..script.evidence import LOADER, difference_in
 from ..script.redo import ScriptRedo
 from ..script.replicas import Mismatch, Replicas
@@ -56,6 +57,7 @@ class RecoveryTracker:
         self.by_hand: tuple[str, ...] = ()
         """`TrainerJoin.by_hand` of the ranks that have left, until the next commit."""
         self.redo = ScriptRedo()
+        self.audits = Audits()
         self.burst = Burst()
         self._ending = 0  # the last generation whose end was announced
         self.held_steps: dict[int, int] = {}
@@ -330,6 +332,13 @@ class RecoveryTracker:
             self._invalid_from(report.since)
         elif self._recovery is not None and not self._recovery.formed_ns:  # A survivor was saving its last step.
             self._invalid_from(report.since)
+
+    def on_audited(self, rank: int, report: StepAudited) -> list[Action]:
+        """Record that a rank's part of a step has passed its audit."""
+        membership = self._membership
+        if not membership.is_running(report.generation):
+            return []
+        return self.audits.on_passed(rank, report, ranks=len(membership.members), trainer=membership.trainer)
 
     def on_step_failed(self, now_ns: int, rank: int, report: StepFailed) -> None:
         """Record that a rank cannot complete a step."""

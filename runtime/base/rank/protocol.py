@@ -19,7 +19,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from holdfast.proto.errors import Fenced
-from holdfast.proto.messages.bad_steps import StepRedone
+from holdfast.proto.messages.bad_steps import StepAudited, StepRedone
 from holdfast.proto.messages.drill import DrillReport
 from holdfast.proto.messages.fingerprint import Fingerprint
 from holdfast.proto.messages.rank import (
@@ -78,14 +78,17 @@ class RankProtocol:
             case Restored(inexact_since=since):
                 self._hello = replace(self._hello, inexact_since=since)
                 return
-            case Committed() | Pace() | Fingerprint() | ReplicaSums() | StepRedone(action="continued" | "skipped"):
+            case Committed() | Pace() | Fingerprint() | ReplicaSums() | StepAudited():
+                return
+            case StepRedone(action="continued" | "skipped"):
                 return
         self._holds[type(message)] = message
 
     def opened(self, unsent: Iterable[RankMessage]) -> list[RankMessage]:
         """Return the first messages of a new stream. Of the last stream's `unsent`, only progress reports are kept."""
         holds = [one for one in self._holds.values() if one.generation >= self.target or isinstance(one, Goodbye)]
-        return [self._hello, *holds, *(one for one in unsent if isinstance(one, (Restored, Committed, StepRedone)))]
+        progress = [one for one in unsent if isinstance(one, (Restored, Committed, StepRedone, StepAudited))]
+        return [self._hello, *holds, *progress]
 
     def on_order(self, order: RankOrder) -> Fence | Addresses | RetentionDecision | PlannedEnd | None:
         """Handle an order, and return it if the caller must act on it.
