@@ -19,7 +19,7 @@ from holdfast.proto.messages.agent import (
     Retired,
     StopJob,
 )
-from holdfast.proto.messages.bad_steps import BatchFailed, StepAudited, StepRedone
+from holdfast.proto.messages.bad_steps import BatchFailed, ProductDiffers, StepAudited, StepRedone
 from holdfast.proto.messages.drill import DrillReport
 from holdfast.proto.messages.fingerprint import Compared, Fingerprint
 from holdfast.proto.messages.rank import (
@@ -84,6 +84,8 @@ def on_rank_message(  # noqa: C901
             return rank_events.on_step_redone(job, message)
         case StepAudited():
             return job.recoveries.on_audited(rank, message)
+        case ProductDiffers():
+            return rank_events.on_product_differs(job, now_ns, rank, message)
         case NonFinite():
             job.recoveries.on_nonfinite(now_ns, rank, message)
             return rank_events.redo_if_due(job, now_ns)

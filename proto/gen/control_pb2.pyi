@@ -6,7 +6,7 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class RankMessage(_message.Message):
-    __slots__ = ("hello", "join", "address", "restored", "committed", "suspect", "goodbye", "holds", "ready", "where_are", "pace", "fingerprint", "compared", "replica_sums", "step_redone", "step_audited", "non_finite", "step_failed", "can_stay", "cannot_stay", "drill_report", "replay_differs")
+    __slots__ = ("hello", "join", "address", "restored", "committed", "suspect", "goodbye", "holds", "ready", "where_are", "pace", "fingerprint", "compared", "replica_sums", "step_redone", "step_audited", "product_differs", "non_finite", "step_failed", "can_stay", "cannot_stay", "drill_report", "replay_differs")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     JOIN_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -23,6 +23,7 @@ class RankMessage(_message.Message):
     REPLICA_SUMS_FIELD_NUMBER: _ClassVar[int]
     STEP_REDONE_FIELD_NUMBER: _ClassVar[int]
     STEP_AUDITED_FIELD_NUMBER: _ClassVar[int]
+    PRODUCT_DIFFERS_FIELD_NUMBER: _ClassVar[int]
     NON_FINITE_FIELD_NUMBER: _ClassVar[int]
     STEP_FAILED_FIELD_NUMBER: _ClassVar[int]
     CAN_STAY_FIELD_NUMBER: _ClassVar[int]
@@ -45,13 +46,14 @@ class RankMessage(_message.Message):
     replica_sums: ReplicaSums
     step_redone: StepRedone
     step_audited: StepAudited
+    product_differs: ProductDiffers
     non_finite: NonFinite
     step_failed: StepFailed
     can_stay: CanStay
     cannot_stay: CannotStay
     drill_report: DrillReport
     replay_differs: ReplayDiffers
-    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., join: _Optional[_Union[Join, _Mapping]] = ..., address: _Optional[_Union[Address, _Mapping]] = ..., restored: _Optional[_Union[Restored, _Mapping]] = ..., committed: _Optional[_Union[Committed, _Mapping]] = ..., suspect: _Optional[_Union[Suspect, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., holds: _Optional[_Union[SnapshotReport, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., where_are: _Optional[_Union[WhereAre, _Mapping]] = ..., pace: _Optional[_Union[Pace, _Mapping]] = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ..., compared: _Optional[_Union[Compared, _Mapping]] = ..., replica_sums: _Optional[_Union[ReplicaSums, _Mapping]] = ..., step_redone: _Optional[_Union[StepRedone, _Mapping]] = ..., step_audited: _Optional[_Union[StepAudited, _Mapping]] = ..., non_finite: _Optional[_Union[NonFinite, _Mapping]] = ..., step_failed: _Optional[_Union[StepFailed, _Mapping]] = ..., can_stay: _Optional[_Union[CanStay, _Mapping]] = ..., cannot_stay: _Optional[_Union[CannotStay, _Mapping]] = ..., drill_report: _Optional[_Union[DrillReport, _Mapping]] = ..., replay_differs: _Optional[_Union[ReplayDiffers, _Mapping]] = ...) -> None: ...
+    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., join: _Optional[_Union[Join, _Mapping]] = ..., address: _Optional[_Union[Address, _Mapping]] = ..., restored: _Optional[_Union[Restored, _Mapping]] = ..., committed: _Optional[_Union[Committed, _Mapping]] = ..., suspect: _Optional[_Union[Suspect, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., holds: _Optional[_Union[SnapshotReport, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., where_are: _Optional[_Union[WhereAre, _Mapping]] = ..., pace: _Optional[_Union[Pace, _Mapping]] = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ..., compared: _Optional[_Union[Compared, _Mapping]] = ..., replica_sums: _Optional[_Union[ReplicaSums, _Mapping]] = ..., step_redone: _Optional[_Union[StepRedone, _Mapping]] = ..., step_audited: _Optional[_Union[StepAudited, _Mapping]] = ..., product_differs: _Optional[_Union[ProductDiffers, _Mapping]] = ..., non_finite: _Optional[_Union[NonFinite, _Mapping]] = ..., step_failed: _Optional[_Union[StepFailed, _Mapping]] = ..., can_stay: _Optional[_Union[CanStay, _Mapping]] = ..., cannot_stay: _Optional[_Union[CannotStay, _Mapping]] = ..., drill_report: _Optional[_Union[DrillReport, _Mapping]] = ..., replay_differs: _Optional[_Union[ReplayDiffers, _Mapping]] = ...) -> None: ...
 
 class HostMessages(_message.Message):
     __slots__ = ("messages",)
@@ -500,6 +502,16 @@ class StepAudited(_message.Message):
     is_recomputed: bool
     def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., products: _Optional[int] = ..., is_recomputed: bool = ...) -> None: ...
 
+class ProductDiffers(_message.Message):
+    __slots__ = ("generation", "step", "operator")
+    GENERATION_FIELD_NUMBER: _ClassVar[int]
+    STEP_FIELD_NUMBER: _ClassVar[int]
+    OPERATOR_FIELD_NUMBER: _ClassVar[int]
+    generation: int
+    step: int
+    operator: str
+    def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., operator: _Optional[str] = ...) -> None: ...
+
 class NonFinite(_message.Message):
     __slots__ = ("generation", "step", "tensor", "since", "epoch", "batch", "computed", "sharded", "can_redo", "may_skip", "failure")
     GENERATION_FIELD_NUMBER: _ClassVar[int]
@@ -806,7 +818,7 @@ class Fence(_message.Message):
     def __init__(self, generation: _Optional[int] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class Form(_message.Message):
-    __slots__ = ("generation", "members", "resume_step", "fresh", "solo", "placement", "inexact", "inexact_since", "overtaken", "partition", "kept", "spans", "addresses", "by_hand", "fallback_step", "superseded_step", "suspect_step", "skipped_steps", "skips", "store", "drill", "host_spans", "replays", "last_step", "handover_step", "in_burst")
+    __slots__ = ("generation", "members", "resume_step", "fresh", "solo", "placement", "inexact", "inexact_since", "overtaken", "partition", "kept", "spans", "addresses", "by_hand", "fallback_step", "superseded_step", "suspect_step", "skipped_steps", "skips", "faulty_ranks", "store", "drill", "host_spans", "replays", "last_step", "handover_step", "in_burst")
     class AddressesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -840,6 +852,7 @@ class Form(_message.Message):
     SUSPECT_STEP_FIELD_NUMBER: _ClassVar[int]
     SKIPPED_STEPS_FIELD_NUMBER: _ClassVar[int]
     SKIPS_FIELD_NUMBER: _ClassVar[int]
+    FAULTY_RANKS_FIELD_NUMBER: _ClassVar[int]
     STORE_FIELD_NUMBER: _ClassVar[int]
     DRILL_FIELD_NUMBER: _ClassVar[int]
     HOST_SPANS_FIELD_NUMBER: _ClassVar[int]
@@ -866,6 +879,7 @@ class Form(_message.Message):
     suspect_step: int
     skipped_steps: _containers.RepeatedScalarFieldContainer[int]
     skips: _containers.RepeatedCompositeFieldContainer[Skip]
+    faulty_ranks: _containers.RepeatedScalarFieldContainer[int]
     store: str
     drill: DrillState
     host_spans: _containers.ScalarMap[int, int]
@@ -873,7 +887,7 @@ class Form(_message.Message):
     last_step: int
     handover_step: int
     in_burst: bool
-    def __init__(self, generation: _Optional[int] = ..., members: _Optional[_Iterable[_Union[Participant, _Mapping]]] = ..., resume_step: _Optional[int] = ..., fresh: bool = ..., solo: bool = ..., placement: _Optional[int] = ..., inexact: _Optional[str] = ..., inexact_since: _Optional[int] = ..., overtaken: bool = ..., partition: _Optional[_Union[Partition, _Mapping]] = ..., kept: _Optional[_Union[Partition, _Mapping]] = ..., spans: _Optional[_Iterable[int]] = ..., addresses: _Optional[_Mapping[int, bytes]] = ..., by_hand: _Optional[_Iterable[str]] = ..., fallback_step: _Optional[int] = ..., superseded_step: _Optional[int] = ..., suspect_step: _Optional[int] = ..., skipped_steps: _Optional[_Iterable[int]] = ..., skips: _Optional[_Iterable[_Union[Skip, _Mapping]]] = ..., store: _Optional[str] = ..., drill: _Optional[_Union[DrillState, _Mapping]] = ..., host_spans: _Optional[_Mapping[int, int]] = ..., replays: bool = ..., last_step: _Optional[int] = ..., handover_step: _Optional[int] = ..., in_burst: bool = ...) -> None: ...
+    def __init__(self, generation: _Optional[int] = ..., members: _Optional[_Iterable[_Union[Participant, _Mapping]]] = ..., resume_step: _Optional[int] = ..., fresh: bool = ..., solo: bool = ..., placement: _Optional[int] = ..., inexact: _Optional[str] = ..., inexact_since: _Optional[int] = ..., overtaken: bool = ..., partition: _Optional[_Union[Partition, _Mapping]] = ..., kept: _Optional[_Union[Partition, _Mapping]] = ..., spans: _Optional[_Iterable[int]] = ..., addresses: _Optional[_Mapping[int, bytes]] = ..., by_hand: _Optional[_Iterable[str]] = ..., fallback_step: _Optional[int] = ..., superseded_step: _Optional[int] = ..., suspect_step: _Optional[int] = ..., skipped_steps: _Optional[_Iterable[int]] = ..., skips: _Optional[_Iterable[_Union[Skip, _Mapping]]] = ..., faulty_ranks: _Optional[_Iterable[int]] = ..., store: _Optional[str] = ..., drill: _Optional[_Union[DrillState, _Mapping]] = ..., host_spans: _Optional[_Mapping[int, int]] = ..., replays: bool = ..., last_step: _Optional[int] = ..., handover_step: _Optional[int] = ..., in_burst: bool = ...) -> None: ...
 
 class Participant(_message.Message):
     __slots__ = ("rank", "incarnation", "host", "source")

@@ -82,6 +82,19 @@ class StepAudited:
 
 
 @dataclass(frozen=True, slots=True)
+class ProductDiffers:
+    """A control message from a script's rank: an operator gave two results in an audit. It does not commit the step."""
+
+    generation: int
+    step: int
+    operator: str
+
+    def describe(self, rank: int) -> str:
+        """Name the step, the sender and the operator."""
+        return f"step {self.step} failed its audit: rank {rank} got two different results from {self.operator}"
+
+
+@dataclass(frozen=True, slots=True)
 class BatchFailed:
     """A message from an agent: a batch has twice ended a rank with a device's error, and the device is healthy."""
 

@@ -11,7 +11,7 @@ from ..global_batch import GlobalBatch
 from ..ids import NO_STEP
 from ..planning.plan import INITIAL_PARTITION, Partition, Stage
 from ..recovery.choice import RebuildChoice
-from .bad_steps import StepAudited, StepRedone
+from .bad_steps import ProductDiffers, StepAudited, StepRedone
 from .drill import DrillReport, DrillState
 from .fingerprint import Compared, Fingerprint
 from .replicas import ReplicaSums
@@ -449,6 +449,7 @@ _Progress = (
     | ReplicaSums
     | StepRedone
     | StepAudited
+    | ProductDiffers
     | NonFinite
     | StepFailed
     | CanStay
@@ -547,6 +548,8 @@ class Form:
     """Under --keep-ranks, the newest step after the resume step of which a snapshot exists or can be decoded."""
     suspect_step: int = 0
     """The step that has failed or made the state of a `protect()` script non-finite, and is now redone; 0 for none."""
+    faulty_ranks: tuple[int, ...] = ()
+    """The ranks of that script that must leave their devices, because those have failed two audits."""
     skipped_steps: tuple[int, ...] = ()
     """The steps whose update that script must skip."""
     skips: tuple[Skip, ...] = ()

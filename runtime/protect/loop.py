@@ -152,9 +152,13 @@ class ProtectedLoop:
             self.configure(loader, {})
         self._epoch_length = length_of(loader) if until is None else None
         steps = self._rest_of_epoch(loader) if until is None else self._until(loader, until)
-        numbered = NumberedBatches(steps, loader, until, self._left.defer)
+        numbered = NumberedBatches(steps, loader, until, self._leave_step)
         self._scope.steps = numbered
         return numbered
+
+    def _leave_step(self) -> None:
+        self._guard.pause_audit()
+        self._left.defer()
 
     def _until(self, loader: Iterable[Any], until: int) -> Steps:
         batches = self.track_position(lambda: Batches(loader, self._device.device))
@@ -269,6 +273,7 @@ class ProtectedLoop:
 
     def batch_ends(self) -> None:
         """Call when it has been computed, unless a commit follows at once."""
+        self._guard.pause_audit()
         self._guard.omission.batch_ends()
 
     def inexact(self, why: str) -> None:
@@ -337,8 +342,13 @@ class ProtectedLoop:
         self._checks.before_step()
         number = self.step
         self._counter.step_begins()
+        if self._guard.audit:
+            self._guard.audit.begin()
         with self.keeper.step(), self._left:
-            yield number
+            try:
+                yield number
+            finally:
+                self._guard.pause_audit()
         if self.step == number:
             if not self.keeper.lost:
                 self.restorer.check_counts()
@@ -416,6 +426,8 @@ class ProtectedLoop:
         for observer in self._observers:
             observer.committed(CommittedStep(loss=loss, updated=updated, epoch=epoch, ends_epoch=steps_left == 0))
         self._counter.next_step(await_stop=self._snapshotter.between_steps)
+        if self._guard.audit:
+            self._guard.audit.between_steps()
 
     def _warn_of_loader(self) -> None:
         if self.progress.batches is not None and (warning := self.progress.batches.warning()):

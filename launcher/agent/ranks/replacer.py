@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from holdfast.proto.errors import DeviceFault, JobFailed
+from holdfast.proto.errors import DeviceFault, DeviceFaultRepeated, JobFailed
 from holdfast.proto.exit_codes import left_early
 from holdfast.proto.lease import Word
 from holdfast.proto.log import job_log
@@ -370,6 +370,8 @@ class Replacer:
         if self._used >= self.options.budget and not self._may_shrink:
             return None  # a move would be one more replacement
         death = slot.deaths[-1]
+        if death.raised.startswith(DeviceFaultRepeated.__name__):
+            refusal = refusal or f"the device of rank {slot.rank} has failed two audits"
         blames = death.raised.startswith(DeviceFault.__name__) or death.reason == DEVICE_GONE
         insists = not death.injected and (blames or self._is_being_tried(signature(death)))
         if self.session.me.is_new and not (device_error or insists):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from holdfast.proto.messages.agent import Announce, JobDone, RankExited, StopJob
-from holdfast.proto.messages.bad_steps import StepRedone
+from holdfast.proto.messages.bad_steps import ProductDiffers, StepRedone
 from holdfast.proto.messages.drill import DrillPhase, DrillReport
 from holdfast.proto.messages.rank import CannotStay, CanStay, Fence, Hello, Join, Restored, SnapshotReport
 
@@ -250,6 +250,16 @@ def redo_if_due(job: Job, now_ns: int) -> list[Action]:
     actions, reason = job.recoveries.decide_redo(now_ns)
     cause: dict[str, object] = {"rank": None, "reason": reason, "detected_ns": now_ns}
     return [*actions, *start.begin(job, now_ns, reason, cause)] if reason else actions
+
+
+def on_product_differs(job: Job, now_ns: int, rank: int, report: ProductDiffers) -> list[Action]:
+    """A rank of a script has failed an audit. The report names the culprit, so the redo waits for no other."""
+    job.recoveries.discard_from(report.generation, report.step)
+    if not job.membership.is_running(report.generation):
+        return []
+    actions = job.recoveries.audits.on_differs(rank, job.ranks[rank].host, report)
+    reason = report.describe(rank)
+    return [*actions, *start.begin(job, now_ns, reason, {"rank": None, "reason": reason, "detected_ns": now_ns})]
 
 
 def on_step_redone(job: Job, redone: StepRedone) -> list[Action]:

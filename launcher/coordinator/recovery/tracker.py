@@ -340,6 +340,13 @@ class RecoveryTracker:
             return []
         return self.audits.on_passed(rank, report, ranks=len(membership.members), trainer=membership.trainer)
 
+    def discard_from(self, generation: int, step: int) -> None:
+        """Other ranks may have committed a step that has failed its audit. It is no progress, and no reference."""
+        membership = self._membership
+        if membership.is_running(generation) or membership.state is State.FORMING:
+            membership.step = min(membership.step, step - 1)
+            self._invalid_from(step)
+
     def on_step_failed(self, now_ns: int, rank: int, report: StepFailed) -> None:
         """Record that a rank cannot complete a step."""
         if self._membership.is_running(report.generation):

@@ -4,7 +4,7 @@ Imported only under --audit-every. Invariants:
 
 * Only the listed operators are repeated. Others change state without declaring it, as batch norm does, draw random
   numbers, or leave a part of their output unwritten, as a grouped product does.
-* Nothing that the script can see depends on the repetition, and no device is synchronized before read().
+* Nothing that the script can see depends on the repetition, and a device is only synchronized in read().
 
 A fault that gives the same wrong bits twice is missed. So are CUDA graphs, and kernels that bypass torch's dispatcher.
 """
@@ -31,6 +31,8 @@ ATTENTION: Final = {
 """With the position of the argument `dropout_p`."""
 ALIGNMENT_BYTES: Final = 256
 """Libraries choose their kernels by the alignment of the output, up to this one."""
+FLAGS_MAX: Final = 16_384
+"""After so many products, the answers are read to free their memory."""
 _INTEGERS: Final = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
@@ -53,6 +55,7 @@ class ProductAudit(TorchDispatchMode):
         super().__init__()  # type: ignore[no-untyped-call]
         self._listed = _listed_operators()
         self._flags: list[tuple[str, bool | torch.Tensor]] = []
+        self._result = AuditResult(0, "")
 
     @classmethod
     def ignore_compile_internals(cls) -> bool:
@@ -70,10 +73,12 @@ class ProductAudit(TorchDispatchMode):
 
     def read(self) -> AuditResult:
         """Wait for the devices, and return the result."""
-        for device in {flag.device for _, flag in self._flags if isinstance(flag, torch.Tensor)}:
+        flags, self._flags = self._flags, []
+        for device in {flag.device for _, flag in flags if isinstance(flag, torch.Tensor)}:
             torch.get_device_module(device).synchronize(device)  # The flags may be on several streams.
-        differing = (f"aten.{name}" for name, flag in self._flags if flag)
-        return AuditResult(len(self._flags), next(differing, ""))
+        differing = (f"aten.{name}" for name, flag in flags if flag)
+        self._result = AuditResult(self._result.products + len(flags), self._result.operator or next(differing, ""))
+        return self._result
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
@@ -91,6 +96,8 @@ class ProductAudit(TorchDispatchMode):
         for one, other in zip(_defined(name, args, result), _defined(name, args, repeated), strict=True):
             flag = _differ(one, other) | flag
         self._flags.append((name, flag))
+        if len(self._flags) >= FLAGS_MAX:
+            self.read()
         return result
 
 

@@ -26,7 +26,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import replace
 from itertools import filterfalse
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import torch
 
@@ -54,6 +54,9 @@ from .corruption import Corruptions
 from .omission import Omission
 from .skip_count import SkipCount
 from .skipping import Skipper
+
+if TYPE_CHECKING:
+    from .audit import ScriptAudit
 
 END_S: Final = 600.0
 """How long a rank that has reported its state waits to be ended."""
@@ -111,6 +114,7 @@ class Guard:
         self._parameters = [parameter for module in modules for parameter in module.parameters()]
         self._skipper = Skipper(state, by_gradients=skip and not can_redo)
         self.omission = Omission(session, state, self._skipper, objects, can_redo=can_redo)
+        self.audit = _audit_if_wanted(session, state, can_redo=snapshots.enabled)
         self._redone_since = 0
         self._corruptions = Corruptions(session, state, modules)
         self._redo = _RedoWatch()
@@ -136,6 +140,8 @@ class Guard:
         until = max([formed.suspect_step, *formed.skipped_steps]) if self._finite.enabled else 0
         self._redo.close()
         self._redo = _RedoWatch(self._parameters if until > formed.resume_step else (), until)
+        if self.audit:
+            self.audit.entered(formed)
         atexit.unregister(self._at_exit)
         atexit.register(self._at_exit, os.getpid())
 
@@ -145,6 +151,7 @@ class Guard:
         self._session.explains_error = lambda error: False
         self._skipper.omit(False)
         self._skipper.skip(())
+        self.pause_audit()
         self._redo.close()
 
     def starts(self) -> None:
@@ -157,6 +164,8 @@ class Guard:
         self._skips.starts()
         self._skipper.committed(updated=True)
         self.omission.starts()
+        if self.audit:
+            self.audit.between_steps()
 
     # ---- every step -----------------------------------------------------------------------------------
 
@@ -166,6 +175,13 @@ class Guard:
             if not self._has_bad_state():
                 self._report_batch(error)
             self._session.await_end()
+        if self.audit:
+            self.audit.begin()
+
+    def pause_audit(self) -> None:
+        """Call when the script leaves a batch or its loop."""
+        if self.audit:
+            self.audit.pause()
 
     @property
     def is_amid_omission(self) -> bool:
@@ -185,6 +201,8 @@ class Guard:
         Returns whether an optimizer has applied an update. Does not return in a bad state.
         """
         self._halt_if_found()
+        if self.audit:
+            self.audit.passed()
         self.omission.check_loop()
         self.omission.batch_ends()
         step = self._state.step + 1
@@ -222,6 +240,7 @@ class Guard:
 
     def ends(self) -> None:
         """Call after the last step. Does not return if the final state is non-finite."""
+        self.pause_audit()
         self._snapshots.wait_for_copy()
         if self._finite.enabled and self._state.step > self._finite.finite_step:
             self._check(self._state.step, self._entries())
@@ -271,7 +290,11 @@ class Guard:
 
     def _halt_if_found(self) -> None:
         """Under an agent, wait until this process is ended. Raises JobFailed."""
-        if self._finite.found is None:
+        if self.audit and (mismatch := self.audit.check()):
+            finding = mismatch.line()
+        elif self._finite.found is not None:
+            finding = self._finite.found.describe()
+        else:
             return
         self._snapshotter.wait_before_update()
         until = time.monotonic() + END_S
@@ -281,7 +304,7 @@ class Guard:
             self.interrupt()
             threading.Event().wait(POLL_S)
         kept = "; no snapshot or checkpoint contains that state" if self._snapshots.enabled else ""
-        raise JobFailed(self._finite.found.describe() + kept)
+        raise JobFailed(finding + kept)
 
     def _explains_error(self, error: BaseException) -> bool:
         """Report a cause of an uncaught exception: the state, or a batch whose update has not begun."""
@@ -302,6 +325,9 @@ class Guard:
 
     def _has_bad_state(self) -> bool:
         """A script that uses non-finite weights may raise before any snapshot has shown them."""
+        self.pause_audit()
+        if self.audit and self.audit.check():
+            return True
         self._snapshots.wait_for_copy()
         is_updated = self._state.gradients.has_uncommitted_update
         self._updates += is_updated
@@ -326,6 +352,14 @@ class Guard:
             fail_at_exit()
         except (ConfigError, SystemExit):
             return  # The script has taken its model apart after training, or the agent fails the job.
+
+
+def _audit_if_wanted(session: Session, state: ScriptState, *, can_redo: bool) -> ScriptAudit | None:
+    if not session.identity.audit_every:
+        return None
+    from .audit import ScriptAudit
+
+    return ScriptAudit(session, state, can_redo=can_redo)
 
 
 def _position(batches: Batches | None, *, used: bool) -> tuple[int, int]:
