@@ -46,6 +46,7 @@ BENCHMARKS: Final = {
         "commit": Row("throughput.commit:main", "time of a commit without a snapshot or a record"),
         "protection_cost": Row("throughput.protection_cost:main", "CPU time of snapshots, parity and a restore"),
         "protect_guard": Row("throughput.protect_guard:main", "CPU time of the check for non-finite state"),
+        "audit": Row("throughput.audit:main", "what --audit-every adds to a script"),
         "real_size": Row("throughput.real_size:main", "step, memory and recovery at 1.5 GB, against DDP and FSDP2"),
         "engine": Row("throughput.engine:engine", "the pipeline engine, against torch.distributed.pipelining"),
         "swap": Row("throughput.engine:swap", "swapped stages (CheckFree+) on emulated devices, against 1F1B"),
