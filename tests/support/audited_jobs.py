@@ -49,7 +49,10 @@ def fields(ended: jobs.Ended, kind: str, *names: str) -> list[tuple[Any, ...]]:
 def assert_audited_corruptions_were_named(ended: jobs.Ended) -> None:
     """Each audited step with a corruption has failed at once, with the rank and the operator, and no other has."""
     lines = (ended.folder / "out" / "corruptions").read_text().splitlines()
-    audited = [(rank, step, operator) for rank, step, operator in map(json.loads, lines) if step % EVERY == 0]
+    first = {}
+    for process, rank, step, operator in map(json.loads, lines):
+        first.setdefault((process, step), (rank, step, operator))
+    audited = [(rank, step, operator) for rank, step, operator in first.values() if step % EVERY == 0]
     line = r"\] step (\d+) failed its audit: rank (\d) got two different results from ([\w.]+); (?:the step|that) is"
     named = [(int(rank), int(step), operator) for step, rank, operator in re.findall(line, ended.err)]
     assert audited

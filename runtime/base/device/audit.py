@@ -11,6 +11,7 @@ A fault that gives the same wrong bits twice is missed. So are CUDA graphs, and 
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import cache
 from typing import Any, Final
@@ -33,6 +34,7 @@ ALIGNMENT_BYTES: Final = 256
 """Libraries choose their kernels by the alignment of the output, up to this one."""
 FLAGS_MAX: Final = 16_384
 """After so many products, the answers are read to free their memory."""
+_OWN_NAMESPACES: Final = frozenset({"aten", "prim", "higher_order"})
 _INTEGERS: Final = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
@@ -84,7 +86,8 @@ class ProductAudit(TorchDispatchMode):
         kwargs = kwargs or {}
         name = self._listed.get(func)
         if name is None:
-            return func(*args, **kwargs)
+            is_custom = func.namespace not in _OWN_NAMESPACES
+            return _call_with_autocast(func, args, kwargs) if is_custom else func(*args, **kwargs)
         if any(hasattr(kind, "__tensor_flatten__") for kind in types):
             return NotImplemented  # A wrapper such as DTensor comes back with its local tensors.
         if any(kind is not torch.Tensor for kind in types) or not _is_repeatable(name, args, kwargs):
@@ -110,6 +113,17 @@ def _listed_operators() -> dict[Any, str]:
         if name in PRODUCTS:  # Compiled code calls these with its own buffers.
             listed[packet.out] = name
     return listed
+
+
+def _call_with_autocast(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    """torch turns autocast off inside a mode, but the kernel of a custom operator may rely on it."""
+    with torch.overrides.enable_reentrant_dispatch():  # type: ignore[no-untyped-call]
+        devices = [device for device in ("cpu", "cuda") if torch.is_autocast_enabled(device)]
+    with ExitStack() as undo:
+        for device in devices:
+            undo.callback(torch.set_autocast_enabled, device, torch.is_autocast_enabled(device))
+            torch.set_autocast_enabled(device, True)
+        return func(*args, **kwargs)
 
 
 def _is_repeatable(name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:

@@ -1,6 +1,6 @@
 """A small job on a device that computes wrong products. With --plain it does not use Holdfast.
 
-Each corruption adds a line with its rank, step and operator to `corruptions` in --out.
+Each corruption adds a line with its process, rank, step and operator to `corruptions` in --out.
 """
 
 import argparse
@@ -17,6 +17,7 @@ from safetensors.torch import save_file
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
+from torch.utils._python_dispatch import _get_current_dispatch_mode
 
 from support.wrong_products import wrong_products
 
@@ -43,6 +44,7 @@ position = {}
 def step_begins(step):
     while arguments.until is not None and not arguments.until.exists():
         time.sleep(0.05)
+    assert step % 4 == 0 or _get_current_dispatch_mode() is None, "an unaudited step must cost nothing"
     position.update(step=step, products=0)
 
 
@@ -55,7 +57,7 @@ def choose(operator):
             (arguments.out / fault).touch()
     if kind:
         with (arguments.out / "corruptions").open("a") as log:
-            print(json.dumps([rank, position["step"], operator]), file=log)
+            print(json.dumps([os.getpid(), rank, position["step"], operator]), file=log)
     return kind
 
 
@@ -117,6 +119,7 @@ def transformers_loop():
 torch.manual_seed(0)
 with wrong_products(choose, device.type.upper()) if arguments.once or arguments.flaky else nullcontext():
     trained = transformers_loop() if arguments.kind == "transformers" else own_loop()
+assert _get_current_dispatch_mode() is None
 state = {name: one.full_tensor() if isinstance(one, DTensor) else one for name, one in trained.state_dict().items()}
 save_file({name: one.cpu() for name, one in state.items()}, arguments.out / f"{rank}.safetensors")
 dist.destroy_process_group()

@@ -61,6 +61,26 @@ def test_a_nan_equals_itself_and_an_output_may_be_an_input() -> None:
     assert total.eq(5).all()
 
 
+@pytest.mark.parametrize("cast", [None, torch.float32])
+def test_a_custom_operator_sees_the_same_autocast_as_without_an_audit(cast: torch.dtype | None) -> None:
+    @torch.library.custom_op("audit_test::square", mutates_args=())
+    def square(x: torch.Tensor) -> torch.Tensor:
+        return x @ x
+
+    if cast is not None:
+        square.register_autocast("cpu", cast)
+
+    def results() -> list[torch.Tensor]:
+        x = torch.linspace(0, 1, 16).view(4, 4)
+        with torch.autocast("cpu", torch.bfloat16):
+            inside = [square(x), x @ x]
+        return [*inside, square(x), x @ x]
+
+    with ProductAudit():
+        audited = results()
+    torch.testing.assert_close(audited, results(), rtol=0, atol=0)
+
+
 def test_a_mismatch_outlasts_the_flags_of_a_long_step(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(audit_module, "FLAGS_MAX", 2)
     damages = iter(["bit"])
