@@ -80,10 +80,6 @@ class DeviceFault(HoldfastError):
     handled_by: ClassVar[str] = "agent"
 
 
-class DeviceFaultRepeated(DeviceFault):
-    """The evidence has recurred, so the job ends if the rank cannot move. Agents go by the start of the name."""
-
-
 _DEVICE_MESSAGE: Final = re.compile(
     r"\b(CUDA|HIP)( driver)? error\b|\b(CUBLAS|CUDNN|HIPBLAS)_STATUS_(EXECUTION_FAILED|INTERNAL_ERROR|MAPPING_ERROR)"
     r"|uncorrectable (ECC|NVLink) error|unhandled cuda error|Triton Error \[CUDA\]"

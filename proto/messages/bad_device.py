@@ -19,6 +19,10 @@ _HARDWARE: Final = re.compile(r"uncorrectable (ECC|NVLink) error")
 _NUMBER: Final = re.compile(r"\b0x[0-9a-f]+|\bGPU-[0-9a-f-]+|\b[0-9a-f]{4,}:[0-9a-f:.]+|\d+", re.IGNORECASE)
 
 
+class DeviceFaultRepeated(DeviceFault):
+    """The evidence has recurred, so the job ends if the rank cannot move. Agents go by the start of the name."""
+
+
 @dataclass(frozen=True, slots=True)
 class BadDevice:
     """The device of local rank `place`, on which `rank` failed after `step`. Rank -1 is one of an earlier run."""

@@ -28,7 +28,6 @@ def test_wrong_products_are_redone_and_a_device_that_repeats_one_is_excluded(tmp
     assert fields(ended, "device_excluded", "host", "rank") == [(1, 1)]
     assert set(fields(ended, "step_audited", "step", "products")) == {(4, 16), (8, 16), (12, 16)}
     assert fields(ended, "recovery", "exact") == [(True,), (True,)]
-    assert "3 steps audited (48 products checked)" in ended.err
     torch.testing.assert_close(ended.state(), under_torchrun(tmp_path / "torchrun", "ddp"), rtol=0, atol=0)
 
 

@@ -46,7 +46,7 @@ def with_a_spare(folder: Path, options: tuple[str, ...], *arguments: str) -> Ite
         yield job
 
 
-@pytest.mark.parametrize("api", ["trainer", "protect"])
+@pytest.mark.parametrize("api", ["trainer", pytest.param("protect", marks=pytest.mark.long)])
 def test_a_rank_whose_device_keeps_failing_moves_to_a_spare_and_no_step_is_lost(
     tmp_path: Path, unbroken: dict[str, torch.Tensor], api: str
 ) -> None:

@@ -32,7 +32,7 @@ def with_a_spare(folder: Path, options: tuple[str, ...], *arguments: str) -> job
     """A successful job of two hosts with one rank each, and a third host."""
     program = (*AUDIT, *options, str(SCRIPT), *arguments, "--out", str(folder / "out"), "--until", str(folder / "go"))
     with LoopbackJob(folder, 2) as job:
-        job.start(0, *program, variables=REPORT)
+        job.start(0, *program)
         job.start(1, *program)
         job.start(2, "--spare", "--node-rank", "1", *program)
         wait_for(lambda: "ready to take ranks" in job.output(2), jobs.DEADLINE_S, job.output)

@@ -12,12 +12,12 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from holdfast.proto.errors import DeviceFault, DeviceFaultRepeated, JobFailed
+from holdfast.proto.errors import DeviceFault, JobFailed
 from holdfast.proto.exit_codes import left_early
 from holdfast.proto.lease import Word
 from holdfast.proto.log import job_log
 from holdfast.proto.messages.agent import Adopt, AgentFailed, Retire, Retired
-from holdfast.proto.messages.bad_device import BadDevice, blames_hardware, contradicted_by
+from holdfast.proto.messages.bad_device import BadDevice, DeviceFaultRepeated, blames_hardware, contradicted_by
 from holdfast.proto.messages.bad_steps import BatchFailed
 from holdfast.proto.messages.drill import DrillPhase
 from holdfast.proto.messages.rank import HeldBefore, RestartPolicy

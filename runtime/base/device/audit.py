@@ -19,7 +19,7 @@ from typing import Any, Final
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode, _get_current_dispatch_mode, _pop_mode, _push_mode
 
-from .backend import is_capturing
+from .backend import accelerator_type, is_capturing
 
 PRODUCTS: Final = ("mm", "addmm", "bmm", "baddbmm", "addbmm", "mv", "addmv", "dot", "_addmm_activation", "_scaled_mm")
 CONVOLUTIONS: Final = ("convolution", "convolution_backward")
@@ -115,10 +115,15 @@ def _listed_operators() -> dict[Any, str]:
     return listed
 
 
+@cache
+def _device_types() -> list[str]:
+    return [kind for kind in ("cpu", accelerator_type()) if kind is not None]
+
+
 def _call_with_autocast(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     """torch turns autocast off inside a mode, but the kernel of a custom operator may rely on it."""
-    with torch.overrides.enable_reentrant_dispatch():  # type: ignore[no-untyped-call]
-        devices = [device for device in ("cpu", "cuda") if torch.is_autocast_enabled(device)]
+    with torch.overrides.enable_reentrant_dispatch():
+        devices = [device for device in _device_types() if torch.is_autocast_enabled(device)]
     with ExitStack() as undo:
         for device in devices:
             undo.callback(torch.set_autocast_enabled, device, torch.is_autocast_enabled(device))
@@ -131,7 +136,7 @@ def _is_repeatable(name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> 
     tensors = [value for value in args if isinstance(value, torch.Tensor)]
     if any(tensor.layout != torch.strided or tensor.is_nested or tensor.is_meta for tensor in tensors):
         return False
-    is_cpu = tensors[0].is_cpu
+    is_cpu = tensors[0].device.type == "cpu"
     if not is_cpu and is_capturing():
         return False
     if name in ATTENTION:
@@ -160,7 +165,7 @@ def _differ(one: torch.Tensor, other: torch.Tensor) -> bool | torch.Tensor:
     if one.is_complex():
         return _differ(torch.view_as_real(one.resolve_conj()), torch.view_as_real(other.resolve_conj()))
     integer = _INTEGERS[one.element_size()]
-    if one.is_cpu:
+    if one.device.type == "cpu":
         return not torch.equal(one.view(integer), other.view(integer))
     return (one.view(integer) != other.view(integer)).any()
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from holdfast.proto.errors import DeviceFaultRepeated
+from holdfast.proto.messages.bad_device import DeviceFaultRepeated
 from holdfast.proto.messages.bad_steps import ProductDiffers, StepAudited, StepRedone
 from holdfast.proto.messages.rank import Form
 

@@ -15,8 +15,6 @@ import torch
 import torch.distributed as dist
 from safetensors.torch import save_file
 from torch import nn
-from torch.distributed.fsdp import fully_shard
-from torch.distributed.tensor import DTensor
 from torch.utils._python_dispatch import _get_current_dispatch_mode
 
 from support.wrong_products import wrong_products
@@ -66,7 +64,12 @@ def own_loop():
         torch.cuda.set_device(device)
     dist.init_process_group(dist.get_default_backend_for_device(device))
     model = nn.Sequential(nn.Linear(8, 16), nn.Dropout(0.1), nn.Linear(16, 16), nn.GELU(), nn.Linear(16, 8)).to(device)
-    model = fully_shard(model) if arguments.kind == "fsdp2" else nn.parallel.DistributedDataParallel(model)
+    if arguments.kind == "fsdp2":
+        from torch.distributed.fsdp import fully_shard
+
+        fully_shard(model)
+    else:
+        model = nn.parallel.DistributedDataParallel(model)
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
     inputs = torch.randn(arguments.steps, 2, 4, 8).to(device)
     steps = range(arguments.steps)
@@ -120,6 +123,6 @@ torch.manual_seed(0)
 with wrong_products(choose, device.type.upper()) if arguments.once or arguments.flaky else nullcontext():
     trained = transformers_loop() if arguments.kind == "transformers" else own_loop()
 assert _get_current_dispatch_mode() is None
-state = {name: one.full_tensor() if isinstance(one, DTensor) else one for name, one in trained.state_dict().items()}
+state = {name: one.full_tensor() if arguments.kind == "fsdp2" else one for name, one in trained.state_dict().items()}
 save_file({name: one.cpu() for name, one in state.items()}, arguments.out / f"{rank}.safetensors")
 dist.destroy_process_group()
