@@ -19,7 +19,8 @@ from typing import Any, Final
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode, _get_current_dispatch_mode, _pop_mode, _push_mode
 
-from .backend import accelerator_type, is_capturing
+from ..compat.accelerator import accelerator_type
+from .backend import is_capturing
 
 PRODUCTS: Final = ("mm", "addmm", "bmm", "baddbmm", "addbmm", "mv", "addmv", "dot", "_addmm_activation", "_scaled_mm")
 CONVOLUTIONS: Final = ("convolution", "convolution_backward")
