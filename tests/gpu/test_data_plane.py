@@ -146,6 +146,69 @@ def test_all_gather_takes_parts_of_different_sizes(kind):
         assert on_all(network.form(), work) == [[[], [1, 1], [2, 2, 2, 2]]] * 3
 
 
+def flip_next_arrival(group):
+    """Flip a bit in the first byte that the group's next operation receives."""
+    connections = group.tensors.connections
+
+    class Flipping:
+        def __init__(self, backend):
+            self.backend = backend
+
+        def __getattr__(self, name):
+            def call(received, *others):
+                (work := getattr(self.backend, name)(received, *others)).wait()
+                received[:1].bitwise_xor_(4)
+                return work
+
+            return call
+
+    def run(communicator, operation):
+        del connections.run
+        connections.run(communicator, lambda backend: operation(Flipping(backend)))
+
+    connections.run = run
+
+
+def test_each_kind_of_operation_finds_a_flipped_bit_and_names_the_link(kind):
+    def one_way(plane, peer, sent, room):
+        return plane.isend(sent, peer, 0) if peer else plane.irecv(room, peer, 0)
+
+    def work(group, device):
+        sent, room = torch.ones(2, 5, dtype=torch.bfloat16, device=device)
+        group.wait(start(group.tensors, 1 - group.rank, sent, room))
+        try:
+            return group.tensors.confirm()
+        except PeerLost as error:
+            return error.message
+
+    with network_on(kind, 2) as network:
+        for start in (  # noqa: B007
+            one_way,
+            lambda plane, peer, sent, room: plane.exchange(peer, [sent], [room]),
+            lambda plane, peer, sent, room: plane.all_gather([sent], {peer: [room]}),
+            lambda plane, peer, sent, room: plane.all_to_all({peer: [sent]}, {peer: [room]}),
+        ):
+            assert on_all(groups := network.form(), work) == [None, None]
+            flip_next_arrival(groups[1])
+            assert on_all(groups, work)[1] == "communication failed: data from rank 0 to rank 1 arrived damaged"
+
+
+def test_a_later_stage_names_the_link_that_has_damaged_an_activation(kind):
+    def work(group, device):
+        value = torch.ones(3, device=device)
+        if group.rank:
+            group.wait(group.tensors.exchange(group.rank - 1, [], [value]))
+        if group.rank < 2:
+            group.tensors.exchange(group.rank + 1, [value], [])
+        return value.tolist()
+
+    with network_on(kind, 3) as network:
+        flip_next_arrival((groups := network.form())[1])
+        assert on_all(groups, work) == [[1] * 3, [0] * 3, [0] * 3]
+        with pytest.raises(PeerLost, match="from rank 0 to rank 1 arrived damaged"):
+            groups[2].tensors.confirm()
+
+
 def test_idle_links_between_survivors_are_kept(kind):
     with network_on(kind, 3) as network:
         assert on_all(network.form(), ring) == [3, 1, 2]

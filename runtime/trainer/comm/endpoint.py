@@ -1,6 +1,6 @@
 """A process's TCP connections to other ranks. They outlive generations, so a recovery reopens only the affected ones.
 
-    sender ══ secret, rank ══ | generation, tag, bytes | data | ... ══▶ a reader thread ──▶ the generation's Mailbox
+    sender ══ secret, rank ══ | generation, tag, bytes, checksums | data | ... ══▶ a reader thread ──▶ a Mailbox
 
 A connection carries data in one direction, and the sender opens it for its first message. The sender alone decides
 whether to reuse it, so two ranks never have to agree on that. A connection is reused unless the peer's address has
@@ -8,6 +8,7 @@ changed, a message on it was interrupted, or the kernel reports a problem with i
 docs/adr/0015-connections-that-last.md explains why this does not use gloo. Invariants:
 
 - A message reaches the mailbox of the generation in which it was sent, or no mailbox.
+- A message that fails a checksum ends the generation, and is never delivered. TCP's own checksum is too weak.
 - A sender must present the secret in the receiver's address, which only members of the job receive.
 - With --encrypt-transfers the connection uses TLS from its first byte, and only its own thread uses it.
 - No caller blocks on a socket: a thread sends whatever cannot be written immediately.
@@ -29,13 +30,14 @@ from queue import SimpleQueue
 from typing import Final
 
 import numpy as np
+import xxhash
 
 from holdfast.ckpt.ipc.sockets import listen, readable
 from holdfast.proto.errors import PeerLost
 from holdfast.proto.net.address import split
 from holdfast.proto.net.tls.credentials import encrypts_transfers, shut_down, wrap
 
-from .mailbox import WAIT_S, Bytes, Mailbox, Message
+from .mailbox import WAIT_S, Bytes, Mailbox, Message, damage_on
 
 SECRET_BYTES: Final = 16
 CONNECT_S: Final = 30.0
@@ -45,7 +47,9 @@ ACCEPT_AGAIN_S: Final = 0.1
 INLINE_BYTES: Final = 1 << 18
 """The caller writes messages up to this size itself, which is faster than waking a thread."""
 _HELLO: Final = struct.Struct(f"<{SECRET_BYTES}sI")
-_HEADER: Final = struct.Struct("<QIQ")
+_FIELDS: Final = struct.Struct("<QIQQ")
+"""The generation, the tag, and the size and checksum of the data. Their own checksum completes the header."""
+_HEADER_BYTES: Final = _FIELDS.size + 8
 _KEEPALIVE: Final = ((socket.TCP_KEEPIDLE, 60), (socket.TCP_KEEPINTVL, 10), (socket.TCP_KEEPCNT, 12))
 """Closes connections to an unreachable host after three minutes, and keeps firewalls from dropping idle ones."""
 _ESTABLISHED: Final = 1
@@ -161,7 +165,8 @@ class Endpoint:
                 self.connects += 1
             connection = self._outgoing[peer]
             mailbox.sent[peer] += 1
-        connection.send(mailbox, _HEADER.pack(mailbox.generation, tag, len(message.data)), message)
+        fields = _FIELDS.pack(mailbox.generation, tag, len(message.data), _checksum(message.data))
+        connection.send(mailbox, _header(fields, self.rank), message)
 
     def _dial(self, mailbox: Mailbox, peer: int) -> tuple[socket.socket, bytes]:
         """Connect to a peer, and return the socket with the peer's address. Raises OSError."""
@@ -240,15 +245,18 @@ class Endpoint:
             if not hmac.compare_digest(secret, self._secret):
                 return
             _prepare(sock)
-            header: Bytes = np.empty(_HEADER.size, np.uint8)
+            header: Bytes = np.empty(_HEADER_BYTES, np.uint8)
             while True:
-                generation, tag, nbytes = _HEADER.unpack(_receive(sock, header).data)
-                self._take(sock, source, generation, tag, nbytes)
+                arrived = _receive(sock, header).tobytes()
+                if arrived != _header(arrived[: _FIELDS.size], source):  # The next message cannot be found either.
+                    return self._mailbox.fail(damage_on(source, self.rank))
+                generation, tag, nbytes, checksum = _FIELDS.unpack_from(arrived)
+                self._take(sock, source, generation, tag, nbytes, checksum)
         except (OSError, MemoryError) as error:
             if (mailbox := self._mailbox).generation == generation:
                 mailbox.end_of(source, f"from rank {source}: {error}")
 
-    def _take(self, sock: socket.socket, source: int, generation: int, tag: int, nbytes: int) -> None:
+    def _take(self, sock: socket.socket, source: int, generation: int, tag: int, nbytes: int, checksum: int) -> None:
         # A message cannot belong to a later generation, because one is formed only after this rank has entered it.
         mailbox = self._mailbox if self._mailbox.generation == generation else None
         receive = mailbox.claim(source, tag, nbytes) if mailbox is not None else None
@@ -256,7 +264,9 @@ class Endpoint:
         if mailbox is None:
             return
         mailbox.received[source] += 1
-        if receive is not None:
+        if _checksum(data) != checksum:
+            mailbox.fail(damage_on(source, self.rank))
+        elif receive is not None:
             mailbox.finish(receive)
         else:
             mailbox.deliver(source, tag, data)
@@ -341,6 +351,18 @@ class _Connection:
         with self._lock:
             self._queued -= 1
         mailbox.finish(message)
+
+
+def _checksum(data: Bytes) -> int:
+    if len(data) <= INLINE_BYTES:
+        return xxhash.xxh3_64_intdigest(data.data)
+    digest = xxhash.xxh3_64()
+    digest.update(data.data)  # This releases the GIL.
+    return digest.intdigest()
+
+
+def _header(fields: bytes, source: int) -> bytes:
+    return fields + xxhash.xxh3_64_digest(fields, seed=source)
 
 
 def _prepare(sock: socket.socket) -> None:

@@ -67,6 +67,11 @@ def complete(work: Work, wait: Callable[[Message], None]) -> None:
     work.finish()
 
 
+def damage_on(source: int, target: int) -> str:
+    """The reason for ending a generation in which data has failed its checksum."""
+    return f"data from rank {source} to rank {target} arrived damaged"
+
+
 class Mailbox:
     """The pending messages and receives of one generation. Thread-safe."""
 

@@ -8,8 +8,9 @@ nothing. Invariants:
 - Streams order the operations, and the host waits only in confirm(). An aborted NCCL kernel leaves garbage without an
   error, also on its peers. Received data may therefore change the state only once every rank that it depends on has
   confirmed its own operations.
-- No layer gets garbage for an index, which would be fatal to a healthy rank's CUDA context. Activations carry a
-  checksum, and the device replaces damaged ones with zeros. Collectives carry only floating-point values.
+- All data has a checksum, which the device computes and confirm() reads.
+- No layer gets garbage for an index, which would be fatal to a healthy rank's CUDA context. The device replaces damaged
+  activations with zeros. Collectives carry only floating-point values.
 """
 
 from __future__ import annotations
@@ -27,11 +28,16 @@ from ...base.state.tensor_views import flat_bytes
 from .communicator import Communicator, Communicators
 from .connections import Connections
 from .data_plane import ControlSockets, Route, SocketPlane, route_of
-from .mailbox import Compound, Mailbox, Work
+from .mailbox import Compound, Mailbox, Work, damage_on
 from .shares import ByRank, Shares, ShareTransport
 from .tags import CONFIRMATIONS, EXCHANGE
 
 _WORD_BYTES: Final = 8
+_INTACT: Final = -1
+"""The sum of a message's words, including its checksum. Memory that is all zeros does not pass."""
+_RANKS: Final = 1 << 20
+_PASSED_ON: Final = 1_000_003
+"""What is computed from a damaged activation is sent with a sum that is off by this times the damaged link's number."""
 
 
 class DistributedPlane:
@@ -44,6 +50,7 @@ class DistributedPlane:
         self._sockets = SocketPlane(control)
         self.connections = Connections(control, mailbox, pool)
         self._unconfirmed: Work | None = None  # the latest operation
+        self._sums: list[tuple[int, torch.Tensor]] = []  # of the unconfirmed messages but activations, by source
 
     def form(self, ranks: Sequence[int]) -> None:
         """The generation's ranks are known. Raises ConfigError if the backend keeps failing."""
@@ -52,8 +59,18 @@ class DistributedPlane:
 
     @cached_property
     def _damaged(self) -> torch.Tensor:
-        """Whether an activation of this generation has failed its checksum."""
-        return torch.zeros((), dtype=torch.bool, device=self.device)
+        """The number of the link on which an activation of this generation has first been damaged, or 0."""
+        return torch.zeros((), dtype=torch.int64, device=self.device)
+
+    def _link_from(self, source: int) -> int:
+        return source * _RANKS + self._control.rank
+
+    def _damaged_link(self) -> int:
+        """The number of a link that has damaged any data, or 0. This waits for the device."""
+        sums, self._sums = self._sums, []
+        link, *totals = torch.stack([self._damaged, *(total for _, total in sums)]).tolist()
+        sources = (source for (source, _), total in zip(sums, totals, strict=True) if total != _INTACT)
+        return link or next(map(self._link_from, sources), 0)
 
     def connect(self, routes: Collection[Route]) -> None:
         """See DataPlane."""
@@ -69,9 +86,11 @@ class DistributedPlane:
         control = self._control
         if self._unconfirmed is not None:
             control.wait(self._unconfirmed)
-            if self._damaged.item():
-                self.connections.fail("an activation or its gradient arrived damaged")
-            self.connections.check()
+            link = self._damaged_link()
+            self.connections.check()  # An aborted operation explains the damage.
+            if link:
+                self.connections.fail(damage_on(*divmod(link, _RANKS)))
+                self.connections.check()
             self._pool.succeeded()
             self._unconfirmed = None
         works = [
@@ -105,14 +124,22 @@ class DistributedPlane:
         if not len(sent) + len(received):
             return Compound(())
         sizes = {peer: len(received)}, {peer: len(sent)}
-        return self._submit([peer], lambda link: self._all_to_all(link, received, sent, *sizes), [sent, received])
+
+        def launch(link: Communicator) -> None:
+            """The checksum follows in an operation of its own, because these tensors are too large to copy."""
+            self._all_to_all(link, received, sent, *sizes)
+            ours = (_INTACT - self._sum(sent)).view(1).view(torch.uint8)
+            theirs = self._empty(_WORD_BYTES)
+            self._all_to_all(link, theirs, ours, {peer: _WORD_BYTES}, {peer: _WORD_BYTES})
+            self._sums.append((peer, self._sum(received) + self._sum(theirs)))
+
+        return self._submit([peer], launch, [sent, received])
 
     def exchange(self, peer: int, outgoing: Sequence[torch.Tensor], incoming: Sequence[torch.Tensor]) -> Work:
         """Start sending and receiving in one operation, with checksums. The result need not be awaited for a send."""
-        sent, size = self._pack(outgoing, _sealed_size(outgoing)), _sealed_size(incoming)
+        sent, size = self._seal([outgoing], [_sealed_size(outgoing)]), _sealed_size(incoming)
         if len(sent):
-            words = sent.view(torch.int64)
-            words[-1] = _checksum(words) + self._damaged  # what is computed from damaged data is damaged too
+            sent.view(torch.int64)[-1].add_(self._damaged, alpha=_PASSED_ON)
         elif not size:
             return Compound(())
         arrived: list[torch.Tensor] = []
@@ -123,8 +150,11 @@ class DistributedPlane:
 
         def finish() -> None:
             words = used_here(arrived.pop()).view(torch.int64)
-            self._damaged.logical_or_(words[-1] != _checksum(words))
-            _unpack(words.masked_fill_(self._damaged, 0).view(torch.uint8), incoming)
+            error = words.sum() - _INTACT
+            is_passed_on = (error % _PASSED_ON == 0) & (error >= 0)
+            link = torch.where(is_passed_on, error // _PASSED_ON, self._link_from(peer))
+            self._damaged.add_(link * (self._damaged == 0))
+            _unpack(words.masked_fill_(self._damaged != 0, 0).view(torch.uint8), incoming)
 
         done = self._submit([peer], launch, [sent] if len(sent) else [])
         return Compound([done], finish) if size else Compound(())
@@ -173,28 +203,42 @@ class DistributedPlane:
         self.connections.run(communicator, lambda backend: backend.alltoall_base(received, sent, *splits))
 
     def _scatter(self, communicator: Communicator, outgoing: ByRank, incoming: ByRank) -> None:
-        sent, targets = _listed(outgoing), _listed(incoming)
-        rows = self._empty(_size(targets))
-        sizes = [{peer: _size(table[peer]) for peer in table} for table in (incoming, outgoing)]
-        self._all_to_all(communicator, rows, self._pack(sent, _size(sent)), *sizes)
-        _unpack(rows, targets)
+        coming, going = ({peer: _sealed_size(table[peer]) for peer in sorted(table)} for table in (incoming, outgoing))
+        rows = self._empty(sum(coming.values()))
+        sent = self._seal([outgoing[peer] for peer in going], [*going.values()])
+        self._all_to_all(communicator, rows, sent, coming, going)
+        self._open(dict(zip(coming, rows.split([*coming.values()]), strict=True)), incoming)
 
     def _all_gather(self, communicator: Communicator, outgoing: Sequence[torch.Tensor], incoming: ByRank) -> None:
         """Each rank's tensors are padded to the size of the largest."""
-        if size := max(map(_size, (outgoing, *incoming.values()))):
-            sent, rows = self._pack(outgoing, size), self._empty(len(communicator.route) * size)
+        if size := max(map(_sealed_size, (outgoing, *incoming.values()))):
+            sent, rows = self._seal([outgoing], [size]), self._empty(len(communicator.route) * size)
             self.connections.run(communicator, lambda backend: backend._allgather_base(rows, sent))
-            for rank, row in zip(communicator.route, rows.split(size), strict=True):
-                _unpack(row, incoming.get(rank, ()))
+            self._open(dict(zip(communicator.route, rows.split(size), strict=True)), incoming)
 
     def _empty(self, nbytes: int) -> torch.Tensor:
         return torch.empty(nbytes, dtype=torch.uint8, device=self.device)
 
-    def _pack(self, tensors: Sequence[torch.Tensor], nbytes: int) -> torch.Tensor:
-        parts = [_bytes(tensor) for tensor in tensors if tensor.numel()]
-        if len(parts) == 1 and len(parts[0]) == nbytes:
-            return parts[0]
-        return torch.cat([*parts, self._empty(nbytes - _size(parts)).zero_()])
+    def _seal(self, messages: Sequence[Sequence[torch.Tensor]], sizes: Sequence[int]) -> torch.Tensor:
+        """Join the messages. Each is padded to its size with zeros, and its last word is its checksum."""
+        gaps = [size - _size(tensors) for tensors, size in zip(messages, sizes, strict=True)]
+        padded = zip(messages, self._empty(sum(gaps)).zero_().split(gaps), strict=True)
+        joined = torch.cat([_bytes(part) for tensors, gap in padded for part in (*tensors, gap)])
+        for words in (row.view(torch.int64) for row in joined.split([*sizes]) if len(row)):
+            words[-1] = _INTACT - words.sum()
+        return joined
+
+    def _open(self, rows: Mapping[int, torch.Tensor], incoming: ByRank) -> None:
+        """Copy each peer's message into its tensors, and keep its sum for confirm()."""
+        for peer in (peer for peer in incoming if len(rows[peer])):
+            self._sums.append((peer, rows[peer].view(torch.int64).sum()))
+            _unpack(rows[peer], incoming[peer])
+
+    def _sum(self, data: torch.Tensor) -> torch.Tensor:
+        """The sum of some bytes as words. They are copied only if they are not aligned."""
+        if not len(data) or len(data) % _WORD_BYTES or data.storage_offset() % _WORD_BYTES:
+            data = torch.cat([data, data.new_zeros(_WORD_BYTES - len(data) % _WORD_BYTES)])
+        return data.view(torch.int64).sum()
 
 
 class CollectiveShares:
@@ -242,11 +286,6 @@ def _sealed_size(tensors: Iterable[torch.Tensor]) -> int:
     """The bytes of a message that is padded to complete words and followed by its checksum; 0 if it is empty."""
     words = -(-_size(tensors) // _WORD_BYTES)
     return (words + 1) * _WORD_BYTES if words else 0
-
-
-def _checksum(words: torch.Tensor) -> torch.Tensor:
-    """The value of a message's last word. It is inverted, so that memory that is all zeros does not pass."""
-    return ~words[:-1].sum()
 
 
 def _unpack(row: torch.Tensor, tensors: Sequence[torch.Tensor]) -> None:

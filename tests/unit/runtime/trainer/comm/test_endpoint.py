@@ -19,7 +19,7 @@ import torch
 
 from holdfast.proto.errors import Fenced, PeerLost, ProtocolViolation
 from holdfast.proto.net.address import split
-from holdfast.runtime.trainer.comm import mailbox
+from holdfast.runtime.trainer.comm import endpoint, mailbox
 from holdfast.runtime.trainer.comm.endpoint import INLINE_BYTES, SECRET_BYTES
 from holdfast.runtime.trainer.comm.group import Group
 
@@ -89,6 +89,28 @@ def test_a_message_of_another_size_is_an_error(network: Network, size: int) -> N
     one.isend(torch.zeros(size), 1, 0)
     with pytest.raises(ProtocolViolation, match=f"rank 0 sent {4 * size} bytes where 12 were expected"):
         other.wait(work)
+
+
+@pytest.mark.parametrize("elements", [1, INLINE_BYTES])
+def test_a_flip_anywhere_in_a_message_ends_the_generation_and_names_the_link(
+    network: Network, monkeypatch: pytest.MonkeyPatch, elements: int
+) -> None:
+    send, sent = endpoint._Connection.send, torch.ones(elements)
+    for byte in (0, 8, 12, 19, 20, 28, -1):  # each field of the header, and the data
+
+        def flipped(self, box, header, message, byte=byte):
+            wire = bytearray(header + message.data.tobytes())
+            wire[byte] ^= 1
+            message.data = torch.frombuffer(wire, dtype=torch.uint8)[len(header) :].numpy()
+            send(self, box, bytes(wire[: len(header)]), message)
+
+        _, one, other, _ = network.form()
+        with monkeypatch.context() as patched:
+            patched.setattr(endpoint._Connection, "send", flipped)
+            with pytest.raises(PeerLost, match="data from rank 1 to rank 2 arrived damaged"):
+                cross(one, other, sent)
+        network.replace(2)
+    assert cross(*network.form()[1:3], sent).equal(sent)
 
 
 def test_after_a_failure_only_the_connections_of_the_new_process_are_made(network: Network) -> None:
