@@ -18,6 +18,7 @@ _CAUSES: Final = {
     "transient": "a redo gave another result, so the fault was transient",
     "device": "another device gave a good result, so the device is at fault",
     "data": "a redo gave the same result, so the cause is the data or the model",
+    "undecided": "two replicas each repeat their own result, so one of their devices may be at fault",
     "unknown": "there is no snapshot from which to redo it",
 }
 _ACTIONS: Final = {

@@ -13,6 +13,7 @@ import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
+from typing import TYPE_CHECKING
 
 import torch
 
@@ -53,6 +54,9 @@ from .rollback import Undo
 from .step_hooks import count_hooked, step_with_hooks
 from .step_warnings import StepWarnings
 
+if TYPE_CHECKING:
+    from .guard.audit import Audit
+
 _UPDATE = 0x09DA7E
 
 
@@ -63,6 +67,7 @@ class StepRunner:
         self.engine = engine
         self._lease = lease
         self._on_redone = on_redone
+        self.audit: Audit | None = None
         self._before: Undo | None = None  # the state from before the step that is not yet applied
         self._final: Gradients | None = None  # the gradients of the pass in progress, once they are final
         self._omitted = 0  # the step that is being passed over
@@ -180,7 +185,10 @@ class StepRunner:
         try:
             if self._omitted:
                 return self._pass_over(ready)
-            result = self.attempt(ready, evidence := Evidence(step, engine.injector))
+            if self.audit is not None and engine.identity.audits(step):
+                result, evidence = self.audit.run(before, partial(self.attempt, ready))
+            else:
+                result = self.attempt(ready, evidence := Evidence(step, engine.injector))
             if not (trigger := engine.judge(result[0]).trigger):
                 return result
             del result  # the redo reuses the memory of the gradients

@@ -45,6 +45,7 @@ from .engine import Engine
 from .gather_weights import WeightGatherer
 from .guard.redo import Halted
 from .guard.repeatability import check_repeatable
+from .guard.replicas import UNEQUAL, ReplicaCheck
 from .guard.skipping import failure_of, is_skippable, repeated_failure, watching_step
 from .guard.state_check import NOT_FINITE, StateCheck
 from .initial_weights import fill_divided, share_initial_weights
@@ -84,6 +85,10 @@ class Worker:
         config = with_saved_slices(config, identity, session.trainer)
         self.engine = engine = Engine(config, identity, session.lease, session.injector)
         self.runner = StepRunner(engine, session.lease, self._report_redone)
+        if identity.audit_every:
+            from .guard.audit import Audit
+
+            self.runner.audit = Audit(engine, session, self._report_redone)
         session.use_device(engine.device.device)
         self.checkpoints = Checkpoints(engine, session, lambda: setup_of(engine.state, engine.model))
         exact = config.exact and is_repeatable(engine.device.device)
@@ -91,6 +96,7 @@ class Worker:
         self.snapshots.arenas.reserve()
         self._retention = BarrierRetention(self.snapshots, session, engine.device.device, engine.loop.is_lost)
         self._state_check = StateCheck(engine, self.snapshots, session)
+        self._replicas = ReplicaCheck(engine, self.snapshots, session, self.checkpoints.steps)
         self._losses = RepeatedLosses(engine, session)
         self.memory = Memory(engine, self.snapshots, session)
         self._candidates = Candidates(engine, self.checkpoints, session.lease)
@@ -156,6 +162,8 @@ class Worker:
         self.runner.gather_committed()
         step, first, before = engine.step, self._first, snapshots.durability
         self._retention.record(gathered.holdings)
+        if self._replicas.is_due(is_last=step == self.last_step):
+            self._replicas.compare()
         durability, self._first = snapshots.durability, False
         self._began = step if first else self._began
         lease.committed(step, gathered.loss, seconds, gathered.tokens, session.trainer)
@@ -262,6 +270,7 @@ class Worker:
     def _halt(self, redone: StepRedone) -> NoReturn:
         """Snapshot the state from before a step that cannot be committed, then end the job or the faulty rank."""
         self._state_check.check(scan=True)  # between snapshots, an earlier update may be the real cause
+        self._replicas.compare()
         if self.session.managed:
             self._retention.finish(self.engine.group, self.step)
         if (failure := repeated_failure(self.engine, redone)) is not None:
@@ -331,7 +340,7 @@ class Worker:
             live_step=self.live_step,
             peers=engine.peers(),
             held=held.pop(under, {}),
-            disk=frozenset(self.checkpoints.steps()),
+            disk=self._replicas.trusted(self.checkpoints.steps()),
             plan=engine.signature() + self.session.transport_note,
             compute=engine.compute_identity,
             until=self.until,
@@ -394,6 +403,7 @@ class Worker:
     def enter(self, formed: Form, group: Group | None) -> Restored:
         """Restore the generation's resume state and attach to `group`, which is None if this rank is alone."""
         engine, session, snapshots = self.engine, self.session, self.snapshots
+        self._replicas.resuming(formed.resume_step)
         self.early_end.enter(formed.last_step, group)
         for observer in self.observers:
             observer.entering(formed)
@@ -421,6 +431,9 @@ class Worker:
         self._prepare_weights(group, fresh=formed.fresh)
         if engine.step == 0 or from_disk:
             self._state_check.starts(group, from_disk=formed.sources[engine.rank].kind == "disk")
+        # Optimizer state may still be migrating, and a script that has left its loop may have changed the model.
+        if self._migration is None and not formed.last_step:
+            self._replicas.compare()
         if self.gatherer is not None:
             self.gatherer.attach(group)
         engine.begun = self._first = True
@@ -437,9 +450,8 @@ class Worker:
         session.announced = "; ".join(filter(None, (inexact, ahead)))
         note = "; ".join(filter(None, (restored.note, ahead)))
         starts_over = formed.fresh and not engine.deterministic_start
-        compares = self._losses.resume(
-            comparable=not starts_over and NOT_FINITE not in session.reason, replays=formed.replays
-        )
+        is_undone = NOT_FINITE in session.reason or UNEQUAL in session.reason
+        compares = self._losses.resume(comparable=not starts_over and not is_undone, replays=formed.replays)
         values = [name for observer in self.observers for name in observer.first_step_begins()]
         lost = (*values, *engine.outside.variables)
         return replace(restored, note=note, inexact_since=engine.lossy.since, compares=compares, lost=lost)

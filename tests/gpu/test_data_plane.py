@@ -188,7 +188,8 @@ def test_each_kind_of_operation_finds_a_flipped_bit_and_names_the_link(kind):
             lambda plane, peer, sent, room: plane.all_gather([sent], {peer: [room]}),
             lambda plane, peer, sent, room: plane.all_to_all({peer: [sent]}, {peer: [room]}),
         ):
-            assert on_all(groups := network.form(), work) == [None, None]
+            groups = network.form()
+            assert on_all(groups, work) == [None, None]
             flip_next_arrival(groups[1])
             assert on_all(groups, work)[1] == "communication failed: data from rank 0 to rank 1 arrived damaged"
 

@@ -185,6 +185,8 @@ class FakeSession:
         self.hosts = {}
         self.redos: list[Any] = []
         self.redone = self.redos.append
+        self.sent: list[Any] = []
+        self.send = self.sent.append
 
     def on_fence(self, call: object) -> None: ...
 
@@ -203,9 +205,6 @@ class FakeSession:
     lost_values = Session.lost_values
 
     def inexact(self, step: int, note: str) -> None: ...
-
-    def send(self, message: object) -> None:
-        """Nobody listens."""
 
     def committed(self, *news: object, **more: object) -> None: ...
 
@@ -239,6 +238,7 @@ class ThreadedJob:
         checkpoint: object = "",
         elastic: bool = False,
         hosts: Sequence[int] = (),
+        audit_every: int = 0,
         **arguments: Any,
     ) -> None:
         """`smp`: socket of a snapshot manager (else `keep_every` says what is kept), which holds the state after
@@ -252,6 +252,7 @@ class ThreadedJob:
             0, 0, ranks, 0, JOB, TOKEN, "", manager_socket, "", "", snapshots=bool(manager_socket), recovery=mode
         )
         self.identity = replace(self.identity, resume=f"{resume}:{checkpoint}" if checkpoint else "", elastic=elastic)
+        self.identity = replace(self.identity, audit_every=audit_every)
         self._judge = once_for_each_kind(zero1_check._judge)
         self._dependence = once_for_each_kind(coupling._dependence)
         self.workers = [self._worker(rank, 0) for rank in range(ranks)]

@@ -27,6 +27,7 @@ class Culprit:
     rank: int = -1
     microbatch: int = -1
     layer: int = -1
+    operator: str = ""
 
 
 def differs(one: float, other: float, *, repeatable: bool) -> bool:
@@ -105,6 +106,23 @@ def faulty_device(plan: Plan, here: Details, elsewhere: Details, trigger: str, m
         return None
     larger = (at for key, at in _walk(plan, microbatch) if here.get(key, 0.0) > GROSS * elsewhere.get(key, math.inf))
     return next(larger, None)
+
+
+def differing_bits(plan: Plan, one: Details, other: Details) -> list[Culprit]:
+    """For each microbatch in which two passes differ, the first such place under `plan`."""
+    walks = (_walk(plan, microbatch) for microbatch in range(plan.microbatches))
+    found = (
+        next((at for key, at in walk if key in one and one[key] != other.get(key, one[key])), None) for walk in walks
+    )
+    return [at for at in found if at is not None]
+
+
+def outvoted(plan: Plan, here: Details, elsewhere: Details) -> Culprit | None:
+    """The only rank that is part of every disagreement with the rotated plan's pass. It takes three replicas."""
+    ours = differing_bits(plan, here, elsewhere)
+    theirs = differing_bits(rotated(plan), here, elsewhere)
+    ranks = set.intersection(*({one.rank, other.rank} for one, other in zip(ours, theirs, strict=True)))
+    return next(at for at in (*ours, *theirs) if at.rank in ranks) if len(ranks) == 1 else None
 
 
 def _results(details: Details, trigger: str) -> dict[int, float]:

@@ -115,7 +115,12 @@ def _restorers(engine: Engine) -> Iterator[Callable[[], object]]:
         for one, size in zip(weights, frozen_bytes, strict=True)
         if one.requires_grad or size <= FROZEN_BYTES
     ]
+    yield from restorers(values)
+    yield from attribute_restorers(engine)
+
+
+def attribute_restorers(engine: Engine) -> Iterator[Callable[[], object]]:
+    """Functions that restore the attributes of the modules, the loss and the metrics."""
     roots = [*engine.state.modules.values(), engine.config.model, engine.config.loss, engine.config.metrics]
-    for module in {part for root in roots if isinstance(root, nn.Module) for part in root.modules()}:
-        values.append(vars(module))
-    return restorers([*values, *(getattr(function, "__dict__", None) for function in roots[-2:])])
+    modules = {part for root in roots if isinstance(root, nn.Module) for part in root.modules()}
+    return restorers([*map(vars, modules), *(getattr(function, "__dict__", None) for function in roots[-2:])])

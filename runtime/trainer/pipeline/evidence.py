@@ -80,13 +80,13 @@ class Evidence:
 
     def checksum(self, what: Checked, microbatch: int, place: int, tensors: Values) -> None:
         """Record the sum of each floating-point tensor."""
-        for index, tensor in enumerate(_reals(tensors)):
+        for index, tensor in enumerate(reals(tensors)):
             self._checksums.append(((what, microbatch, place, index), _total(tensor)))
 
     def tied(self, gradients: Iterable[tuple[int, torch.Tensor | None]]) -> None:
         """Record the gradients of the occurrences of tied parameters, each with its layer."""
         for index, (layer, gradient) in enumerate(gradients):
-            self._checksums += [((Checked.TIED, -1, layer, index), _total(real)) for real in _reals([gradient])]
+            self._checksums += [((Checked.TIED, -1, layer, index), _total(real)) for real in reals([gradient])]
 
     def final(self, squares: Iterable[tuple[int, float]]) -> None:
         """Record the squared norms that this rank contributes to the barrier, each with its layer."""
@@ -133,12 +133,12 @@ class Evidence:
             self.weight_gradients(microbatch, [(layer, gradient) for gradient in weight_gradients])
         for tensors in (inputs, results):
             key = Checked.EXPERTS, microbatch, layer, self._expert_checksums[microbatch]
-            self._checksums.append((key, sum(map(_total, _reals(tensors)))))
+            self._checksums.append((key, sum(map(_total, reals(tensors)))))
             self._expert_checksums[microbatch] += 1
         if self._detailed:
             what = Measured.EXPERT_OUTPUT if weight_gradients is None else Measured.EXPERT_GRADIENT
-            is_good = torch.stack([real.abs().max().float() for real in _reals(inputs)]).max() < HUGE
-            for real in _reals([*results, *(weight_gradients or ())]):
+            is_good = torch.stack([real.abs().max().float() for real in reals(inputs)]).max() < HUGE
+            for real in reals([*results, *(weight_gradients or ())]):
                 self._measure((what, *place), real.abs().max().where(is_good, 0))
 
     def summed(self, gradients: LayerValues) -> None:
@@ -159,11 +159,11 @@ class Evidence:
 
     def _measure(self, key: tuple[int, ...], tensor: torch.Tensor | None) -> None:
         if self._detailed:
-            self._details += [(key, real.abs().max()) for real in _reals([tensor])]
+            self._details += [(key, real.abs().max()) for real in reals([tensor])]
 
     def _inject(self, point: str, microbatch: int, tensors: LayerValues) -> None:
         for layer, tensor in tensors if self._injector.may_corrupt else ():
-            for real in _reals([tensor]):
+            for real in reals([tensor]):
                 if (kind := self._injector.corruption(point, self._step, microbatch, layer)) is not None:
                     return corrupt(kind, real)
 
@@ -172,7 +172,7 @@ def _total(tensor: torch.Tensor) -> torch.Tensor:
     return tensor.sum(dtype=torch.float32) if tensor.dtype is torch.float16 else tensor.sum()
 
 
-def _reals(tensors: Values) -> list[torch.Tensor]:
+def reals(tensors: Values) -> list[torch.Tensor]:
     """Return the floating-point tensors that have elements, detached, and complex ones as pairs of real numbers."""
     found = [tensor.detach() for tensor in tensors if tensor is not None and tensor.numel()]
     found = [torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor for tensor in found]

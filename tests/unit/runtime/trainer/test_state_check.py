@@ -161,3 +161,54 @@ def test_a_nan_that_no_weight_shows_is_not_snapshotted(host: Host, place: str) -
     job = threaded(1, 1, manager_socket=host.manager_socket, layers=[lambda: Tracking(place)])
     job.train(6)
     assert resumed_step(job) == 2
+
+
+def flip(job: ThreadedJob, rank: int, name: str, state: str = "weight") -> None:
+    job.workers[rank].snapshots.wait_before_update()
+    entry = next(one for one in job.engines[rank].entries() if (one.name, one.state) == (name, state))
+    entry.tensor.view(-1).view(torch.int32)[-1] ^= 1 << 8
+
+
+def test_replicas_that_differ_return_to_a_step_at_which_they_were_equal_but_only_once(host: Host) -> None:
+    job, plain = threaded(1, 2, manager_socket=host.manager_socket, audit_every=2), threaded(1, 1)
+    job.train(2)
+    flip(job, 1, "1.bias", "exp_avg")
+    job.train(4)
+    assert resumed_step(job) == 2
+    job.train(4)
+    plain.train(4)
+    assert_equal(job, plain)
+    flip(job, 0, "0.weight")
+    job.train(6)
+    assert resumed_step(job) == 4
+    flip(job, 0, "0.weight")
+    with pytest.raises(JobFailed, match="after step 5, the copies of layer 0 differ between ranks 0 and 1, as they"):
+        job.train(6)
+
+
+def test_a_recovery_that_would_separate_replicas_ends_the_job_and_leaves_no_mixed_snapshot(host: Host) -> None:
+    job = threaded(1, 2, manager_socket=host.manager_socket)
+    job.train(1)
+    flip(job, 1, "1.weight")
+    job.train(3)
+    with pytest.raises(JobFailed, match="layer 1 differ between ranks 0 and 1, and no snapshot or checkpoint is"):
+        job.recover()
+    assert job.workers[0].snapshots.arenas.held() == {}
+
+
+def test_tied_weights_are_compared_between_stages() -> None:
+    layers = [nn.Linear(DIM, DIM) for _ in range(2)]
+    layers[1].weight = layers[0].weight
+    job = threaded(2, 1, layers=layers)
+    job.train(1)
+    flip(job, 1, "1.weight")
+    with pytest.raises(JobFailed, match=r"the copies of 0\.weight differ between ranks 0 and 1"):
+        job.recover()
+
+
+def test_an_embedding_that_rescales_its_rows_may_differ() -> None:
+    data = [(torch.tensor(index % 8), y) for index, (_, y) in enumerate(DATA)]
+    job = threaded(1, 2, layers=[lambda: nn.Embedding(8, DIM, max_norm=0.1)], data=data)
+    job.train(1)
+    assert resumed_step(job) == 1
+    assert not torch.equal(*(engine.state.modules[0].weight for engine in job.engines))
