@@ -12,6 +12,7 @@ from holdfast.runtime.trainer.pipeline.evidence import Checked, Evidence
 
 from support.scripts.lossy import DIM, WORDS, Block, Pairs
 from support.threaded_job import Faults, ThreadedJob, assert_equal
+from support.wrong_results import WrongResults, in_steps
 
 
 @pytest.fixture(autouse=True)
@@ -44,6 +45,19 @@ def test_a_transient_fault_is_redone_and_one_that_repeats_is_tried_on_another_re
     job = threaded(2, loss=lambda output, target: output.sum() * math.nan, skip_nonfinite=True)
     job.train(1)
     assert redos(job) == [(1, "data", -1)]
+
+
+@pytest.mark.parametrize("exact", [True, False])
+def test_an_audit_names_only_the_wrong_product_with_or_without_deterministic_kernels(exact):
+    job, plain = threaded(2, audit_every=1, exact=exact), threaded(2, exact=exact)
+    job.train(1)
+    assert [audit.is_recomputed for audit in job.workers[0].session.sent if hasattr(audit, "products")] == [exact]
+    in_steps(job.workers[1].runner, WrongResults(lambda call: call == 8))
+    job.train(2)
+    plain.train(2)
+    assert redos(job) == [(2, "transient", 1)]
+    assert job.workers[0].session.redos[0].operator in ("aten.mm", "aten.addmm")
+    assert_equal(job, plain)
 
 
 def test_the_guard_copies_nothing_to_the_host_in_a_healthy_step(mock):

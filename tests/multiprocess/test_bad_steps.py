@@ -30,14 +30,15 @@ def assert_same(ended: jobs.Ended, plain: jobs.Ended) -> None:
     assert ended.told() == plain.told()
 
 
-@pytest.mark.slow("two jobs, one with three recoveries")
+@pytest.mark.slow("two jobs, one with five recoveries")
 def test_a_job_survives_bad_values_a_kill_in_a_redo_a_bad_update_and_a_bad_device(tmp_path: Path) -> None:
     common = ("--replicas", "2", "--workers", "1", "--bad-sample", "41", "--skip")
     faults = ["rank=1,step=1,at=backward:3,kind=flip,layer=2", "rank=0,step=2,at=forward:0,kind=nan,layer=1"]
     faults += ["rank=0,step=4,at=backward:1,kind=nan"]
     # A pass calls 8 layers on a rank, and steps 1 and 2 take two passes: call 53 is in the third pass of step 3.
     planted = ("--die-at-call", "53", "--overflow-once", "4", "--broken-from", "7")
-    ended = run(tmp_path / "run", 2, *common, *planted, faults=faults)
+    silent = ("--flip-message", "6", "--wrong-product", "8", "--flip-weight", "8")
+    ended = run(tmp_path / "run", 2, *common, *planted, *silent, faults=faults, options=("--audit-every", "8"))
     assert_same(ended, run(tmp_path / "plain", 2, *common))
     assert redone(ended, "step", "trigger", "cause", "action", "rank") == [
         (1, "gradient", "transient", "continued", 1),
@@ -46,7 +47,12 @@ def test_a_job_survives_bad_values_a_kill_in_a_redo_a_bad_update_and_a_bad_devic
         (4, "gradient", "transient", "continued", 0),
         (5, "state", "transient", "continued", 1),
         (7, "loss", "device", "continued", 1),
+        (8, "audit", "transient", "continued", 0),
     ]
+    assert "(rank 0, operator aten.addmm)" in ended.err
+    assert "data from rank 0 to rank 1 arrived damaged" in ended.err
+    assert "after step 8, the copies of layer 0 differ between ranks 0 and 1" in ended.err
+    assert "1 step audited (1 computed twice)" in ended.err
     assert "(microbatch 2, layer 0, samples [40, 41, 42, 43])" in ended.err
     assert ended.started() == {0: 1, 1: 3}
 
@@ -77,6 +83,45 @@ def test_a_fault_that_repeats_stops_the_job_with_the_last_finite_state_on_disk(
         resumed = run(tmp_path / "resumed", 1, *arguments, "--skip", options=(*options, "--resume", "latest"))
         assert resumed.code == 0, resumed.err
         assert [skipped for _, _, skipped, _ in resumed.told()] == [True, False, False, False]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("step", [2, 4, 8])
+def test_no_checkpoint_mixes_replicas_that_differ(tmp_path: Path, step: int) -> None:
+    common = ("--replicas", "2", "--no-norm")
+    options = ("--checkpoint-dir", "checkpoints", "--checkpoint-every", "3")
+    ended = run(tmp_path / "run", 2, *common, "--flip-weight", str(step), options=options)
+    saved = sorted((tmp_path / "run" / "checkpoints").glob("step-*"))
+    assert "the copies of layer 0 differ between ranks 0 and 1" in ended.err
+    if step < 3:
+        assert (ended.code, saved, len(ended.errors)) == (1, [], 1), ended.err
+        assert "no snapshot or checkpoint is from a step at which they were equal" in ended.errors[0]
+        return
+    assert_same(ended, run(tmp_path / "plain", 2, *common))
+    assert "NOT exact" not in ended.err
+    resume = ("--resume", str(saved[-2]))
+    resumed = run(tmp_path / "resumed", 2, *common, options=resume)
+    torch.testing.assert_close(resumed.state(), ended.state(), rtol=0, atol=0)
+
+
+@pytest.mark.long
+def test_a_stage_whose_messages_and_products_go_wrong_is_named_and_replaced(tmp_path: Path) -> None:
+    planted = ("--flip-message", "1", "--wrong-product", "2", "4")
+    ended = run(tmp_path / "run", 2, *planted, options=("--audit-every", "2"))
+    assert_same(ended, run(tmp_path / "plain", 2))
+    assert "data from rank 0 to rank 1 arrived damaged" in ended.err
+    assert redone(ended, "step", "cause", "rank") == [(2, "transient", 0), (4, "device", 0)]
+    assert ended.started() == {0: 2, 1: 1}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("transport", ["sockets", "gloo"])
+def test_audits_change_no_bit_and_raise_no_alarm(tmp_path: Path, transport: str) -> None:
+    common = ("--replicas", "2", "--steps", "50")
+    ended = run(tmp_path / "run", 4, *common, options=("--audit-every", "1", "--transport", transport))
+    assert_same(ended, run(tmp_path / "plain", 4, *common))
+    assert redone(ended, "step") == []
+    assert "50 steps audited (50 computed twice)" in ended.err
 
 
 @pytest.mark.long

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import itertools
 import json
 import math
@@ -17,6 +18,9 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from holdfast import Trainer
+from holdfast.runtime.trainer.comm import endpoint
+
+from support.wrong_results import WrongResults
 
 DIM = 8
 parser = argparse.ArgumentParser()
@@ -29,19 +33,24 @@ parser.add_argument("--overflow", type=int, default=-1, help="the Nth applied up
 parser.add_argument("--overflow-once", type=int, default=-1, help="the same, but only on rank 1, the first time")
 parser.add_argument("--broken-from", type=int, default=-1, help="from this step, rank 1's second process computes NaN")
 parser.add_argument("--die-at-call", type=int, default=-1, help="rank 1's first process dies in this call of a layer")
+parser.add_argument("--wrong-product", type=int, nargs="+", default=(), help="steps in which rank 0 has one")
+parser.add_argument("--flip-weight", type=int, default=-1, help="once, after rank 0's update of this step")
+parser.add_argument("--flip-message", type=int, default=-1, help="the first that rank 0 sends in this step")
+parser.add_argument("--no-norm", action="store_true", help="without buffers, replicas share their snapshots")
 parser.add_argument("--out", type=Path)
 options = parser.parse_args()
 RANK = int(os.environ.get("RANK", "0"))
 PROCESS = (RANK, int(os.environ.get("HOLDFAST_INCARNATION", "0")))
 CALLS = itertools.count(1)
 broken = False
+current = 0
 
 
 class Block(nn.Module):
     def __init__(self) -> None:
         super().__init__()
-        self.linear, self.norm = nn.Linear(DIM, DIM), nn.BatchNorm1d(DIM)
-        self.register_buffer("mask", torch.tensor([0.0] * (DIM - 1) + [-math.inf]))
+        self.linear, self.norm = nn.Linear(DIM, DIM), nn.Identity() if options.no_norm else nn.BatchNorm1d(DIM)
+        self.register_buffer("mask", torch.tensor([0.0] * (DIM - 1) + [-math.inf]), persistent=not options.no_norm)
         self.linear.forbidden = nn.Parameter(torch.tensor([0.0, -math.inf]))
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
@@ -71,6 +80,22 @@ class Overflowing(torch.optim.AdamW):
         if step == options.overflow or (step == options.overflow_once and RANK == 1):
             options.overflow_once = -1
             weight[0, 0] = math.inf
+        if current == options.flip_weight and PROCESS == (0, 0):
+            options.flip_weight = -1
+            weight.view(torch.int32)[0, 0] ^= 1 << 10
+
+
+def flip_next_message() -> None:
+    send = endpoint._Connection.send
+
+    def flipped(connection: Any, mailbox: Any, header: bytes, message: Any) -> None:
+        if len(message.data) >= 4 * DIM * 4:
+            endpoint._Connection.send = send
+            message.data = message.data.copy()
+            message.data[0] ^= 1
+        send(connection, mailbox, header, message)
+
+    endpoint._Connection.send = flipped
 
 
 trainer = Trainer(
@@ -86,7 +111,13 @@ trainer = Trainer(
 told = []
 for step in trainer.steps(until=options.steps):
     broken = 0 < options.broken_from <= step.number and PROCESS == (1, 1)
-    result = step.run()
+    current = step.number
+    if current == options.flip_message and PROCESS == (0, 0):
+        flip_next_message()
+    is_wrong = current in options.wrong_product and PROCESS == (0, 0)
+    # With replicas, the pass for another one comes first, and has 22 products.
+    with WrongResults(lambda call: call == 25) if is_wrong else contextlib.nullcontext():
+        result = step.run()
     told.append([repr(result.loss), repr(result.grad_norm), result.skipped, result.ledger])
 if options.out is not None:
     options.out.mkdir(parents=True, exist_ok=True)

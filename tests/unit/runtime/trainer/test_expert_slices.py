@@ -142,6 +142,15 @@ def assert_same(job, reference):
     assert all(engine.report == reference.engines[0].report for engine in job.engines)
 
 
+@pytest.mark.long
+def test_an_audit_changes_no_bit_and_finds_nothing():
+    job, reference = job_of(2, Model("recomputes"), audit_every=1), job_of(1, Model("recomputes"))
+    job.train(2)
+    reference.train(2)
+    assert_same(job, reference)
+    assert job.workers[0].session.redos == []
+
+
 def plain_loss(model, batches):
     """The cross-entropy over all targets of the step, and the mean of the microbatches' router losses."""
     if isinstance(model, Model):
