@@ -19,7 +19,7 @@ from dataclasses import replace
 from typing import NoReturn
 
 from holdfast.proto import env
-from holdfast.proto.errors import DeviceFault, Fenced, PeerLost
+from holdfast.proto.errors import DeviceFault, DeviceFaultRepeated, Fenced, PeerLost
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase, StepValues
 from holdfast.proto.messages.bad_steps import StepRedone
@@ -279,7 +279,8 @@ class Worker:
             self.session.stop_at(redone)
         self._report_redone(redone)
         if redone.rank == self.engine.rank:
-            raise DeviceFault(redone.line()) from None
+            fault = DeviceFaultRepeated if redone.trigger == "audit" else DeviceFault
+            raise fault(redone.line()) from None
         raise PeerLost(f"the device of rank {redone.rank} computes wrong values")
 
     @property

@@ -52,7 +52,7 @@ def test_an_audit_names_only_the_wrong_product_with_or_without_deterministic_ker
     job, plain = threaded(2, audit_every=1, exact=exact), threaded(2, exact=exact)
     job.train(1)
     assert [audit.is_recomputed for audit in job.workers[0].session.sent if hasattr(audit, "products")] == [exact]
-    in_steps(job.workers[1].runner, WrongResults(lambda call: call == 8))
+    in_steps(job.workers[1].runner, WrongResults(lambda call: call == 5))
     job.train(2)
     plain.train(2)
     assert redos(job) == [(2, "transient", 1)]

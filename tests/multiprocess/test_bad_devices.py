@@ -62,6 +62,17 @@ def test_a_rank_whose_device_keeps_failing_moves_to_a_spare_and_no_step_is_lost(
 
 
 @pytest.mark.long
+def test_a_stage_whose_device_fails_two_audits_moves_to_a_spare(
+    tmp_path: Path, unbroken: dict[str, torch.Tensor]
+) -> None:
+    with with_a_spare(tmp_path, ("--audit-every", "1"), "trainer", "--bursts") as job:
+        assert job.wait([0, 1, 2], DEADLINE_S) == [0, 0, 0], job.output()
+    assert [(one["cause"], one["rank"]) for one in job.events("step_redone")] == [("transient", 1), ("device", 1)]
+    assert [(one["host"], one["rank"]) for one in job.events("device_excluded")] == [(1, 1)]
+    torch.testing.assert_close(jobs.Ended(0, "", "", [], tmp_path).state(), unbroken, rtol=0, atol=0)
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("api", ["trainer", pytest.param("protect", marks=pytest.mark.long)])
 def test_an_error_that_follows_the_rank_to_a_spare_ends_the_job_with_one_traceback(tmp_path: Path, api: str) -> None:
     with with_a_spare(tmp_path, (), api, "--bug", "1") as job:

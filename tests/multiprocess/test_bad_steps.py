@@ -22,6 +22,10 @@ def redone(ended: jobs.Ended, *fields: str) -> list[tuple[Any, ...]]:
     return [tuple(map(event.get, fields)) for event in ended.events if event["event"] == "step_redone"]
 
 
+def recomputed(ended: jobs.Ended) -> list[int]:
+    return [event["step"] for event in ended.events if event["event"] == "step_audited" and event["recomputed"]]
+
+
 def assert_same(ended: jobs.Ended, plain: jobs.Ended) -> None:
     assert (ended.code, plain.code) == (0, 0), ended.err + plain.err
     found, expected = ended.state_by_rank(), plain.state_by_rank()
@@ -52,7 +56,7 @@ def test_a_job_survives_bad_values_a_kill_in_a_redo_a_bad_update_and_a_bad_devic
     assert "(rank 0, operator aten.addmm)" in ended.err
     assert "data from rank 0 to rank 1 arrived damaged" in ended.err
     assert "after step 8, the copies of layer 0 differ between ranks 0 and 1" in ended.err
-    assert "1 step audited (1 computed twice)" in ended.err
+    assert set(recomputed(ended)) == {8}
     assert "(microbatch 2, layer 0, samples [40, 41, 42, 43])" in ended.err
     assert ended.started() == {0: 1, 1: 3}
 
@@ -97,7 +101,7 @@ def test_no_checkpoint_mixes_replicas_that_differ(tmp_path: Path, step: int) -> 
         assert (ended.code, saved, len(ended.errors)) == (1, [], 1), ended.err
         assert "no snapshot or checkpoint is from a step at which they were equal" in ended.errors[0]
         return
-    assert_same(ended, run(tmp_path / "plain", 2, *common))
+    torch.testing.assert_close(ended.state(), run(tmp_path / "plain", 2, *common).state(), rtol=0, atol=0)
     assert "NOT exact" not in ended.err
     resume = ("--resume", str(saved[-2]))
     resumed = run(tmp_path / "resumed", 2, *common, options=resume)
@@ -105,13 +109,15 @@ def test_no_checkpoint_mixes_replicas_that_differ(tmp_path: Path, step: int) -> 
 
 
 @pytest.mark.long
-def test_a_stage_whose_messages_and_products_go_wrong_is_named_and_replaced(tmp_path: Path) -> None:
-    planted = ("--flip-message", "1", "--wrong-product", "2", "4")
-    ended = run(tmp_path / "run", 2, *planted, options=("--audit-every", "2"))
+def test_a_stage_survives_a_damaged_message_and_one_wrong_product_but_two_cost_its_device(tmp_path: Path) -> None:
+    planted, options = ("--flip-message", "1", "--wrong-product", "2"), ("--audit-every", "2")
+    ended = run(tmp_path / "once", 2, *planted, options=options)
     assert_same(ended, run(tmp_path / "plain", 2))
     assert "data from rank 0 to rank 1 arrived damaged" in ended.err
+    ended = run(tmp_path / "twice", 2, *planted, "4", options=options)
     assert redone(ended, "step", "cause", "rank") == [(2, "transient", 0), (4, "device", 0)]
-    assert ended.started() == {0: 2, 1: 1}
+    assert ended.code == 1
+    assert "the device of rank 0 has failed two audits" in ended.errors[0]
 
 
 @pytest.mark.long
@@ -121,7 +127,7 @@ def test_audits_change_no_bit_and_raise_no_alarm(tmp_path: Path, transport: str)
     ended = run(tmp_path / "run", 4, *common, options=("--audit-every", "1", "--transport", transport))
     assert_same(ended, run(tmp_path / "plain", 4, *common))
     assert redone(ended, "step") == []
-    assert "50 steps audited (50 computed twice)" in ended.err
+    assert recomputed(ended) == list(range(1, 51))
 
 
 @pytest.mark.long

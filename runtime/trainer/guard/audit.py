@@ -24,6 +24,8 @@ from holdfast.proto.lease import Phase
 from holdfast.proto.messages.bad_steps import StepAudited, StepRedone
 from holdfast.proto.planning.plan import Plan
 
+from ...base.compat import features
+from ...base.compat.torch_table import TORCH
 from ...base.device.audit import ProductAudit
 from ...base.device.determinism import is_repeatable
 from ...base.rank.fault_injection import Injector
@@ -83,6 +85,7 @@ class Audit:
     """One rank's part in the audits of a Trainer. Its methods are collective, and raise Fenced or PeerLost."""
 
     def __init__(self, engine: Engine, session: Session, on_redone: Callable[[StepRedone], None]) -> None:
+        TORCH.require(features.AUDIT)
         self._engine = engine
         self._session = session
         self._on_redone = on_redone

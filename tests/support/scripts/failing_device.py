@@ -5,6 +5,7 @@ to --out.
 """
 
 import argparse
+import contextlib
 import os
 import time
 from pathlib import Path
@@ -20,6 +21,7 @@ from holdfast.runtime.base.rank import abort as aborting
 from holdfast.runtime.trainer.comm.group import Group
 
 from support.cuda_mock import controls
+from support.wrong_results import WrongResults
 
 DIM, STEPS = 8, 8
 parser = argparse.ArgumentParser()
@@ -30,6 +32,7 @@ parser.add_argument("--until", type=Path, help="step 2 waits for this file")
 parser.add_argument("--flaky", type=int, help="the device of this local rank fails, although it passes a probe")
 parser.add_argument("--stuck", type=int, help="this rank's first process cannot abort its communicators")
 parser.add_argument("--bug", type=int, nargs="+", default=[], help="these ranks fail on any device")
+parser.add_argument("--bursts", action="store_true", help="rank 1's first process has one in every 100th product")
 arguments = parser.parse_args()
 rank, local_rank = int(os.environ.get("RANK", "0")), int(os.environ.get("LOCAL_RANK", "0"))
 place = local_rank if torch.version.cuda is None else int(nvml_name(local_rank, os.environ))
@@ -62,9 +65,12 @@ if arguments.api == "trainer":
         microbatches=4,
         stages=min(arguments.stages, int(os.environ.get("WORLD_SIZE", "1"))),
     )
+    is_faulty = arguments.bursts and rank == 1 and os.environ["HOLDFAST_INCARNATION"] == "0"
+    faulty = WrongResults(lambda call: call % 100 == 50, burst=True)
     for one in trainer.steps(until=STEPS):
         between_steps(one.number)
-        one.run()
+        with faulty if is_faulty else contextlib.nullcontext():
+            one.run()
     state = trainer.final_state()
 else:
     where = torch.device("cpu") if accelerator is None else torch.device(accelerator.type, local_rank)
