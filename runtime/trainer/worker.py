@@ -433,8 +433,7 @@ class Worker:
         if engine.step == 0 or from_disk:
             self._state_check.starts(group, from_disk=formed.sources[engine.rank].kind == "disk")
         # Optimizer state may still be migrating, and a script that has left its loop may have changed the model.
-        if self._migration is None and not formed.last_step:
-            self._replicas.compare()
+        self._replicas.restored(is_complete=self._migration is None and not formed.last_step)
         if self.gatherer is not None:
             self.gatherer.attach(group)
         engine.begun = self._first = True

@@ -99,13 +99,24 @@ def test_no_checkpoint_mixes_replicas_that_differ(tmp_path: Path, step: int) -> 
     assert "the copies of layer 0 differ between ranks 0 and 1" in ended.err
     if step < 3:
         assert (ended.code, saved, len(ended.errors)) == (1, [], 1), ended.err
-        assert "no snapshot or checkpoint is from a step at which they were equal" in ended.errors[0]
+        assert "no snapshot or checkpoint is known to be from before that" in ended.errors[0]
         return
     torch.testing.assert_close(ended.state(), run(tmp_path / "plain", 2, *common).state(), rtol=0, atol=0)
     assert "NOT exact" not in ended.err
     resume = ("--resume", str(saved[-2]))
     resumed = run(tmp_path / "resumed", 2, *common, options=resume)
     torch.testing.assert_close(resumed.state(), ended.state(), rtol=0, atol=0)
+
+
+@pytest.mark.long
+def test_the_checkpoint_of_a_stopped_job_does_not_mix_replicas_either(tmp_path: Path) -> None:
+    common = ("--replicas", "2", "--no-norm", "--steps", "100000", "--stop-at", "6")
+    options = ("--checkpoint-dir", "checkpoints", "--checkpoint-every", "100000")
+    healthy = run(tmp_path / "healthy", 2, *common, options=options)
+    assert list((healthy.folder / "checkpoints").glob("step-*")), healthy.err
+    ended = run(tmp_path / "run", 2, *common, "--flip-weight", "5", options=options)
+    assert "its replicas differ" in ended.err
+    assert all(int(path.name[5:]) < 5 for path in (ended.folder / "checkpoints").glob("step-*")), ended.err
 
 
 @pytest.mark.long

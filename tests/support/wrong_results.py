@@ -1,9 +1,11 @@
-"""A device that silently returns wrong results, as a dispatch mode below those of the product."""
+"""A device that silently returns wrong results, in one thread, which may be one rank of several."""
 
 import random
 
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
+
+from support.wrong_products import damage
 
 PRODUCTS = (torch.ops.aten.mm, torch.ops.aten.addmm, torch.ops.aten.bmm)
 
@@ -23,12 +25,7 @@ class WrongResults(TorchDispatchMode):
             self.calls += 1
             if self.is_hit(self.calls):
                 self.hits.append(str(func.overloadpacket))
-                chance = random.Random(len(self.hits) if self.operators is PRODUCTS else 0)
-                words = result.view(torch.int32)[chance.randrange(len(result))]
-                if self.burst:
-                    words ^= chance.randrange(1, 1 << 23)
-                else:
-                    words[chance.randrange(len(words))] ^= 1 << chance.randrange(23)
+                damage(result, "burst" if self.burst else "bit", random.Random(0))
         return result
 
 

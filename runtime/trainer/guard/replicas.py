@@ -5,23 +5,28 @@
                         └─ there is none, or they differ again: the job ends
 
 No replica is taken for the right one, because the other's wrong weights have entered the gradients of both.
-Invariant: a step is compared before it is snapshotted.
+A step is compared before it is snapshotted. A checkpoint that the ranks cannot foresee, as at a stop, is left to the
+saver, which compares the checksums in their snapshots (ckpt/saver/replica_gate.py).
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
 from typing import Final, NoReturn
 
 from torch import nn
 
+from holdfast.ckpt.memory import metadata as blob
 from holdfast.proto.errors import PeerLost
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.lease import Phase
+from holdfast.proto.lease import Phase, Word
 
 from ...base.rank.session import Session
+from ...base.snapshot.buffer import CopyJob
 from ...base.snapshot.replica_check import replica_checksum
+from ...base.snapshot.replica_shards import marked
 from ...base.snapshot.writer import Snapshots
 from ...base.state.owner import Entry
 from ..comm.group import allgather_json
@@ -29,10 +34,11 @@ from ..engine import Engine
 
 UNEQUAL: Final = "differ between ranks"
 """Part of the reason for a generation that undoes steps. They should differ from their first computation."""
+_CAUSES: Final = "a device is faulty, or the script changes the weights on each rank in its own way"
 
 
 class ReplicaCheck:
-    """One rank's part in the comparisons. Main thread only."""
+    """One rank's part in the comparisons. Main thread only, unless noted."""
 
     def __init__(
         self, engine: Engine, snapshots: Snapshots, session: Session, on_disk: Callable[[], Iterable[int]]
@@ -45,6 +51,19 @@ class ReplicaCheck:
         self._equal_step = NO_STEP
         self._unequal_step = NO_STEP  # until the replicas are equal after that step
         self._undoing = ""  # the finding, until a recovery has undone it
+        self._layers: set[int] = set()
+        self._shares_snapshots = False
+        snapshots.before_copy = self._stamped
+
+    def restored(self, *, is_complete: bool) -> None:
+        """Follow the generation's plan, and compare its state if that `is_complete`. Collective."""
+        engine = self._engine
+        self._layers = {
+            layer for layer in engine.plan.worked(engine.rank) if not _rescales(engine.state.modules[layer])
+        }
+        self._shares_snapshots = len(engine.peers()) > 1
+        if is_complete:
+            self.compare()
 
     def is_due(self, *, is_last: bool) -> bool:
         """Whether the step that was just applied may get a checkpoint, or borders on an audit. All ranks agree."""
@@ -60,7 +79,7 @@ class ReplicaCheck:
         """Collective. Raises Fenced, or PeerLost to undo steps. If that cannot help, it ends the job."""
         engine = self._engine
         self._session.lease.renew(Phase.SNAPSHOT)
-        own = [(name, replica_checksum(entries)) for name, entries in _shared(engine)]
+        own = self._checksums(engine.entries())
         self._session.lease.renew(Phase.WAITING)
         rows = allgather_json(engine.group, [own, self._equal_step, self._unequal_step])
         self._equal_step = max(row[1] for row in rows.values())  # A replacement knows neither.
@@ -97,30 +116,40 @@ class ReplicaCheck:
         # This also keeps the job from ending, and saving its newest snapshots, before all ranks have dropped them.
         rows = allgather_json(engine.group, sorted(self.trusted([*held, *self._on_disk()])))
         if is_repeated:
-            self._session.fail(
-                f"{finding}, as they did before the steps were redone: a device is faulty, or the script changes the "
-                "weights on each rank in its own way"
-            )
+            self._session.fail(f"{finding}, as they did before the steps were redone: {_CAUSES}")
         if not set.intersection(*map(set, rows.values())):
-            self._session.fail(f"{finding}, and no snapshot or checkpoint is from a step at which they were equal")
+            self._session.fail(f"{finding}, and no snapshot or checkpoint is known to be from before that: {_CAUSES}")
         raise PeerLost(finding)
 
+    def _stamped(self, job: CopyJob) -> CopyJob:
+        """Add the checksums to a share that may become a checkpoint without having been compared (copy thread)."""
+        snapshots = self._snapshots
+        if not self._shares_snapshots or not self._session.identity.checkpoints or job.step == self._equal_step:
+            return job
+        is_stopping = self._session.lease.page.get(Word.STOP_REQUEST)
+        if not (is_stopping or snapshots.schedule.auto or snapshots.saver.may_want(job.step, snapshots.durability)):
+            return job
+        stamp, _ = blob.encode({"checksums": {"sums": dict(self._checksums(job.all_entries)), "must_agree": True}})
+        return replace(job, metadata=marked(blob.merged([blob.unmarked(job.metadata), stamp]), replicated=True))
 
-def _shared(engine: Engine) -> list[tuple[str, list[Entry]]]:
-    """The entries that other ranks may have too, by the name of what must be equal."""
-    entries = [entry for entry in engine.entries() if entry.state != "buffer"]
-    if engine.config.zero:
-        entries = [entry for entry in entries if entry.state == "weight" and entry.whole is None]
-    member = f" (member {engine.tensor_group.index})" if engine.tensor_group.degree > 1 else ""
-    compared = {layer for layer in engine.plan.worked(engine.rank) if not _rescales(engine.state.modules[layer])}
-    layers = defaultdict(list)
-    for entry in entries:
-        if (layer := int(entry.name.partition(".")[0])) in compared:
-            layers[f"layer {layer}{member}"].append(entry)
-    weights = {entry.name: entry for own in layers.values() for entry in own if entry.state == "weight"}
-    ties = () if engine.lossy.allowed else engine.ties  # An inexact recovery may rebuild one place.
-    tied = [(f"{tie.names[0]}{member}", [weights[name]]) for tie in ties for name in tie.names if name in weights]
-    return [*layers.items(), *tied]
+    def _checksums(self, entries: Iterable[Entry]) -> list[tuple[str, int]]:
+        """The checksums of what other ranks may have too, each with its name (any thread)."""
+        engine = self._engine
+        member = f" (member {engine.tensor_group.index})" if engine.tensor_group.degree > 1 else ""
+        layers = defaultdict(list)
+        for entry in filter(self._is_common, entries):
+            if (layer := int(entry.name.partition(".")[0])) in self._layers:
+                layers[f"layer {layer}"].append(entry)
+        weights = {entry.name: entry for own in layers.values() for entry in own if entry.state == "weight"}
+        ties = () if engine.lossy.allowed else engine.ties  # An inexact recovery may rebuild one place.
+        tied = [(tie.names[0], [weights[name]]) for tie in ties for name in tie.names if name in weights]
+        return [(name + member, replica_checksum(own)) for name, own in (*layers.items(), *tied)]
+
+    def _is_common(self, entry: Entry) -> bool:
+        """A script may use a frozen weight like a buffer, unless the replicas share their snapshots."""
+        if entry.state == "buffer" or (entry.frozen and not self._shares_snapshots):
+            return False
+        return not self._engine.config.zero or (entry.state == "weight" and entry.whole is None)
 
 
 def _rescales(layer: nn.Module) -> bool:

@@ -12,6 +12,7 @@ import signal
 from pathlib import Path
 from typing import Any
 
+import psutil
 import torch
 from safetensors.torch import save_file
 from torch import nn
@@ -36,6 +37,7 @@ parser.add_argument("--die-at-call", type=int, default=-1, help="rank 1's first 
 parser.add_argument("--wrong-product", type=int, nargs="+", default=(), help="steps in which rank 0 has one")
 parser.add_argument("--flip-weight", type=int, default=-1, help="once, after rank 0's update of this step")
 parser.add_argument("--flip-message", type=int, default=-1, help="the first that rank 0 sends in this step")
+parser.add_argument("--stop-at", type=int, default=-1, help="rank 0 sends the agent a SIGTERM in this step")
 parser.add_argument("--no-norm", action="store_true", help="without buffers, replicas share their snapshots")
 parser.add_argument("--out", type=Path)
 options = parser.parse_args()
@@ -112,6 +114,8 @@ told = []
 for step in trainer.steps(until=options.steps):
     broken = 0 < options.broken_from <= step.number and PROCESS == (1, 1)
     current = step.number
+    if current == options.stop_at and PROCESS == (0, 0):
+        next(one for one in psutil.Process().parents() if "--checkpoint-every" in " ".join(one.cmdline())).terminate()
     if current == options.flip_message and PROCESS == (0, 0):
         flip_next_message()
     is_wrong = current in options.wrong_product and PROCESS == (0, 0)

@@ -191,7 +191,7 @@ def test_a_recovery_that_would_separate_replicas_ends_the_job_and_leaves_no_mixe
     job.train(1)
     flip(job, 1, "1.weight")
     job.train(3)
-    with pytest.raises(JobFailed, match="layer 1 differ between ranks 0 and 1, and no snapshot or checkpoint is"):
+    with pytest.raises(JobFailed, match="layer 1 differ between ranks 0 and 1, and no snapshot or checkpoint"):
         job.recover()
     assert job.workers[0].snapshots.arenas.held() == {}
 
