@@ -111,7 +111,7 @@ def test_no_checkpoint_mixes_replicas_that_differ(tmp_path: Path, step: int) -> 
 @pytest.mark.long
 def test_the_checkpoint_of_a_stopped_job_does_not_mix_replicas_either(tmp_path: Path) -> None:
     common = ("--replicas", "2", "--no-norm", "--steps", "100000", "--stop-at", "6")
-    options = ("--checkpoint-dir", "checkpoints", "--checkpoint-every", "100000")
+    options = ("--checkpoint-dir", "checkpoints", "--checkpoint-every", "100000", "--snapshot-every", "auto")
     healthy = run(tmp_path / "healthy", 2, *common, options=options)
     assert list((healthy.folder / "checkpoints").glob("step-*")), healthy.err
     ended = run(tmp_path / "run", 2, *common, "--flip-weight", "5", options=options)
