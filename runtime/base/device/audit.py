@@ -54,9 +54,10 @@ class ProductAudit(TorchDispatchMode):
 
     supports_higher_order_operators = True
 
-    def __init__(self) -> None:
+    def __init__(self, *, repeats: bool = True) -> None:
+        """Without `repeats`, it only makes torch round as in an audit: a few gradients differ under any mode."""
         super().__init__()  # type: ignore[no-untyped-call]
-        self._listed = _listed_operators()
+        self._listed = _listed_operators() if repeats else {}
         self._flags: list[tuple[str, bool | torch.Tensor]] = []
         self._result = AuditResult(0, "")
 

@@ -146,7 +146,8 @@ class Audit:
         source.rewind(wanted(plan, engine.rank, every_hop=engine.prefetcher.every_hop))
         try:
             sink = Discarded(engine.state.by_layer, evidence.weight_gradients)
-            executor.run(step, source, sink, scaler=engine.scaler, evidence=evidence)
+            with ProductAudit(repeats=False):
+                executor.run(step, source, sink, scaler=engine.scaler, evidence=evidence)
             return self._recorded(evidence)
         finally:
             self._rewind(restorers)

@@ -56,6 +56,13 @@ class Centered(nn.Module):
         return x - self.mean
 
 
+class Product(nn.Identity):
+    """Its gradient is rounded differently under any dispatch mode."""
+
+    def forward(self, x):
+        return x * (1 + x / 7).prod(1, keepdim=True)
+
+
 class Unsteady(list):
     """One sample differs each time that it is read."""
 
@@ -117,6 +124,12 @@ def test_an_audit_of_a_healthy_job_finds_nothing_and_leaves_no_trace(variant):
         assert all(a.tensor.equal(b.tensor) for a, b in zip(one.entries(), other.entries(), strict=True))
         calls = [[getattr(layer, "calls", 0) for layer in each.state.modules.values()] for each in (one, other)]
         assert calls[0] == calls[1]
+
+
+def test_an_operator_that_rounds_differently_under_the_audit_is_no_alarm():
+    job = threaded(1, 2, audit_every=1, layers=[lambda: Block(Product)] * 2)
+    job.train(1)
+    assert (findings(job), audits(job)) == ([], [(1, True, True)])
 
 
 def test_a_sample_that_changes_when_it_is_read_again_is_no_alarm():
