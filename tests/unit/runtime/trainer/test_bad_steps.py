@@ -164,7 +164,9 @@ def test_a_fault_in_the_redo_is_named_too() -> None:
     assert [(one.rank, one.layer, one.cause) for one in redos(job)] == [(3, 3, "transient")] * 2
 
 
-@pytest.mark.parametrize("variant", [{"norm": True, "loss": RunningLoss()}, {"model": Net()}])
+@pytest.mark.parametrize(
+    "variant", [{"norm": True, "loss": RunningLoss()}, pytest.param({"model": Net()}, marks=pytest.mark.long)]
+)
 def test_a_sample_that_gives_nan_is_named_and_skipped_or_stops_the_job(variant: dict[str, Any]) -> None:
     job = threaded(data=Samples(math.nan), skip_nonfinite=True, **variant)
     job.train(4)
