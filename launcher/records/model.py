@@ -246,6 +246,7 @@ class RunModel:
         """Number of redone steps by action."""
         self.audited: Counter[str] = Counter()
         """See RunSummary.audited."""
+        self.has_unequal_replicas = False
         self._last_audited = (0, 0)  # trainer and step
         self.excluded: dict[tuple[int, str], ExcludedDevice] = {}
         """The devices that are currently excluded, by host and device."""
@@ -480,6 +481,8 @@ class RunModel:
                     self.requested_skips += 1
                 else:
                     self.redone_counts[redone.action] += 1
+            case "replicas_differ":
+                self._replicas_differ(time, event)
             case "step_audited":
                 self._count_audit(event)
             case "device_excluded" | "device_cleared":
@@ -491,6 +494,12 @@ class RunModel:
                 else:
                     self.excluded.pop(key, None)
                     self.log.append(LogLine(time, "device cleared", one.name))
+
+    def _replicas_differ(self, time: float, event: Fields) -> None:
+        is_redone = event["action"] == "redone"
+        self.has_unequal_replicas |= not is_redone
+        outcome = "; a redo has made them equal" if is_redone else ""
+        self.log.append(LogLine(time, "replicas differ", f"after step {event['step']:,}{outcome}"))
 
     def _count_audit(self, event: Fields) -> None:
         position = int(event["trainer"]), int(event["step"])

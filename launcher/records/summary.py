@@ -51,6 +51,7 @@ class RunSummary:
     """Number of updates that --skip-steps has omitted."""
     audited: dict[str, int] = field(default_factory=dict)
     """What --audit-every has checked: "steps", "products", "recomputed_steps" and "unchecked_steps"."""
+    replicas_differ: bool = False
 
     @property
     def audit(self) -> str:
@@ -81,6 +82,8 @@ class RunSummary:
         if not self.exact:
             return f"NOT exact since step {self.inexact_since:,}"
         phrase = {"restored": "restored, not verified", "verified": "verified"}.get(self.verification, "exact")
+        if self.replicas_differ:  # Whether a script means them to is unknown.
+            phrase = "replicas differ" if phrase == "exact" else f"{phrase}, replicas differ"
         return f"{phrase} (no search for state)" if NOT_SEARCHED in self.gaps else phrase
 
 
@@ -123,6 +126,7 @@ def summarize(model: RunModel, now: float) -> RunSummary:
         redone_steps=dict(model.redone_counts),
         requested_skips=model.requested_skips,
         audited=dict(model.audited),
+        replicas_differ=model.has_unequal_replicas,
         excluded_devices=[
             {"host": one.host, "device": one.device, "reason": one.reason} for one in model.excluded.values()
         ],

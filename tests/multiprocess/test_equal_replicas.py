@@ -64,6 +64,7 @@ def test_a_flipped_bit_is_reported_once_and_neither_a_checkpoint_nor_a_recovery_
     assert steps[-1] == script.STEPS
     assert_final_weights(tmp_path, history)
     assert ended.err.count("warning: the replicas differ") == 1, ended.err
+    assert ended.err.rstrip().endswith("replicas differ)"), ended.err
 
 
 @LONG

@@ -138,13 +138,13 @@ def _is_repeatable(name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> 
     tensors = [value for value in args if isinstance(value, torch.Tensor)]
     if any(tensor.layout != torch.strided or tensor.is_nested or tensor.is_meta for tensor in tensors):
         return False
-    is_cpu = tensors[0].device.type == "cpu"
-    if not is_cpu and is_capturing():
+    is_on_host = tensors[0].device.type == "cpu"
+    if not is_on_host and is_capturing():
         return False
     if name in ATTENTION:
         return not (args[ATTENTION[name]] if len(args) > ATTENTION[name] else kwargs.get("dropout_p"))
     if name in CONVOLUTIONS:
-        return is_cpu or torch.backends.cudnn.deterministic or torch.are_deterministic_algorithms_enabled()
+        return is_on_host or torch.backends.cudnn.deterministic or torch.are_deterministic_algorithms_enabled()
     return True
 
 

@@ -13,7 +13,7 @@ from ..state.owner import Entry
 def replica_checksum(entries: Iterable[Entry]) -> int:
     """A 63-bit checksum of all bits of the entries, in any order. A GPU's are read on its current stream."""
     filled = sorted((entry for entry in entries if entry.tensor.numel()), key=lambda entry: (entry.name, entry.state))
-    sums = [host_checksum(entry.tensor) for entry in filled if entry.tensor.is_cpu]
-    for device in dict.fromkeys(entry.tensor.device for entry in filled if not entry.tensor.is_cpu):
+    sums = [host_checksum(entry.tensor) for entry in filled if entry.tensor.device.type == "cpu"]
+    for device in dict.fromkeys(entry.tensor.device for entry in filled if entry.tensor.device.type != "cpu"):
         sums += checksums([entry.tensor for entry in filled if entry.tensor.device == device], device)
     return hash_of([repr(sums).encode()]) >> 1

@@ -19,7 +19,8 @@ PAGES = [
     *("benchmarks/README.md", "benchmarks/results/README.md", "tests/faults.md"),
     *sorted(str(page.relative_to(ROOT)) for page in ROOT.glob("docs/**/*.md")),
 ]
-MANUAL_WORDS = 50_000
+MANUAL_WORDS = 38_000
+GENERATED = ["docs/reference/api.md", "docs/reference/cli.md"]
 FOLDERS = "|".join([*PACKAGES, "benchmarks", "docs", "examples", "tests", r"\.ci"])
 CODE_BLOCK = re.compile(r"^ *```.*?^ *```", re.MULTILINE | re.DOTALL)
 EVENT_KIND = re.compile(r'(?:"event": |\(_event\()"(\w+)"|\bevent(?:\["event"\])? = "(\w+)" if .* else "(\w+)"')
@@ -103,11 +104,11 @@ def test_the_pages_and_headings_that_the_source_names_exist():
 
 
 def test_the_manual_stays_short():
-    pages = [page for page in PAGES if re.match(r"README|docs/(?!adr/)", page)]
+    pages = [page for page in PAGES if re.match(r"README|docs/(?!adr/)", page) and page not in GENERATED]
     assert sum(len((ROOT / page).read_text().split()) for page in pages) <= MANUAL_WORDS
 
 
-@pytest.mark.parametrize("page", ["docs/reference/api.md", "docs/reference/cli.md"])
+@pytest.mark.parametrize("page", GENERATED)
 def test_the_generated_references_are_current(page):
     def words(text: str) -> list[set[str]]:
         # Python's releases wrap help differently, and some repeat an option's argument after each alias.
