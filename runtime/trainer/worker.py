@@ -19,9 +19,10 @@ from dataclasses import replace
 from typing import NoReturn
 
 from holdfast.proto import env
-from holdfast.proto.errors import DeviceFault, DeviceFaultRepeated, Fenced, PeerLost
+from holdfast.proto.errors import DeviceFault, Fenced, PeerLost
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase, StepValues
+from holdfast.proto.messages.bad_device import DeviceFaultRepeated
 from holdfast.proto.messages.bad_steps import StepRedone
 from holdfast.proto.messages.rank import Fetched, Form, HeldBefore, Join, Restored, TrainerJoin
 from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition
