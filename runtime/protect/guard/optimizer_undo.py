@@ -1,12 +1,13 @@
 """Undoes what an optimizer's step() changes although it has no gradients, such as the counter of a fused Adam.
 
 Invariant: containers and tensors keep their identity, because schedulers, wrappers and CUDA graphs refer to them.
-Only tensors with one element are copied. A copy of the others would double the memory of the optimizer's state.
+Only tensors with one element are copied here. optimizer_writes.py copies the others if they are written to.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections import deque
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack
 from typing import Any
 
@@ -21,23 +22,38 @@ def restore_at_exit(optimizer: torch.optim.Optimizer, protected: Iterable[Any], 
     A step() may also step a scheduler, whose count must stay consistent with the learning rate. So the schedulers
     inside the optimizer and among the `protected` objects are restored too.
     """
+    for value in _contents([optimizer, *filter(_is_scheduler, protected)]):
+        if is_of(value, dict):
+            undo.callback(_restore_dict, value, dict(value))
+        elif is_of(value, list):
+            undo.callback(value.__setitem__, slice(None), list(value))
+        elif is_of(value, deque):
+            undo.callback(value.extend, list(value))
+            undo.callback(value.clear)
+        elif type(value) is torch.Tensor and value.numel() == 1:
+            undo.callback(value.data.copy_, value.detach().clone())
+
+
+def tensors_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
+    """Its parameters and all tensors of its state."""
+    return [value for value in _contents([optimizer]) if is_of(value, torch.Tensor)]
+
+
+def _contents(pending: list[Any]) -> Iterator[Any]:
+    """These objects and all that they hold, each once."""
     seen: set[int] = set()
-    pending: list[Any] = [optimizer, *filter(_is_scheduler, protected)]
     while pending:
         value = pending.pop()
         if id(value) in seen:
             continue
         seen.add(id(value))
-        if is_of(value, torch.optim.Optimizer) or _is_scheduler(value):
-            pending.append(vars(value))
-        elif is_of(value, dict):
-            undo.callback(_restore_dict, value, dict(value))
+        yield value
+        if is_of(value, dict):
             pending += value.values()
-        elif is_of(value, list):
-            undo.callback(value.__setitem__, slice(None), list(value))
+        elif is_of(value, (list, tuple, deque)):
             pending += value
-        elif type(value) is torch.Tensor and value.numel() == 1:
-            undo.callback(value.data.copy_, value.detach().clone())
+        elif is_of(value, torch.optim.Optimizer) or _is_scheduler(value):
+            pending.append(vars(value))
 
 
 def _is_scheduler(value: Any) -> bool:

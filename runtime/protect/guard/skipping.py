@@ -1,16 +1,16 @@
 """Skips the update of a step in a script's own loop.
 
 Optimizers leave a parameter without a gradient unchanged, so the gradients are hidden for the length of
-`optimizer.step()`, and are zero afterwards. What that call counts or creates regardless is undone (optimizer_undo.py).
-Buffers that the step made non-finite are put back. All else in the step runs as usual, including schedulers and the
-data loader.
+`optimizer.step()`, and are zero afterwards. What that call counts, creates or writes regardless is undone
+(optimizer_undo.py, optimizer_writes.py). Buffers that the step made non-finite are put back. All else in the step runs
+as usual, including schedulers and the data loader.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection
-from contextlib import ExitStack
-from typing import Any
+from contextlib import ExitStack, nullcontext
+from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
@@ -18,9 +18,14 @@ from torch.utils.hooks import RemovableHandle
 
 from ...base.snapshot.finite import is_faulty, is_watched
 from ...base.state.dtensor import local_of
+from ...base.state.optimizer import is_torchs
+from ...base.state.optimizer_wrappers import layers_of
 from ..state.adapters import parameters_of
 from ..state.script_state import ScriptState
-from .optimizer_undo import restore_at_exit
+from .optimizer_undo import restore_at_exit, tensors_of
+
+if TYPE_CHECKING:
+    from .optimizer_writes import WriteLog
 
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
@@ -35,6 +40,8 @@ class Skipper:
         self._hooked = self._skipped = False
         self._omits = False
         self._hidden: list[tuple[torch.Tensor, torch.Tensor]] = []
+        self._logging = ExitStack()
+        self._stand_in: torch.Tensor | None = None  # The gradient for an optimizer that raises without any.
         self._pre_hooks: list[RemovableHandle] = []
         self._calls: list[ExitStack] = []  # One for each running step(). A subclass's may call its base's.
         self._statistics: dict[str, torch.Tensor] = {}  # As of the last update.
@@ -54,7 +61,8 @@ class Skipper:
     def _hook(self) -> None:
         if not self._hooked:
             self._hooked = True
-            for optimizer in self._state.optimizers:
+            layers = {id(layer): layer for layer in (*self._state.objects.wrappers, *self._state.optimizers)}
+            for optimizer in (layer for layer in layers.values() if "_optimizer_step_pre_hooks" in vars(layer)):
                 self._pre_hooks.append(optimizer.register_step_pre_hook(self._before))
                 _move(optimizer.register_step_post_hook(self._undo), last=False)
                 optimizer.register_step_post_hook(self._after)
@@ -67,6 +75,7 @@ class Skipper:
     def committed(self, *, updated: bool, overflowed: bool = False) -> None:
         """Call at the start and before each commit, to repair the buffers and remember them for a later step."""
         self._calls.clear()  # A call that has raised has not run its post hooks.
+        self._logging.close()
         for handle in self._pre_hooks:
             _move(handle, last=True)
         skipped, self._skipped = self._skipped or overflowed, self._skipped and not updated
@@ -82,38 +91,78 @@ class Skipper:
         """`args` begins with the optimizer. With a closure, the gradients exist only once that has run."""
         closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
         undo = ExitStack()
+        is_foreign = not self._calls and not all(map(_ignores_hidden, layers_of(optimizer)))
         self._calls.append(undo)
         if not callable(closure):
-            self._hide_if_due(optimizer, undo)
+            if self._hide_if_due(optimizer, undo) and is_foreign:
+                self._log_writes(optimizer, undo)
+                self._feed_if_needed(optimizer)
             return args, kwargs
+        writes = self._log_writes(optimizer, undo) if is_foreign and self._is_due() else None
 
         def then_hide() -> Any:
-            loss = closure()
-            self._hide_if_due(optimizer, undo)
+            nonlocal writes
+            with nullcontext() if writes is None else writes.paused():
+                loss = closure()
+            if self._hide_if_due(optimizer, undo) and is_foreign:
+                writes = writes or self._log_writes(optimizer, undo)
+                self._feed_if_needed(optimizer)
             return loss
 
         if "closure" in kwargs:
             return args, kwargs | {"closure": then_hide}
         return (args[0], then_hide, *args[2:]), kwargs
 
-    def _hide_if_due(self, optimizer: torch.optim.Optimizer, undo: ExitStack) -> None:
+    def _is_due(self) -> bool:
+        return self._omits or self._state.step + 1 in self._steps
+
+    def _hide_if_due(self, optimizer: torch.optim.Optimizer, undo: ExitStack) -> bool:
         parameters = parameters_of(optimizer)
-        is_due = self._omits or self._state.step + 1 in self._steps
-        if is_due or (self._by_gradients and _any_nonfinite(parameters)):
-            self._skipped = True
-            self._hidden += [(one, one.grad) for one in parameters if one.grad is not None]
-            for parameter in parameters:
+        if not (self._is_due() or (self._by_gradients and _any_nonfinite(parameters))):
+            return False
+        self._skipped = True
+        for parameter in parameters:
+            if parameter.grad is not None and parameter.grad is not self._stand_in:
+                self._hidden.append((parameter, parameter.grad))
                 parameter.grad = None
-            restore_at_exit(optimizer, self._state.others.values(), undo)
+        restore_at_exit(optimizer, self._state.others.values(), undo)
+        return True
+
+    def _log_writes(self, optimizer: torch.optim.Optimizer, undo: ExitStack) -> WriteLog:
+        from .optimizer_writes import WriteLog
+
+        writes = WriteLog(tensors_of(optimizer), undo.enter_context(ExitStack()))
+        self._logging.enter_context(writes)
+        undo.callback(self._logging.close)
+        return writes
+
+    def _feed_if_needed(self, optimizer: torch.optim.Optimizer) -> None:
+        """Try step() without its hooks. If it needs a gradient, give it one for its smallest parameter."""
+        depth = len(self._calls)
+        try:
+            with ExitStack() as undo:
+                restore_at_exit(optimizer, self._state.others.values(), undo)
+                getattr(type(optimizer).step, "__wrapped__", lambda _: None)(optimizer)
+        except Exception:  # Any other cause is raised again by the real call.
+            del self._calls[depth:]
+            if self._hidden:
+                parameter, _ = min(self._hidden, key=lambda pair: pair[0].numel())
+                parameter.grad = torch.ones_like(parameter)
+                self._stand_in = parameter.grad
 
     def _undo(self, *_: Any) -> None:
         if self._calls:
             self._calls.pop().close()
 
     def _after(self, *_: Any) -> None:
-        while self._hidden:
+        while self._hidden and not self._calls:
             parameter, gradient = self._hidden.pop()
             parameter.grad = gradient.detach().zero_()
+
+
+def _ignores_hidden(optimizer: torch.optim.Optimizer) -> bool:
+    """Whether it is known to leave alone a parameter that has no gradient."""
+    return is_torchs(optimizer) or type(optimizer).__module__.startswith(("torch.distributed.", "accelerate."))
 
 
 def _move(handle: RemovableHandle, *, last: bool) -> None:

@@ -33,6 +33,8 @@ class ScriptObjects:
         refuse_unsupported(objects)
         self.modules = {name: value for name, value in objects.items() if isinstance(value, nn.Module)}
         self.optimizers = {n: bare(value) for n, value in objects.items() if isinstance(value, torch.optim.Optimizer)}
+        self.wrappers = [layer for name in self.optimizers for layer in active_layers(objects[name])[:-1]]
+        """The optimizers around those, such as Lookahead."""
         self.only_torch_optimizers = all(
             is_torchs(one) for name in self.optimizers for one in active_layers(objects[name])
         )

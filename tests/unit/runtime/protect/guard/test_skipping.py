@@ -64,6 +64,41 @@ class WarmsUp(torch.optim.AdamW):
         return loss
 
 
+class NeedsGradients(torch.optim.Optimizer):
+    """Like AdamS, it divides by the size of all gradients."""
+
+    def __init__(self, parameters):
+        super().__init__(parameters, {"lr": 0.1})
+
+    def step(self, closure=None):
+        loss = closure() if closure else None
+        trained = [one for one in self.param_groups[0]["params"] if one.grad is not None]
+        rate = 1 / sum(one.numel() for one in trained)
+        for parameter in trained:
+            average = self.state[parameter].setdefault("exp_avg", torch.zeros_like(parameter))
+            parameter.data = parameter.data - rate * average.lerp_(parameter.grad, 0.1)
+        return loss
+
+
+class LooksAhead(torch.optim.Optimizer):
+    """A wrapper that counts and moves the weights, with or without gradients."""
+
+    def __init__(self, parameters):
+        self.optimizer = torch.optim.AdamW(parameters)
+        super().__init__(self.optimizer.param_groups, {})
+        self.param_groups = self.optimizer.param_groups
+        self.slow = [one.detach().clone() for one in self.param_groups[0]["params"]]
+
+    def step(self, closure=None):
+        loss = self.optimizer.step(closure)
+        group = self.param_groups[0]
+        group["calls"] = group.get("calls", 0) + 1
+        torch._foreach_lerp_(self.slow, [one.data for one in group["params"]], 0.5)
+        for parameter, slow in zip(group["params"], self.slow, strict=True):
+            parameter.data.view(-1).copy_(slow.view(-1))
+        return loss
+
+
 def scale_rate(factor):
     def hook(optimizer, *_):
         optimizer.param_groups[0]["lr"] *= factor
@@ -102,7 +137,9 @@ def train(kind, bad_step, how, *, uses_closure):
     return states
 
 
-@pytest.mark.parametrize("kind", [CountsInGroups, Capturable, CountsInState, WarmsUp, torch.optim.AdamW])
+@pytest.mark.parametrize(
+    "kind", [CountsInGroups, Capturable, CountsInState, WarmsUp, NeedsGradients, LooksAhead, torch.optim.AdamW]
+)
 @pytest.mark.parametrize("how", ["number", "omission", "gradients"])
 def test_a_skipped_step_leaves_no_trace_in_the_optimizer(kind, how):
     for bad_step in (1, 3):
