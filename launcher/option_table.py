@@ -41,6 +41,7 @@ class Option:
     variable: str = ""
     """Passes a value other than the default to the ranks."""
     parse: Callable[[str], object] | None = None
+    action: type[argparse.Action] | str = "store"
 
     @property
     def name(self) -> str:
@@ -58,13 +59,22 @@ class Option:
             parse = argument_type(self.parse or partial(parse_duration, zero=True))
             add(metavar=self.value, type=parse, help=f"{self.help} (default %(default)gs)")
         elif self.parse:
-            add(metavar=self.value, type=argument_type(self.parse))
+            add(metavar=self.value, type=argument_type(self.parse), action=self.action)
         else:
             add(metavar=self.value, type=int if self.value in ("N", "K") else str)
 
 
 def _duration_or_inf(text: str) -> float:
     return DURATION_S if text.lower() in ("inf", "infinity") else parse_duration(text, zero=True)
+
+
+class _AddSteps(argparse.Action):
+    """Joins the ranges of a repeated option. "none" cancels those before it."""
+
+    def __call__(self, parser: object, namespace: argparse.Namespace, values: object, flag: object = None) -> None:
+        earlier = getattr(namespace, self.dest) or ""
+        is_added = parse_steps(earlier) and parse_steps(str(values))
+        vars(namespace)[self.dest] = f"{earlier},{values}" if is_added else values
 
 
 def _steps(text: str) -> str:
@@ -247,10 +257,11 @@ GROUPS: Final = {
         Option(
             "--skip-steps",
             "A:B",
-            "pass over the samples of steps A to B, counted from 1, without an update; 'none' cancels the range that "
-            "a checkpoint has stored",
+            "pass over the samples of steps A to B, counted from 1, without an update; repeat it for further ranges. "
+            "They replace those that a checkpoint has stored, and 'none' cancels them",
             variable=env.SKIP_STEPS,
             parse=_steps,
+            action=_AddSteps,
         ),
         Option(
             "--audit-every",

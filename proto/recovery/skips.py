@@ -15,10 +15,12 @@ from ..errors import ConfigError
 from ..messages.skips import Skip, StepFailed
 
 
-def parse_steps(text: str) -> range:
-    """The steps that a value of --skip-steps names. Raises ConfigError."""
-    if text in ("", "none"):
-        return range(0)
+def parse_steps(text: str) -> list[range]:
+    """The ranges that the values of --skip-steps name, which commas separate. Raises ConfigError."""
+    return [] if text in ("", "none") else [_parse_range(part) for part in text.split(",")]
+
+
+def _parse_range(text: str) -> range:
     found = re.fullmatch(r"([0-9]{1,18}):([0-9]{1,18})", text)
     if found is None or not 1 <= int(found[1]) <= int(found[2]):
         raise ConfigError(f"expected FIRST:LAST with 1 <= FIRST <= LAST, such as 1200:1400, or none, got {text!r}")
@@ -41,19 +43,23 @@ class SkipLedger:
 
     def is_requested(self, step: int) -> bool:
         """Whether --skip-steps includes the step."""
-        return step in self._requested
+        return any(step in steps for steps in self._requested)
 
     def covers(self, step: int) -> bool:
         """Whether the update that includes this step is omitted."""
-        return step in self._requested or any(skip.since <= step <= skip.step for skip in self._in_force())
+        return self.is_requested(step) or any(skip.since <= step <= skip.step for skip in self._in_force())
 
     def failed_batches(self) -> set[tuple[int, int]]:
         """The epoch and the number of each batch that must not be computed."""
         return {(skip.epoch, skip.batch) for skip in self._in_force() if skip.batch >= 0}
 
+    def passes_over(self, step: int) -> bool:
+        """Whether a requested step has failed and has no batch to replace, so that its body must not run."""
+        return any(skip.is_requested and skip.batch < 0 and skip.step == step for skip in self._in_force())
+
     def _in_force(self) -> list[Skip]:
         """A launch without --skip-bad-steps tries the steps again, because their samples may have been repaired."""
-        return [skip for skip in self._skips if (skip.step in self._requested if skip.is_requested else self.limit)]
+        return [skip for skip in self._skips if (self.is_requested(skip.step) if skip.is_requested else self.limit)]
 
     def failure(
         self, generation: int, remedy: Skip, *, trigger: str, what: str, where: str = "", samples: Iterable[int] = ()
@@ -70,12 +76,14 @@ class SkipLedger:
         """The ledger as it is stored. Empty if nothing is skipped."""
         if not (self._skips or self._requested):
             return ""
-        requested = [self._requested.start, self._requested.stop]
-        return json.dumps({"requested": requested, "skips": [astuple(skip) for skip in sorted(self._skips)]})
+        first, *further = [[steps.start, steps.stop] for steps in self._requested] or [[0, 0]]
+        stored = {"requested": first, "skips": [astuple(skip) for skip in sorted(self._skips)]}
+        return json.dumps(stored | ({"further": further} if further else {}))
 
     def load(self, text: str) -> None:
         """Replace the ledger with the result of encoded(). This launch's --skip-steps replaces the stored one."""
         stored = json.loads(text or "{}")
         self._skips = {Skip(*values) for values in stored.get("skips", ())}
         if not self._option:
-            self._requested = range(*stored.get("requested", (0,)))
+            ranges = [range(*bounds) for bounds in (stored.get("requested", (0,)), *stored.get("further", ()))]
+            self._requested = [steps for steps in ranges if steps]

@@ -162,7 +162,7 @@ class ProtectedLoop:
 
     def _until(self, loader: Iterable[Any], until: int) -> Steps:
         batches = self.track_position(lambda: Batches(loader, self._device.device))
-        for step in self.steps(until):
+        for step in self.steps(until, on_pass=lambda: next(batches)):
             yield step, self.note_batch(self._session.guarded(lambda: next(batches)))
 
     def epochs(self, until: int) -> Iterator[int]:
@@ -181,6 +181,7 @@ class ProtectedLoop:
             self._joins.epoch_begins()
             self.progress.epoch_generators = rng.capture(self._device.devices)
             yield epoch
+            self._guard.left(SystemExit())
             for observer in self._observers:
                 observer.epoch_ended(epoch)
             if self._counter.is_first and epoch < self.epoch:
@@ -312,8 +313,8 @@ class ProtectedLoop:
         """See Protected.batch."""
         return self.progress.batch
 
-    def steps(self, until: int) -> Iterator[int]:
-        """See Protected.steps()."""
+    def steps(self, until: int, on_pass: Callable[[], object] = lambda: None) -> Iterator[int]:
+        """See Protected.steps(). `on_pass` is called in place of the body of a step that is passed over."""
         if self.step > until:  # The job is already in a later loop of the script, if there is one.
             self._explain_if_idle(f"the loop ends at step {until}")
             self._session.done()
@@ -323,7 +324,7 @@ class ProtectedLoop:
         while True:
             self.recover()
             if self.step < until and not self._session.solo:
-                yield from self._run_step()
+                yield from self._run_step(on_pass)
             elif self.keeper.completes(lambda: self.end(why=f"the loop ends at step {until}")):
                 return
 
@@ -338,7 +339,7 @@ class ProtectedLoop:
         self.keeper.loop_begins()
         self.first_step_begins()
 
-    def _run_step(self) -> Iterator[int]:
+    def _run_step(self, on_pass: Callable[[], object] = lambda: None) -> Iterator[int]:
         self._checks.before_step()
         number = self.step
         self._counter.step_begins()
@@ -346,7 +347,10 @@ class ProtectedLoop:
             self._guard.audit.begin()
         with self.keeper.step(), self._left:
             try:
-                yield number
+                if self._guard.omission.runs_body():
+                    yield number
+                else:
+                    on_pass()
             finally:
                 self._guard.pause_audit()
         if self.step == number:

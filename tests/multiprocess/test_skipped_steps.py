@@ -8,15 +8,35 @@ import pytest
 
 from holdfast.ckpt.saver.step_selection import committed_steps
 
-from support.skipping import Jobs
+from support.skipping import HOLDFAST, TORCHRUN, Jobs
+
+GUARDED = """
+import sys, torch, holdfast
+torch.manual_seed(0)
+data = list(torch.randn(6, 2, 4))
+data[3][0, 0] = torch.nan
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.AdamW(model.parameters())
+run = holdfast.protect(model, optimizer)
+for step, x in {steps}:
+    loss = model(x).square().mean()
+    if loss.isnan():
+        {leave}
+    loss.backward()
+    optimizer.step()
+    optimizer.zero_grad()
+print("weights", model.weight.tolist())
+"""
 
 
-@pytest.mark.slow("two restarts, each after a wait for the other ranks' reports")
+@pytest.mark.slow("three restarts, each after a wait for the other ranks' reports")
 def test_a_bad_sample_and_a_requested_step_leave_the_bits_of_a_job_without_their_updates(tmp_path: Path) -> None:
-    jobs = Jobs(tmp_path, ("own", "ddp", "--updates", "5"))
-    output, events = jobs.launch("--skip-bad-steps", "1", "--skip-steps", "7:8", "--max-restarts", "1", bad="15:read")
+    jobs = Jobs(tmp_path, ("own", "ddp", "--updates", "5", "--exits"))
+    skips = ("--skip-bad-steps", "1", "--skip-steps", "7:7", "--skip-steps", "8:8")
+    output, events = jobs.launch(*skips, "--max-restarts", "1", bad="15:read,24:nan")
 
     assert "step 4 (epoch 0, batch 3, rank 1, samples [13, 15]) failed with OSError: sample 15 is truncated" in output
+    assert "step 7 (epoch 0, batch 6, rank 0, samples [24, 26]) failed with LoopExit" in output
     assert max(line.count("sample 15 is truncated") for line in output.splitlines() if "recovered in" in line) == 1
     assert [(event["step"], event["trigger"]) for event in events] == [(4, "error"), (8, "request")]
     jobs.assert_equal_to_omitting("2,4")
@@ -46,6 +66,25 @@ def test_a_requested_step_may_have_a_sample_that_fails(tmp_path: Path) -> None:
     jobs = Jobs(tmp_path, ("own", "ddp", "--updates", "5"))
     jobs.launch("--skip-steps", "3:6", bad="9:forward,20:read")
     jobs.assert_equal_to_omitting("2,3")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("steps", "leave"),
+    [
+        ("run.batches(torch.utils.data.DataLoader(data, None), 6)", "break"),
+        ("run.batches(data, 6)", "sys.exit(1)"),
+        ("((i, data[i]) for i in run.steps(6))", "sys.exit(3)"),
+        ("((i, data[i]) for i in run.steps(6))", "assert False"),
+    ],
+)
+def test_a_loop_that_leaves_at_a_nan_gets_past_a_requested_step(tmp_path: Path, steps: str, leave: str) -> None:
+    script = tmp_path / "guarded.py"
+    plain = "((i, x) for i, x in enumerate(data) if i != 3)"
+    script.write_text(GUARDED.format(steps=plain, leave=leave).replace("run = holdfast.protect(model, optimizer)", ""))
+    expected = Jobs(tmp_path, ()).last_weights(*TORCHRUN, str(script))
+    script.write_text(GUARDED.format(steps=steps, leave=leave))
+    assert Jobs(tmp_path, ()).last_weights(*HOLDFAST, "--skip-steps", "4:4", str(script)) == expected
 
 
 @pytest.mark.long

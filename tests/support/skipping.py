@@ -45,6 +45,12 @@ class Jobs:
             process.terminate()
         return process.returncode, output
 
+    def last_weights(self, *command: str) -> str:
+        """The last line about weights that a successful launch has printed."""
+        ended, output = self._run(*command)
+        assert ended == 0, output
+        return [line for line in output.splitlines() if line.startswith("weights")][-1]
+
     def launch(self, *options: str, bad: str, code: int = 0) -> tuple[str, list[dict[str, Any]]]:
         """The output and the `step_redone` events of a job that resumes from the previous one."""
         events = self.folder / f"events{len(list(self.folder.glob('events*')))}.jsonl"

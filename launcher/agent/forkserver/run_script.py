@@ -231,9 +231,11 @@ def _run_to_end(program: Callable[[], object]) -> None:
     try:
         program()
     except SystemExit as error:
+        setup.exiting(error)
         if error.code in (None, 0):
             setup.succeeded()
         raise
+    setup.exiting(SystemExit())
     setup.succeeded()
 
 

@@ -41,6 +41,7 @@ class SetupRun:
         self.choices = Choices(os.environ)
         self.at_joining: list[Callable[[], None]] = []
         self.at_success: Callable[[], None] = lambda: None
+        self.at_exit: Callable[[SystemExit], None] = lambda error: None
         setup = Setup(
             choices=self.choices,
             folder=folder,
@@ -50,6 +51,11 @@ class SetupRun:
             at_joining=self.at_joining,
         )
         self.hooks = registry.setup_hooks(setup)
+
+    @property
+    def is_own_process(self) -> bool:
+        """False in a process that the script has forked."""
+        return os.getpid() == self._pid
 
     def joining(self) -> None:
         """See joining()."""
@@ -79,7 +85,7 @@ class SetupRun:
 
     def ended_by(self, error: BaseException) -> None:
         """See ended_by()."""
-        if self._repeats and self._in_setup and os.getpid() == self._pid:
+        if self._repeats and self._in_setup and self.is_own_process:
             if not self.joined and not isinstance(error, KeyboardInterrupt):
                 # If another rank is lost, the agent ends this process meanwhile.
                 time.sleep(news_patience_s(error, os.environ))
@@ -201,6 +207,18 @@ def at_success(call: Callable[[], None]) -> None:
     """Have succeeded() make this call, instead of any earlier one."""
     if _current is not None:
         _current.at_success = call
+
+
+def at_exit(call: Callable[[SystemExit], None]) -> None:
+    """Have exiting() make this call, instead of any earlier one."""
+    if _current is not None:
+        _current.at_exit = call
+
+
+def exiting(error: SystemExit) -> None:
+    """The script has raised `error`, or has returned. Its threads still work."""
+    if _current is not None and _current.is_own_process:
+        _current.at_exit(error)
 
 
 def succeeded() -> None:

@@ -38,6 +38,7 @@ from holdfast.proto.messages.rank import Form, NonFinite
 from ...base.rank.excepthook import describe_error
 from ...base.rank.session import Session
 from ...base.rank.step_errors import may_be_data
+from ...base.repeat import setup
 from ...base.snapshot.buffer import CopyJob
 from ...base.snapshot.finite import FiniteCheck, is_faulty, label, metadata_entries, must_be_finite
 from ...base.snapshot.writer import Snapshots
@@ -127,6 +128,7 @@ class Guard:
             snapshots.admits = self._admits
         if can_redo:
             session.explains_error = self._explains_error
+            setup.at_exit(self.left)
 
     def entered(self, formed: Form) -> None:
         """Follow the coordinator's orders for a generation, whose state has been restored."""
@@ -149,6 +151,7 @@ class Guard:
         """Stop guarding a state whose training has ended."""
         atexit.unregister(self._at_exit)
         self._session.explains_error = lambda error: False
+        setup.at_exit(lambda error: None)
         self._skipper.omit(False)
         self._skipper.skip(())
         self.pause_audit()
@@ -312,10 +315,16 @@ class Guard:
             return False
         if self._has_bad_state():
             return True
-        is_skippable = self.omission.can_skip_batch and self._position is None and may_be_data(error)
+        is_unchanged = self._position is None or self.omission.is_active
+        is_skippable = self.omission.can_skip_batch and is_unchanged and may_be_data(error)
         if is_skippable:
             self._report_batch(describe_error(error))
         return is_skippable
+
+    def left(self, error: SystemExit) -> None:
+        """The script has exited, or left its loop. Does not return if that counts as the failure of a batch."""
+        if (cause := self.omission.failure_of_exit(error)) and self._explains_error(cause):
+            self._session.await_end()
 
     def _report_batch(self, error: dict[str, str]) -> None:
         failure = self.omission.failed_batch(error)

@@ -8,11 +8,13 @@ as usual. The step's effects on the model are then removed:
     buffers and gradient scalers       are put back
     the process's random generators    are put back after each batch, if the loop reads through a loader
 
+If a script's own loop has no batch to replace, and a requested step fails, its body does not run again.
 Invariant: no snapshot is taken between the first batch of an omitted update and its end.
 """
 
 from __future__ import annotations
 
+import traceback
 from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any, Final
@@ -27,6 +29,7 @@ from holdfast.proto.messages.skips import Skip, StepFailed
 from holdfast.proto.recovery.skips import SkipLedger
 
 from ...base.device import rng
+from ...base.rank.excepthook import OURS
 from ...base.rank.session import Session
 from ..data.loader import Batches
 from ..data.substitutes import Origin, dataset_error
@@ -37,6 +40,10 @@ from .skipping import Skipper
 NO_LOADER: Final = "the loop does not get its batches from run.batches() or from a framework's DataLoader"
 _MOVED: Final = {"what": "a batch that has failed before", "where": "moved", "trace": ""}
 """Stands for the error of a batch that belongs to another step than when it failed."""
+
+
+class LoopExit(Exception):
+    """Describes a script's exit from a step, in the form of an exception of that step."""
 
 
 class StoredSkips(Implicit):
@@ -78,6 +85,7 @@ class Omission:
         self._batches: Batches | None = None
         self._obstacle = NO_LOADER  # Why no batch can be replaced.
         self._since = 1  # The first step of the current update.
+        self._body_step = 0  # The last step that a script's own loop has begun.
         self._samples: list[int] = []  # Of its batches so far.
         self._origin: Origin | None = None  # Of the batch that is being computed.
         self._generators: Any = None
@@ -139,6 +147,11 @@ class Omission:
             self._buffers = {entry.name: entry.tensor.clone() for entry in self._state.buffers()}
             self._scales = [scaler.state_dict() for scaler in self._scalers]
 
+    def runs_body(self) -> bool:
+        """Call before a step of a script's own loop. If False, the loop commits it as after `continue`."""
+        self._body_step = self._state.step + 1
+        return not (self.is_requested and self.ledger.passes_over(self._body_step))
+
     def batch_begins(self, devices: tuple[torch.device, ...]) -> dict[str, str] | None:
         """Call when the loop has read its next batch. Returns the error with which the step must fail, if any."""
         if self._origin is not None or self._batches is None:
@@ -187,7 +200,7 @@ class Omission:
 
     def committed(self, step: int, *, ends_update: bool) -> None:
         """Call after the checks of a commit."""
-        if ends_update:
+        if ends_update or (self.is_requested and self.ledger.passes_over(step)):
             self._end_update(step)
         self._step_begins(step + 1)
 
@@ -207,12 +220,27 @@ class Omission:
     def can_skip_batch(self) -> bool:
         """Whether a batch is being computed, and may be skipped if it fails."""
         is_wanted = self.ledger.limit or self.is_requested
-        return bool(is_wanted and self._can_redo and self._origin is not None and self._origin.number >= 0)
+        has_batch = self._origin is not None and self._origin.number >= 0
+        can_pass_over = self.is_requested and self._body_step == self._since == self._state.step + 1
+        return bool(is_wanted and self._can_redo and (has_batch or can_pass_over))
+
+    def failure_of_exit(self, error: SystemExit) -> Exception | None:
+        """The failure that a script's exit or `break` stands for, as after its own check for a NaN. None for none.
+
+        Success counts only in an omitted step whose batch can be replaced. If the script leaves again, it means to.
+        """
+        origin = self._origin or Origin()
+        if not self.can_skip_batch or origin.is_replaced:
+            return None
+        if error.code in (None, 0):
+            return LoopExit("the script has left its loop") if self.is_active and origin.number >= 0 else None
+        if traceback.extract_tb(error.__traceback__)[-1].filename.startswith(OURS):
+            return None
+        return LoopExit(f"the script has exited with {error.code!r}").with_traceback(error.__traceback__)
 
     def failed_batch(self, error: dict[str, str]) -> StepFailed:
         """The report of an exception in the current batch, given its describe_error()."""
-        origin = self._origin
-        assert origin is not None
+        origin = self._origin or Origin()
         remedy = Skip(self._since, self._state.step + 1, origin.epoch, origin.number, self.is_requested)
         return self.ledger.failure(
             self._session.generation,

@@ -34,6 +34,7 @@ parser.add_argument("--updates", type=int, default=12)
 parser.add_argument("--bad", default="", help="SAMPLE:KIND,...; the sample `all` stands for every one")
 parser.add_argument("--omit", type=lambda text: set(map(int, text.split(","))))
 parser.add_argument("--workers", type=int, default=0)
+parser.add_argument("--exits", action="store_true", help="an own loop exits if its loss is not finite")
 parser.add_argument("--stream", action="store_true")
 options = parser.parse_args()
 BAD = dict(pair.split(":") for pair in options.bad.split(",") if pair)
@@ -147,7 +148,10 @@ def own_loop() -> None:
             wrapped.backward(wrapped(**batch)["loss"])
             wrapped.step()
         else:
-            wrapped(**batch)["loss"].backward()
+            loss = wrapped(**batch)["loss"]
+            if options.exits and not loss.isfinite():
+                raise SystemExit("the loss is NaN")
+            loss.backward()
             if is_last:
                 optimizer.step()
                 scheduler.step()

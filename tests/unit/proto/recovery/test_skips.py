@@ -26,6 +26,13 @@ def test_a_launch_repeats_the_stored_skips_unless_its_options_replace_them(
     assert ledger.failure(1, Skip(9, 9), trigger="error", what="").used == (6,)
 
 
+def test_several_ranges_are_all_skipped_and_stored() -> None:
+    ledger = SkipLedger()
+    ledger.load(SkipLedger(0, "7:7,2:3").encoded())
+
+    assert list(filter(ledger.covers, range(12))) == [2, 3, 7]
+
+
 @pytest.mark.parametrize("text", ["5", "0:3", "4:3", "1:", "-1:2", "1:2:3", "a:b"])
 def test_a_range_that_names_no_steps_is_refused(text: str) -> None:
     with pytest.raises(ConfigError, match="FIRST:LAST"):
