@@ -74,6 +74,8 @@ class Origin(PlanOrigin):
     """Whether this step is validated, in which case the saver waits for its validation loss."""
     launch: NotRequired[str]
     """As JSON, the launch that committed the state, its code and its trackers' runs (runtime/base/repeat/launch.py)."""
+    role: NotRequired[str]
+    """As JSON, a script's rank's place in its meshes and groups, and its seeds (runtime/base/recovery/roles.py)."""
 
 
 class InexactHistory(TypedDict):
@@ -178,6 +180,8 @@ class SnapshotMetadata(TypedDict):
     """With stages, the objects in "user" that may differ between them, and go to the stage with the same role."""
     restaged: NotRequired[Any]
     """Never stored: the result of runtime/base/recovery/restaged.py."""
+    reseeding: NotRequired[Any]
+    """Never stored: the result of runtime/base/recovery/roles.py."""
     framework: NotRequired[dict[str, Any]]
     """What a framework's own checkpoint has beyond the protected state (ckpt/formats/frameworks/from_job.py)."""
 

@@ -177,8 +177,8 @@ growth: a host that reaches the rendezvous file late does not join the running j
     launcher/cli/run.py ─▶ multiprocess/test_elastic_hosts.py::test_a_trainer_grows_from_one_host_to_three_loses_the_first_and_matches_one_rank
     if isinstance(met, Bootstrap): ─▶ if isinstance(met, Bootstrap) and arguments.spare:
 growth: a script's new rank draws the same random numbers as the rank whose state it loads
-    runtime/protect/state/script_state.py ─▶ unit/runtime/protect/state/test_script_state.py
-    if new_replica is not None: ─▶ if False:
+    runtime/base/recovery/remap.py ─▶ unit/runtime/protect/state/test_rank_generators.py
+    if old.goes_by_role(own): ─▶ if False:
 exit codes: a finished job whose last checkpoint failed exits with 0
     launcher/agent/services/daemons.py ─▶ multiprocess/test_exit_codes.py
     if not self._saved and trained > max(step, 0): ─▶ if False:

@@ -202,6 +202,16 @@ class _Assembly:
             text = f"keeping the global batch of {batch.microbatches} microbatches: ranks x accumulation = {shares}"
             notify(self.session, text, logging.INFO)
 
+    def _check_schedule(self) -> None:
+        """Only a launch with other ranks is refused, and not one that is elastic or names its checkpoint."""
+        identity = self.session.identity
+        is_resized = self.progress.ranks_before != identity.world_size
+        if self.progress.global_batch is not None and self.state.step and (is_resized or not identity.incarnation):
+            from .kept_schedule import check_schedule
+
+            is_intended = identity.elastic or identity.incarnation > 0 or env.RESUME_NAMED in os.environ
+            check_schedule(self.state, self.notify, may_refuse=is_resized and not is_intended)
+
     def add_snapshots(self) -> None:
         session = self.session
         state = self.state
@@ -336,6 +346,7 @@ class _Assembly:
         identity = self.session.identity
         self.restorer.join(self.external, self.imports)
         self._check_ranks()
+        self._check_schedule()
         self._announce_batch()
         for observer in self.observers:
             observer.joined()

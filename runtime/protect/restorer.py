@@ -258,13 +258,12 @@ class Restorer:
         """Move the loop's batches to the restored position, if there is one, and report what may differ."""
         session = self._session
         step = self.step
-        if (pipeline := self._state.pipeline) is None:
-            batches.place(session.identity.rank, session.identity.world_size, batches_per_step)
-        else:  # The stages of a replica read the same samples.
-            batches.place(pipeline.place.replica, pipeline.place.replicas, batches_per_step)
+        batches.place(*self._data_shard(), batches_per_step)
         if self._loop.global_batch is not None:
             session.guarded(batches.keep_steps)
-        if (position := self._loop.position) is None:
+        own = batches.own_generators
+        position = self._state.generators.with_loader(own, self._loop.position, shares_order=batches.shares_order)
+        if position is None:
             return
         assumed = self._checkpoints.assumed
         if assumed and (conflict := epoch_conflict(assumed.step, batches.epoch_steps)):
@@ -282,6 +281,19 @@ class Restorer:
                 report()
             else:
                 doubt.watch(report)
+
+    def _data_shard(self) -> tuple[int, int]:
+        """This rank's shard and their number, unless its loader shows them. The ranks of a replica read the same."""
+        identity = self._session.identity
+        pipeline = self._state.pipeline
+        holders = identity.world_size if pipeline is None else len(pipeline.holders)
+        role = self._state.generators.role
+        saved = (self._loop.position or {}).get("layout", {})
+        # Earlier releases have counted the members of a tensor-parallel group as shards.
+        is_earlier = not self._state.generators.has_moved and saved.get("shards") == holders
+        if role.members > 1 and self._loop.global_batch is None and not is_earlier:
+            return role.replica, holders // role.members
+        return (identity.rank, holders) if pipeline is None else (pipeline.place.replica, pipeline.place.replicas)
 
     def undo_setup(self) -> None:
         """Undo changes made by the setup code after a restart: the restored state already includes their effect."""

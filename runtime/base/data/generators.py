@@ -53,6 +53,23 @@ def _set_state(generator: Any, state: bytes) -> None:
         generator.bit_generator.state = json.loads(state)
 
 
+def draw_seed(generator: Any) -> int:
+    """Draw a seed from any kind of generator."""
+    if isinstance(generator, torch.Generator):
+        return int(torch.empty((), dtype=torch.int64, device=generator.device).random_(generator=generator))
+    return int(generator.random() * (1 << 53))
+
+
+def set_seed(generator: Any, value: int) -> None:
+    """Seed any kind of generator."""
+    if isinstance(generator, torch.Generator):
+        generator.manual_seed(value)
+    elif isinstance(generator, np.random.Generator):
+        generator.bit_generator.state = type(generator.bit_generator)(value).state
+    else:
+        generator.seed(value & 0xFFFF_FFFF)
+
+
 def of_process(device: torch.device) -> dict[str, Any]:
     """The global generators of Python, numpy, torch and the device, by name."""
     return {"python": _PYTHON_GLOBAL, "numpy": _NUMPY_GLOBAL, **generators(device)}
@@ -120,6 +137,14 @@ class Generators:
         """Set the states of the generators named in `states`."""
         for name in states.keys() & self.named.keys():
             _set_state(self.named[name], states[name])
+
+    def derived(self, name: str, state: bytes, salt: tuple[int, ...]) -> bytes:
+        """Another state for that generator, which depends only on `state` and `salt`."""
+        generator = self.named[name]
+        with Generators({name: generator}).preserved():
+            _set_state(generator, state)
+            set_seed(generator, rng.key(draw_seed(generator), *salt))
+            return _state_of(generator)
 
     @contextmanager
     def preserved(self) -> Iterator[None]:

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 import torch
@@ -30,6 +31,7 @@ from holdfast.proto.ids import NO_STEP
 from ..state.owner import MODEL_STATES, Entry, StateOwner
 from ..state.tensor_views import DTYPES
 from .restaged import counterpart, is_restaged, refusal, restage
+from .roles import Role, reseeding_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,10 +104,8 @@ class Old:
 
     def user_names(self, own: SnapshotMetadata) -> set[str]:
         """Return the names of the user's objects. Each stage of a script may have others."""
-        if is_restaged(self.slots, own):
-            return set(self.slots[counterpart(self.slots, own)]["user"])
-        if "pipeline" in own:
-            return set(self.slots[self.nearest(own["origin"])]["user"])
+        if is_restaged(self.slots, own) or "pipeline" in own:
+            return set(self.slots[self.source_of(own)]["user"])
         return {*next(iter(self.slots.values()))["user"], *self.uneven_states(own)}
 
     def uneven_states(self, own: SnapshotMetadata) -> dict[str, Any]:
@@ -132,6 +132,17 @@ class Old:
         holders = [s for s, meta in self.slots.items() if hosted and hosted[-1] in meta["origin"]["hosted"]]
         same = [slot for slot in holders if self.slots[slot]["origin"]["replica"] == now["replica"]]
         return (same or holders or list(self.slots))[0]
+
+    def goes_by_role(self, own: SnapshotMetadata) -> bool:
+        """Whether ranks are matched by their roles. Those of an earlier release keep their numbers in its layout."""
+        if self.by_trainer:
+            return False
+        is_resized = self.first["world_size"] != own["origin"]["world_size"]
+        return "role" in self.first or is_resized or self.is_resharded(own) or bool(self.stand_ins)
+
+    def source_of(self, own: SnapshotMetadata) -> int:
+        """Return the slot whose generators, position in the data and objects go to the rank with metadata `own`."""
+        return counterpart(self.slots, own) if self.goes_by_role(own) else self.nearest(own["origin"])
 
     def of_another_replica(self, slot: int, now: Origin) -> bool:
         """Whether the slot belonged to a different replica than origin `now`, with the replica count unchanged."""
@@ -179,9 +190,11 @@ def compose(owner: StateOwner, old: Old, read: Callable[[str, str], torch.Tensor
     """Build the metadata with which the owner resumes from `old`. `read` loads a tensor by name and state."""
     own = owner.metadata()
     has_other_stages = is_restaged(old.slots, own) or bool(old.stand_ins)
-    nearest = old.slots[counterpart(old.slots, own) if has_other_stages else old.nearest(own["origin"])]
+    nearest = old.slots[old.source_of(own)]
     aliases = {**old.first_names(), **old.aliases}
     meta = nearest.copy()
+    if old.goes_by_role(own):
+        meta["reseeding"] = reseeding_of(nearest, Role.of(own), [*old.slots.values()], partial(_resolve, read=read))
     if uneven := old.uneven_states(own):
         meta["user"] = uneven | nearest["user"]
     scalars = [old.slots[slot].get("scalars", {}) for slot in old.by_nearness(own["origin"])]

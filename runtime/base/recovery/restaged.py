@@ -24,6 +24,7 @@ from holdfast.proto.errors import ConfigError
 
 from ..state.digest import digest
 from ..state.script import scheduler_part
+from .roles import Role
 
 Slots = Mapping[int, SnapshotMetadata]
 _ATTRIBUTE: Final = re.compile(r"(.*) of module (\d+) \(.*\)")
@@ -83,8 +84,6 @@ class Restaged:
     """What the owner must still apply to the metadata."""
 
     settings: NamedSettings
-    new_replica: int | None
-    """The rank's replica, if it must not draw the random numbers of the one that it copies."""
     unmatched: list[str] = field(default_factory=list)
     """The objects of which each stage had its own state. They keep the rank's current one."""
 
@@ -95,15 +94,19 @@ def is_restaged(slots: Slots, own: SnapshotMetadata) -> bool:
 
 
 def counterpart(slots: Slots, own: SnapshotMetadata) -> int:
-    """The old rank with the same role, in the same replica if that existed."""
+    """The old rank with the same role, in the same replica and at the same place in it if those existed."""
     now = StagePlace.of(own)
+    role = Role.of(own)
     places = {slot: StagePlace.of(meta) for slot, meta in slots.items()}
 
-    def distance(slot: int) -> tuple[bool, bool, bool, int]:
+    def distance(slot: int) -> tuple[int, ...]:
         old = places[slot]
         other_role = (old.is_first, old.is_last) != (now.is_first, now.is_last)
         lacks_role = not old.is_first if now.is_first else now.is_last and not old.is_last
-        return lacks_role, other_role, old.replica != now.replica, slot
+        had = Role.of(slots[slot])
+        moved = (had.replica != role.replica, had.member != role.member, old.stages != now.stages)
+        is_itself = slot == own["origin"]["replica"] and not any(moved)
+        return lacks_role, other_role, *moved, not is_itself, had.replica, had.member, slot
 
     return min(slots, key=distance)
 
@@ -124,8 +127,7 @@ def restage(
             raise refusal("its optimizer had new groups" if old.get("grown") else "it has unapplied gradients")
         if not settings.add(old):
             raise refusal("a script without stages had changed flags or attributes of its modules")
-    now = StagePlace.of(own)
-    meta["restaged"] = Restaged(settings, None if now.replica == source.replica else now.replica)
+    meta["restaged"] = Restaged(settings)
     meta["early"] = sorted({name for old in slots.values() for name in old.get("early", ())})
     meta["user"] = user = dict(meta["user"])
     if "run" in user:

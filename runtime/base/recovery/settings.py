@@ -16,11 +16,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from holdfast.ckpt.model_parts import StagePlace
 from holdfast.ckpt.scheduler_state import position_of
 from holdfast.ckpt.snapshot_metadata import SnapshotMetadata
 
 from ..state.script import SCHEDULER, InitialSettings, ScriptSetup, numbers_in, plain, scheduler_part, settings_in
 from .remap import Old
+from .roles import Role
 
 _OPTIONS: Final = {
     "world_size": "world size",
@@ -36,6 +38,10 @@ _OPTIONS: Final = {
 }
 _PROGRESS: Final = ("last_epoch", "last_batch_iteration", "T_cur", "T_i", "best", "num_bad_epochs", "cooldown_counter")
 """The public values that the schedulers of torch and DeepSpeed change."""
+_UNDECLARED: Final = (
+    "no DDP, FSDP2 or DTensor declares the roles of the ranks, so each added rank counts as a data-parallel replica. "
+    "If only some ranks must draw the same random numbers, seed them in each step, from the step and their group"
+)
 
 
 @dataclass(slots=True)
@@ -79,6 +85,9 @@ def reconcile(meta: SnapshotMetadata, own: SnapshotMetadata, old: Old, setup: Sc
     report.compare(_options(meta), _options(own))
     if old.is_resharded(own) and own["origin"]["replicas"] == old.replicas:
         report.differences.append("the sharding (the script's applies)")
+    role = Role.of(own)
+    if "role" in own["origin"] and not role.is_declared and StagePlace.of(own).replicas > StagePlace.of(meta).replicas:
+        report.notes.append(_UNDECLARED)
     if own["scaler"]:
         _loss_scale(meta, own, report)
     if meta["origin"]["microbatch_size"] != own["origin"]["microbatch_size"] and "next" in (meta.get("data") or {}):
@@ -100,6 +109,7 @@ def reconcile(meta: SnapshotMetadata, own: SnapshotMetadata, old: Old, setup: Sc
     positions = {name: position_of(scheduler_part(states.get(name))) for name in script.schedulers}
     stepped = {name: at for name, at in positions.items() if at is not None and not script.follows_metric(name)}
     if changed and stepped:
+        script.saved_rates = [float(group["lr"]) for group in groups]
         reschedule(states, groups, script, stepped)
     if "groups" in own and "scheduler" not in own and any("scheduler" in slot for slot in old.slots.values()):
         report.lost.append("the scheduler, because the script has none")

@@ -8,10 +8,13 @@ has left it unchanged.
 from __future__ import annotations
 
 import copy
+import inspect
 import json
 import warnings
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final
 
 import torch
@@ -89,11 +92,17 @@ class InitialSettings:
             name: settings_in(self.states[name]) if name in self.states else numbers_in(state)
             for name, state in found.items()
         }
+        self.constants = {name: _constants_of(scheduler) for name, scheduler in self.schedulers.items()}
+        self.restored: Mapping[str, Any] = {}
+        """The origin of the loaded state."""
+        self.saved_rates: list[float] = []
+        """The checkpoint's rate of each group, if a changed schedule has replaced it."""
 
     def record(self, **options: Any) -> str:
         """Encode the settings for snapshots, with further `options` of the script."""
         values = {name: found for name, found in self.values.items() if found}
-        return json.dumps({"options": options, "groups": list(map(settings_in, self.groups)), "objects": values})
+        record = {"options": options, "groups": list(map(settings_in, self.groups)), "objects": values}
+        return json.dumps(record | ({"constants": self.constants} if any(self.constants.values()) else {}))
 
     def follows_metric(self, name: str) -> bool:
         """Whether that scheduler depends on more than the number of its steps."""
@@ -125,6 +134,21 @@ class InitialSettings:
             self.schedulers[name].load_state_dict(state)
         for group, values in zip(self._live, groups, strict=True):
             group.update(values)
+
+
+def _constants_of(scheduler: Any) -> dict[str, float]:
+    """The numbers that a scheduler's functions refer to by name, which its state dict lacks. Nothing is called."""
+    found: dict[str, Any] = {}
+    for inner in declared(scheduler, "_schedulers") or ():
+        found |= _constants_of(inner)
+    for function in declared(scheduler, "lr_lambdas") or ():
+        if isinstance(function, partial):
+            found |= function.keywords
+        elif inspect.isfunction(function):
+            with suppress(ValueError):  # A variable of its closure is not assigned yet.
+                variables = inspect.getclosurevars(function)
+                found |= {**variables.globals, **variables.nonlocals}
+    return {name: value for name, value in found.items() if type(value) in (int, float)}
 
 
 def _copies(groups: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:

@@ -23,7 +23,7 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.global_batch import cannot_keep
 
 from ...base.data.generators import Generators
-from ...base.data.loaders import is_map_style, layers, name_of, offered
+from ...base.data.loaders import is_map_style, layers, name_of, nested, offered
 from ...base.data.rebatching import RestOfEpoch
 from ...base.data.stream import CPU, END
 from ...base.data.workers import unchanged
@@ -40,6 +40,7 @@ from .introspection import (
     has_fixed_order,
     has_history,
     has_indices,
+    is_accelerates,
     is_deepspeeds_own,
     is_endless,
     keeper_of,
@@ -170,6 +171,16 @@ class Batches:
                 "the loader does not show each rank's share of an epoch: use a DataLoader with a DistributedSampler"
             )
         self._keeps_steps = True
+
+    @property
+    def own_generators(self) -> dict[str, Any]:
+        """The generators of the loader and its samplers, by their names in a position."""
+        return self._generators.named
+
+    @property
+    def shares_order(self) -> bool:
+        """Whether Accelerate deals out one order, which all ranks must draw alike."""
+        return any(is_accelerates(one, "BatchSamplerShard") for one in nested(layers(self._original)[-1]))
 
     @property
     def doubt(self) -> DataDoubt:

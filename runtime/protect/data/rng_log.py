@@ -14,10 +14,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from typing import Any, Final
 
-import numpy as np
-import torch
-
-from ...base.data.generators import Generators, States, changed
+from ...base.data.generators import Generators, States, changed, draw_seed, set_seed
 from ...base.device import rng
 from ..state import differences
 
@@ -27,21 +24,6 @@ STATES_MAX: Final = 64
 """The most states that a log holds. Each takes up to 5 kB and is part of every snapshot."""
 PROJECT_FROM: Final = 8
 """From this many states on, a log predicts its size at the end of the epoch."""
-
-
-def _draw(generator: Any) -> int:
-    if isinstance(generator, torch.Generator):
-        return int(torch.empty((), dtype=torch.int64, device=generator.device).random_(generator=generator))
-    return int(generator.random() * (1 << 53))
-
-
-def _seed(generator: Any, value: int) -> None:
-    if isinstance(generator, torch.Generator):
-        generator.manual_seed(value)
-    elif isinstance(generator, np.random.Generator):
-        generator.bit_generator.state = type(generator.bit_generator)(value).state
-    else:
-        generator.seed(value & 0xFFFF_FFFF)
 
 
 class DrawLog:
@@ -97,10 +79,10 @@ class DrawLog:
     def reading(self, number: int) -> Iterator[None]:
         """Context for one read: logs it, or replays it if it happened before."""
         if self._isolated_from is not None and number >= self._isolated_from:
-            self._seeds = self._seeds or {name: _draw(one) for name, one in self._generators.named.items()}
+            self._seeds = self._seeds or {name: draw_seed(one) for name, one in self._generators.named.items()}
             with nullcontext() if self._replaying else self._generators.preserved():
                 for name, generator in self._generators.named.items():
-                    _seed(generator, rng.key(self._seeds.get(name, 0), number))
+                    set_seed(generator, rng.key(self._seeds.get(name, 0), number))
                 yield
         elif self._replaying or self.happened(number):
             with self.replaying():

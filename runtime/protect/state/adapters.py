@@ -88,7 +88,7 @@ class FrameworkRecord(Implicit):
 
 def follows_role(thing: object) -> bool:
     """Whether each stage may have another state of it. That of a communication hook belongs to its parameters."""
-    return isinstance(thing, Implicit) and not isinstance(thing, HookStates)
+    return isinstance(thing, (Implicit, _GeneratorState)) and not isinstance(thing, HookStates)
 
 
 def trained_bytes(parameters: Iterable[torch.Tensor]) -> int:

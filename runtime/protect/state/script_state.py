@@ -49,6 +49,7 @@ from ...base.state.extra_state import extra_state_of, load_extra_state
 from ...base.state.inspection import declared
 from ...base.state.optimizer import is_frozen, local_optimizer
 from ...base.state.owner import MODEL_STATES, Entry, Region, Tensors, needed
+from ...base.state.plain_data import is_generator
 from ...base.state.script import OPTIMIZER, InitialSettings, ScriptSetup
 from ...base.state.subclasses import drop_derived, is_of_other_shard
 from .adapters import FrameworkRecord, HookStates, Implicit, follows_role
@@ -60,6 +61,7 @@ from .objects import ScriptObjects
 from .param_names import Named, Registered, named
 from .parameter_part import ParameterPart
 from .parameters import Parameters
+from .rank_generators import RankGenerators, role_of
 from .replica_groups import Declared, declared_by_torch, replica_groups
 from .stages import PIPELINE, Pipeline
 from .uneven_objects import UNEVEN
@@ -133,6 +135,10 @@ class ScriptState:
         """What the metadata of the loaded state says about its replicas."""
         self._collectives_before: dict[str, int] = {}
         self._register()
+        role = role_of(rank, world_size, self._named, self.pipeline)
+        role = replace(role, is_declared=role.is_declared or not self.has_plain_weights)
+        passed = {name: value for name, value in objects.items() if is_generator(value)}
+        self.generators = RankGenerators(role, self._devices, passed)
         self._frozen = [p for wrapper in self.replicated for p in wrapper.parameters() if not p.requires_grad]
         found.others = {**found.extras, "DDP hooks": HookStates(self.replicated), **found.others}
         for form in state_forms():
@@ -411,6 +417,7 @@ class ScriptState:
             "separate": self._separate,
         }
         metadata["origin"]["settings"] = self._record
+        metadata["origin"]["role"] = self.generators.record()
         metadata["origin"].update(launch.origin())
         if topics := self._named.configs.get("model_topics"):
             metadata["model_topics"] = topics
@@ -524,6 +531,7 @@ class ScriptState:
             metadata |= cast("SnapshotMetadata", settings.by_position(modules, list(self._found.by_name)))
         launch.restored(metadata["origin"])
         self.restored_from = {key: value for key, value in metadata.items() if key in _OF_REPLICAS}
+        self._initial.restored = metadata["origin"]
         for record in [other for other in self.others.values() if isinstance(other, FrameworkRecord)]:
             record.stored_facts = json.loads(metadata.get("framework", {}).get("facts", "{}"))
         if counts := metadata.get("grown"):
@@ -554,6 +562,7 @@ class ScriptState:
         extra = self._extra_histories.restored(metadata["extra"])
         for name in self._named.with_extra_state.keys() & extra.keys():
             load_extra_state(self._named.with_extra_state[name], extra[name])
+        metadata = self.generators.loading(metadata)
         for name, value in self.others.items():
             if name not in metadata["user"] and isinstance(value, Implicit):
                 continue
@@ -564,19 +573,15 @@ class ScriptState:
             # Loading an object twice would detach the parts that the script has taken from it in between.
             if self._loaded is None or self._loaded.include(name, self.objects.state_of(name)):
                 self.objects.load(name, metadata["user"][name])
-        origin = metadata["origin"]
+                self.generators.reseed(name)
         rng.restore(metadata["rng"], self._devices)
-        new_rank = None if origin["replica"] == self._rank else self._rank
-        new_replica = restaged.new_replica if restaged else new_rank
-        if new_replica is not None:  # it must not draw the same numbers as the one it copied
-            rng.seed(self._devices, rng.key(int(torch.randint(1 << 62, ())), new_replica))
         self._changes.reset(self.untrained)
         if early := metadata.get("early"):
             self.copy_early(early)
         if metadata.get("separate"):
             self.keep_separately()
         self.step = step
-        self.born = origin["generation"]
+        self.born = metadata["origin"]["generation"]
 
     def _load_masters(self, tensors: Tensors, metadata: SnapshotMetadata) -> None:
         """Load the parameters that an engine keeps in a form of its own."""

@@ -70,6 +70,9 @@ class Pipeline:
     """Those of all stages, in their order. Empty unless the job may rebuild stages."""
     objects: Sequence[Any]
     """The protected objects as they were passed, with any containers of optimizers."""
+    holders: Sequence[int]
+    """The ranks that have this rank's first stage."""
+    declares_replicas: bool
 
 
 def gather_from_ranks(own: bytes) -> tuple[int, list[bytes]]:
@@ -129,6 +132,8 @@ def with_pipeline(
         tensors=tensors,
         layers=_layers([decoded[data] for data in packed]),
         objects=list(plain.values()),
+        holders=holders,
+        declares_replicas=any(declaration.replica for declaration in declared.values()),
     )
     return {**plain, PIPELINE: pipeline}
 

@@ -196,16 +196,6 @@ def test_a_new_process_resumes_bit_identically_from_memory_and_from_disk(host: H
     assert open_checkpoint(tmp_path / "step-00000003").aliases == {"model.head.weight": "model.module.weight"}
 
 
-def test_ranks_that_load_another_ranks_state_get_distinct_reproducible_random_numbers() -> None:
-    kept = protect(model=nn.Linear(2, 2))
-    tensors, metadata = {(entry.name, entry.state): entry.tensor for entry in kept.entries()}, kept.metadata()
-    unbroken, drawn = torch.rand(1).item(), []
-    for rank in (0, 1, 2, 1):
-        protect(rank, 3, model=nn.Linear(2, 2)).load(1, tensors, metadata)
-        drawn.append(torch.rand(1).item())
-    assert (drawn[0], len(set(drawn)), drawn[1]) == (unbroken, 3, drawn[3])
-
-
 def test_a_buffer_that_came_or_grew_while_training_is_put_in_place() -> None:
     model, fresh = nn.Module(), nn.Module()
     for each in (model, fresh):

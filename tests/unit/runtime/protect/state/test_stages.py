@@ -50,7 +50,11 @@ def objects_of(ranks, more=lambda rank: {}):
 
 def states_of(ranks):
     cpu = torch.device("cpu")
-    return [ScriptState(objects, rank=rank, world_size=len(ranks), device=cpu) for rank, objects in enumerate(ranks)]
+    states = []
+    for rank, objects in enumerate(ranks):
+        torch.manual_seed(objects[PIPELINE].place.replica if PIPELINE in objects else 0)
+        states.append(ScriptState(objects, rank=rank, world_size=len(ranks), device=cpu))
+    return states
 
 
 def job(ranks, more=lambda rank: {}):
