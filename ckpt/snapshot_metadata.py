@@ -181,7 +181,7 @@ class SnapshotMetadata(TypedDict):
     restaged: NotRequired[Any]
     """Never stored: the result of runtime/base/recovery/restaged.py."""
     reseeding: NotRequired[Any]
-    """Never stored: the result of runtime/base/recovery/roles.py."""
+    """Never stored: the result of runtime/base/recovery/reseeding.py."""
     framework: NotRequired[dict[str, Any]]
     """What a framework's own checkpoint has beyond the protected state (ckpt/formats/frameworks/from_job.py)."""
 

@@ -31,7 +31,7 @@ from holdfast.proto.ids import NO_STEP
 from ..state.owner import MODEL_STATES, Entry, StateOwner
 from ..state.tensor_views import DTYPES
 from .restaged import counterpart, is_restaged, refusal, restage
-from .roles import Role, reseeding_of
+from .roles import Role
 
 
 @dataclass(frozen=True, slots=True)
@@ -194,6 +194,8 @@ def compose(owner: StateOwner, old: Old, read: Callable[[str, str], torch.Tensor
     aliases = {**old.first_names(), **old.aliases}
     meta = nearest.copy()
     if old.goes_by_role(own):
+        from .reseeding import reseeding_of
+
         meta["reseeding"] = reseeding_of(nearest, Role.of(own), [*old.slots.values()], partial(_resolve, read=read))
     if uneven := old.uneven_states(own):
         meta["user"] = uneven | nearest["user"]

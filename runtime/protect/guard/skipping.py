@@ -22,7 +22,6 @@ from ...base.state.optimizer import is_torchs
 from ...base.state.optimizer_wrappers import layers_of
 from ..state.adapters import parameters_of
 from ..state.script_state import ScriptState
-from .optimizer_undo import restore_at_exit, tensors_of
 
 if TYPE_CHECKING:
     from .optimizer_writes import WriteLog
@@ -125,10 +124,16 @@ class Skipper:
             if parameter.grad is not None and parameter.grad is not self._stand_in:
                 self._hidden.append((parameter, parameter.grad))
                 parameter.grad = None
-        restore_at_exit(optimizer, self._state.others.values(), undo)
+        self._restore_at_exit(optimizer, undo)
         return True
 
+    def _restore_at_exit(self, optimizer: torch.optim.Optimizer, undo: ExitStack) -> None:
+        from .optimizer_undo import restore_at_exit
+
+        restore_at_exit(optimizer, self._state.others.values(), undo)
+
     def _log_writes(self, optimizer: torch.optim.Optimizer, undo: ExitStack) -> WriteLog:
+        from .optimizer_undo import tensors_of
         from .optimizer_writes import WriteLog
 
         writes = WriteLog(tensors_of(optimizer), undo.enter_context(ExitStack()))
@@ -141,7 +146,7 @@ class Skipper:
         depth = len(self._calls)
         try:
             with ExitStack() as undo:
-                restore_at_exit(optimizer, self._state.others.values(), undo)
+                self._restore_at_exit(optimizer, undo)
                 getattr(type(optimizer).step, "__wrapped__", lambda _: None)(optimizer)
         except Exception:  # Any other cause is raised again by the real call.
             del self._calls[depth:]

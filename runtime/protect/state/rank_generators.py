@@ -1,6 +1,6 @@
 """Finds a rank's role in the declared meshes and groups, and gives it the generators of that role after a restore.
 
-base/recovery/roles.py decides which generators are reseeded.
+base/recovery/reseeding.py decides which generators are reseeded.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
@@ -18,12 +18,15 @@ from holdfast.ckpt.snapshot_metadata import SnapshotMetadata
 from ...base.data.generators import Generators, States, of_process
 from ...base.device import rng
 from ...base.device.backend import generators
-from ...base.recovery.roles import Reseeding, Role
+from ...base.recovery.roles import Role
 from ...base.state.digest import digest
 from ...base.state.dtensor import is_sharded
 from ...base.state.plain_data import generator_state
 from .param_names import Named, is_a
 from .stages import Pipeline
+
+if TYPE_CHECKING:
+    from ...base.recovery.reseeding import Reseeding
 
 
 def role_of(rank: int, world_size: int, named: Named, pipeline: Pipeline | None) -> Role:
