@@ -737,7 +737,7 @@ class Compared(_message.Message):
     def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., equal: _Optional[_Iterable[str]] = ..., different: _Optional[_Iterable[str]] = ..., equal_state: _Optional[_Iterable[str]] = ..., other_state: _Optional[_Iterable[str]] = ..., data_sources: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ReplicaSums(_message.Message):
-    __slots__ = ("generation", "step", "sums", "is_shared", "must_agree")
+    __slots__ = ("generation", "step", "sums", "is_shared", "must_agree", "trainer")
     class SumsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -750,12 +750,14 @@ class ReplicaSums(_message.Message):
     SUMS_FIELD_NUMBER: _ClassVar[int]
     IS_SHARED_FIELD_NUMBER: _ClassVar[int]
     MUST_AGREE_FIELD_NUMBER: _ClassVar[int]
+    TRAINER_FIELD_NUMBER: _ClassVar[int]
     generation: int
     step: int
     sums: _containers.ScalarMap[str, int]
     is_shared: bool
     must_agree: bool
-    def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., sums: _Optional[_Mapping[str, int]] = ..., is_shared: bool = ..., must_agree: bool = ...) -> None: ...
+    trainer: int
+    def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., sums: _Optional[_Mapping[str, int]] = ..., is_shared: bool = ..., must_agree: bool = ..., trainer: _Optional[int] = ...) -> None: ...
 
 class SnapshotReport(_message.Message):
     __slots__ = ("generation", "step", "steps", "placement", "parity", "due", "protected", "last", "fingerprint", "stalled", "every", "count_only")

@@ -29,6 +29,8 @@ class ReplicaSums:
     """Whether each replica has snapshotted only its share of this state."""
     must_agree: bool = False
     """Whether a difference is a fault, from which the job goes back to an earlier snapshot."""
+    trainer: int = 1
+    """A restarted script passes through its finished trainings again."""
 
 
 def disagree(ranks: Iterable[Mapping[str, object]]) -> bool:

@@ -22,7 +22,6 @@ REMEDY: Final = "give the schedule a number of updates and a rate that depend on
 def check_schedule(state: ScriptState, notify: Callable[[str], None], *, may_refuse: bool) -> None:
     """Warn of a changed schedule. Raises ConfigError if `may_refuse` and it misses the rate of the restored step."""
     script = state.setup().settings
-    wrong = [(saved, ours) for saved, ours in _rates(state) if not math.isclose(saved, ours, rel_tol=1e-6)]
     saved_constants = json.loads(script.restored.get("settings", "{}")).get("constants", {})
     changes = [
         f"{name} was {saved} and is {script.constants[scheduler][name]} now"
@@ -30,6 +29,9 @@ def check_schedule(state: ScriptState, notify: Callable[[str], None], *, may_ref
         for name, saved in saved_constants.get(scheduler, {}).items()
         if script.constants[scheduler].get(name, saved) != saved
     ]
+    # A function may also read the loop's variables, which are not set yet. So its rate alone shows no change.
+    rates = _rates(state) if changes or script.saved_rates else ()
+    wrong = [(saved, ours) for saved, ours in rates if not math.isclose(saved, ours, rel_tol=1e-6)]
     if wrong:
         changes.insert(0, f"the rate after step {state.step} was {wrong[0][0]:.6g} and is {wrong[0][1]:.6g} now")
     elif script.saved_rates:

@@ -94,8 +94,9 @@ def test_under_an_audit_the_job_goes_back_to_equal_replicas(tmp_path, arguments,
 
 
 @LONG
-def test_an_audit_accepts_replicas_that_the_script_lets_differ(tmp_path):
-    ended = run(tmp_path, "local", options=("--audit-every", "4"))
+@pytest.mark.parametrize("arguments", [(), ("--second-training",)])
+def test_an_audit_accepts_replicas_that_the_script_lets_differ(tmp_path, arguments):
+    ended = run(tmp_path, "local", *arguments, options=("--audit-every", "4"))
     assert ended.code == 0, ended.err
     assert_final_weights(tmp_path, script.plain("local"))
     assert ended.err.count("warning: the replicas differ") == 1, ended.err

@@ -248,7 +248,8 @@ class RecoveryTracker:
     def on_replica_sums(self, rank: int, report: ReplicaSums) -> list[Action]:
         """Compare a rank's checksums with those of its replicas. A survivor may send them after the fence."""
         is_forming = self._recovery is not None and not self._recovery.formed_ns
-        if not (self._membership.is_running(report.generation) or is_forming):
+        is_current = self._membership.is_running(report.generation) or is_forming
+        if not is_current or report.trainer != self._membership.trainer:
             return []
         if (mismatch := self._replicas.compare(rank, report)) is None:
             return self._replicas.on_equal(report, len(self._membership.members))

@@ -3,8 +3,8 @@
     a new data-parallel replica     gets other numbers, unless the replicas have shared that generator
     a new tensor-parallel member    gets the same numbers, unless the members have had their own
 
-A state with one replica cannot show what replicas share. The script's seeds then do. Invariant: a new seed depends only
-on the old state and the role, so ranks and generators that must agree still do.
+A state with one replica cannot show what replicas share. The script's seeds then do, if it has seeded torch by replica.
+Invariant: a new seed depends only on the old state and the role, so ranks and generators that must agree still do.
 """
 
 from __future__ import annotations
@@ -33,9 +33,12 @@ class Reseeding:
     """The generators that have differed between the replicas. None if there was only one."""
     by_member: frozenset[str] = frozenset()
 
-    def salt(self, name: str, seed: int) -> tuple[int, int] | None:
+    def salt(self, name: str, seed: int, *, is_unknown: bool) -> tuple[int, int] | None:
         """What to mix into a generator that this rank's script has given `seed`. None if it continues as it is."""
-        differs = self.source.seeds.get(name) != seed if self.by_replica is None else name in self.by_replica
+        if self.by_replica is None:
+            differs = is_unknown or self.source.seeds.get(name) != seed
+        else:
+            differs = name in self.by_replica
         replica = self.own.replica if differs and self.own.replica != self.source.replica else -1
         member = self.own.member if name in self.by_member and self.own.member != self.source.member else -1
         return None if replica == member == -1 else (replica, member)

@@ -14,6 +14,7 @@ Invariant: no snapshot is taken between the first batch of an omitted update and
 
 from __future__ import annotations
 
+import os
 import traceback
 from collections.abc import Iterable
 from dataclasses import replace
@@ -228,9 +229,10 @@ class Omission:
         """The failure that a script's exit or `break` stands for, as after its own check for a NaN. None for none.
 
         Success counts only in an omitted step whose batch can be replaced. If the script leaves again, it means to.
+        The codes for a lost device and for a requeue keep their meaning.
         """
         origin = self._origin or Origin()
-        if not self.can_skip_batch or origin.is_replaced:
+        if not self.can_skip_batch or origin.is_replaced or error.code in (os.EX_UNAVAILABLE, os.EX_TEMPFAIL):
             return None
         if error.code in (None, 0):
             return LoopExit("the script has left its loop") if self.is_active and origin.number >= 0 else None

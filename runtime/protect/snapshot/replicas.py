@@ -45,6 +45,7 @@ class ReplicaCheck:
         self._session = session
         self._snapshots = snapshots
         self._send = send
+        self._trainer = session.trainer
         self._audit_every = session.identity.audit_every
         self._compared = NO_STEP  # The last step whose checksums this generation has sent.
         self._committed = 0
@@ -72,7 +73,7 @@ class ReplicaCheck:
         if differ and out_of_step:
             self._session.fail(f"cannot resume: {OUT_OF_STEP.format(step=state.step)}")
         if differ:
-            self._send(ReplicaSums(self._session.generation, state.step, sums))
+            self._send(ReplicaSums(self._session.generation, state.step, sums, trainer=self._trainer))
         elif was_mixed:
             cause = "each had snapshotted only its share, so the restored state combines them"
             self._session.inexact(state.step, f"the replicas differed after step {state.step}, and {cause}")
@@ -99,11 +100,12 @@ class ReplicaCheck:
 
     def _is_wanted(self, job: CopyJob) -> bool:
         """Shares of replicas are also compared if that is cheap or there may be no later snapshot (any thread)."""
-        is_due = self._snapshots.saver.may_want(job.step, self._snapshots.durability)
+        snapshots = self._snapshots
+        is_due = bool(self._session.identity.checkpoints) and snapshots.saver.may_want(job.step, snapshots.durability)
         if not job.replicas:
             return bool(self._state.groups) and not self.are_known_to_differ and (is_due or self._audit_every > 0)
         is_stopping = bool(self._session.lease.page.get(Word.STOP_REQUEST))
-        is_rare = self._snapshots.schedule.auto or self._compared == NO_STEP
+        is_rare = snapshots.schedule.auto or self._compared == NO_STEP
         return is_due or is_stopping or is_rare or self._audit_every > 0
 
     def _stamped(self, job: CopyJob) -> CopyJob:
@@ -125,7 +127,7 @@ class ReplicaCheck:
 
     def _report(self, step: int, entries: Sequence[Entry], *, is_shared: bool) -> ReplicaSums:
         must_agree = self._audit_every > 0 and self._state.has_equal_replicas and not self.are_known_to_differ
-        return ReplicaSums(self._session.generation, step, self._sums(entries), is_shared, must_agree)
+        return ReplicaSums(self._session.generation, step, self._sums(entries), is_shared, must_agree, self._trainer)
 
     def _sums(self, entries: Sequence[Entry]) -> dict[str, int]:
         stored = [entry for entry in entries if not entry.shared]

@@ -119,11 +119,16 @@ class RankGenerators:
             self.reseed(*self._global)
             return rng.capture(self._devices)
 
-    def _reseeded(self, states: States) -> States:
+    def _salt(self, name: str) -> tuple[int, int] | None:
         assert self.reseeding is not None
+        # A script that has seeded torch alike on all replicas may seed the global generators again after protect().
+        is_unknown = name in self._global and self.reseeding.source.seeds.get("torch") == self._seeds["torch"]
+        return self.reseeding.salt(name, self._seeds[name], is_unknown=is_unknown)
+
+    def _reseeded(self, states: States) -> States:
         result = dict(states)
         for name in states.keys() & self._named.keys():
-            if (salt := self.reseeding.salt(name, self._seeds[name])) is not None:
+            if (salt := self._salt(name)) is not None:
                 result[name] = Generators(self._named).derived(name, states[name], salt)
         return result
 
@@ -137,7 +142,7 @@ class RankGenerators:
             records = {number: self._reseeded(states) for number, states in position[key]["records"].items()}
             if records != position[key]["records"]:
                 position |= {key: {**position[key], "records": records}, "drawn": (0, 0), "workers": {}}
-        salts = [salt for name in [*own] or ["torch"] if (salt := self.reseeding.salt(name, self._seeds[name]))]
+        salts = [salt for name in [*own] or ["torch"] if (salt := self._salt(name))]
         if salts and position.get("seed") is not None:  # Persistent workers keep the seed of their first epoch.
             position |= {"seed": rng.key(position["seed"], *salts[0]), "workers": {}}
         return position

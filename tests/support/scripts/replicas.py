@@ -73,12 +73,17 @@ def main():
     parser.add_argument("--buffers", action="store_true")
     parser.add_argument("--mesh", action="store_true")
     parser.add_argument("--awaits-checkpoint", action="store_true")
+    parser.add_argument("--second-training", action="store_true")
     parser.add_argument("--stop-at", type=int)
     parser.add_argument("--checkpoint-dir")
     arguments = parser.parse_args()
     kind = arguments.kind
     dist.init_process_group("gloo")
     rank = dist.get_rank()
+    if arguments.second_training:
+        first = nn.parallel.DistributedDataParallel(build())
+        for _ in holdfast.protect(first, optimizer_of(first)).steps(until=STEPS):
+            pass
     model = build(buffers=arguments.buffers)
     if arguments.mesh:
         from torch.distributed.fsdp import fully_shard

@@ -48,3 +48,20 @@ def test_another_schedule_is_reported_and_refused_only_if_it_misses_the_saved_ra
     if kind != "still warming up":
         with pytest.raises(ConfigError, match=r"the rate after step 2 was 0\.0[89].*--resume PATH"):
             warnings(20, may_refuse=True)
+
+
+def test_a_function_of_the_loops_variable_is_no_changed_schedule(host, tmp_path, monkeypatch):
+    loop = {"epoch": 0}
+    monkeypatch.setitem(SCHEDULES, "loop", lambda optimizer, _: LambdaLR(optimizer, lambda _: 0.5 ** loop["epoch"]))
+    state = script("loop", 0)
+    state.step = loop["epoch"] = 1
+    state.optimizers[0].step()
+    state.others["scheduler"].step()
+    Keeper(state, 0, 1, host.manager_socket).keep()
+    path = save(host.manager_socket, 1, 1, tmp_path)
+    loop["epoch"] = 0
+    resumed = script("loop", 0)
+    Keeper(resumed, 0, 1, "").resume(1, path)
+    found = []
+    check_schedule(resumed, found.append, may_refuse=True)
+    assert found == []

@@ -40,7 +40,7 @@ class Run:
 
 
 @contextmanager
-def rank_of(wrapper, grid, rank):
+def rank_of(wrapper, grid, rank, *, seeds_by_replica=True):
     """Each row of `grid` is a replica. All ranks share Python's generator, and each replica has its own others."""
     ranks = sum(map(len, grid))
     dist.init_process_group("fake", store=FakeStore(), rank=rank, world_size=ranks)
@@ -57,7 +57,7 @@ def rank_of(wrapper, grid, rank):
             model = DistributedDataParallel(model, init_sync=False)
         replica = mesh.get_coordinate()[0]
         random.seed(0)
-        torch.manual_seed(1 + replica)
+        torch.manual_seed(1 + replica * seeds_by_replica)
         noise = random.Random(replica)
         loader = DataLoader(range(999), 3, shuffle=True, generator=torch.Generator().manual_seed(replica))
         objects = {"model": model, "optimizer": torch.optim.SGD(model.parameters()), "noise": noise}
@@ -124,3 +124,16 @@ def test_added_ranks_without_a_declared_role_are_reported(host, tmp_path):
     path = save(host.manager_socket, 1, 1, tmp_path)
     with rank_of("plain", [[0], [1]], 0) as (state, _, _):
         assert "seed them in each step" in Keeper(state, 0, 2, "").resume(1, path)
+
+
+def test_an_added_replica_differs_if_the_script_has_not_seeded_it_yet(host, tmp_path):
+    with rank_of("DDP", [[0]], 0) as (state, _, _):
+        state.step = 1
+        Keeper(state, 0, 1, host.manager_socket).keep()
+    path = save(host.manager_socket, 1, 1, tmp_path)
+    drawn = []
+    for rank in (0, 1):
+        with rank_of("DDP", [[0], [1]], rank, seeds_by_replica=False) as (state, _, _):
+            Keeper(state, rank, 2, "").resume(1, path)
+            drawn.append((random.random(), torch.rand(()).item()))
+    assert sharing(drawn) == [[0, 1], [0, 1]]
