@@ -355,13 +355,21 @@ def _topics(
     }
     if "model" in first.meta:
         topics[MODEL_NAMES] = plain(first.meta["model"])
-    if first.meta.get("config"):
-        topics["model_config"] = json.loads(first.meta["config"])
-    topics |= json.loads(first.meta.get("model_topics", "{}"))
+    topics |= _model_topics(shares)
     if metrics := {name: value for share in reversed(shares) for name, value in share.meta.get("metrics", {}).items()}:
         trainer["metrics"] = {name: value for name, value in metrics.items() if math.isfinite(value)}
     scheduler = scheduler_for([group.params for group in groups], [share.meta for share in shares])
     return topics if scheduler is None else {**topics, "scheduler": blob.as_json(scheduler, plain)}
+
+
+def _model_topics(shares: Sequence[Share]) -> dict[str, Any]:
+    """Any stage of a script may have the configuration, and each may know only the saved names of its own tensors."""
+    metas = [share.meta for share in shares if "pipeline" in share.meta] or [shares[0].meta]
+    topics: dict[str, Any] = {}
+    for text in reversed(dict.fromkeys(meta.get("model_topics", "{}") for meta in metas)):
+        topics |= json.loads(text)
+    config = next((meta["config"] for meta in metas if meta.get("config")), "")
+    return topics | ({"model_config": json.loads(config)} if config else {})
 
 
 def plain(value: Any) -> Any:

@@ -237,7 +237,7 @@ class TrainerJoin(_message.Message):
     def __init__(self, ready_step: _Optional[int] = ..., partial_step: _Optional[int] = ..., reported_step: _Optional[int] = ..., layers: _Optional[_Mapping[int, str]] = ..., all_layers: _Optional[_Mapping[int, str]] = ..., recovery: _Optional[str] = ..., stages: _Optional[_Iterable[_Union[Stage, _Mapping]]] = ..., costs: _Optional[_Mapping[int, LayerCost]] = ..., replicates: bool = ..., sharded: bool = ..., by_hand: _Optional[str] = ..., has_initial: bool = ..., rejected: _Optional[_Union[RebuildChoice, _Mapping]] = ..., tensor_parallel: _Optional[int] = ..., one_stage: bool = ..., loop_step: _Optional[int] = ..., left_step: _Optional[int] = ..., passed_step: _Optional[int] = ..., can_start: bool = ..., fewest_ranks: _Optional[int] = ..., address: _Optional[bytes] = ..., links: _Optional[_Iterable[int]] = ..., address_since: _Optional[int] = ..., last_form: _Optional[int] = ...) -> None: ...
 
 class ScriptJoin(_message.Message):
-    __slots__ = ("snapshot_every", "layers", "sharded", "epoch_end", "possible_epoch_end", "global_batch")
+    __slots__ = ("snapshot_every", "layers", "sharded", "epoch_end", "possible_epoch_end", "prefers_checkpoint", "global_batch")
     class LayersEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -250,14 +250,16 @@ class ScriptJoin(_message.Message):
     SHARDED_FIELD_NUMBER: _ClassVar[int]
     EPOCH_END_FIELD_NUMBER: _ClassVar[int]
     POSSIBLE_EPOCH_END_FIELD_NUMBER: _ClassVar[int]
+    PREFERS_CHECKPOINT_FIELD_NUMBER: _ClassVar[int]
     GLOBAL_BATCH_FIELD_NUMBER: _ClassVar[int]
     snapshot_every: int
     layers: _containers.ScalarMap[int, str]
     sharded: bool
     epoch_end: int
     possible_epoch_end: int
+    prefers_checkpoint: bool
     global_batch: GlobalBatch
-    def __init__(self, snapshot_every: _Optional[int] = ..., layers: _Optional[_Mapping[int, str]] = ..., sharded: bool = ..., epoch_end: _Optional[int] = ..., possible_epoch_end: _Optional[int] = ..., global_batch: _Optional[_Union[GlobalBatch, _Mapping]] = ...) -> None: ...
+    def __init__(self, snapshot_every: _Optional[int] = ..., layers: _Optional[_Mapping[int, str]] = ..., sharded: bool = ..., epoch_end: _Optional[int] = ..., possible_epoch_end: _Optional[int] = ..., prefers_checkpoint: bool = ..., global_batch: _Optional[_Union[GlobalBatch, _Mapping]] = ...) -> None: ...
 
 class GlobalBatch(_message.Message):
     __slots__ = ("ranks", "accumulation", "microbatch_size", "epoch_batches", "trainer")
@@ -904,14 +906,16 @@ class Participant(_message.Message):
     def __init__(self, rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., host: _Optional[int] = ..., source: _Optional[_Union[Source, _Mapping]] = ...) -> None: ...
 
 class Source(_message.Message):
-    __slots__ = ("kind", "peer", "step")
+    __slots__ = ("kind", "peer", "step", "checkpoint_step")
     KIND_FIELD_NUMBER: _ClassVar[int]
     PEER_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
+    CHECKPOINT_STEP_FIELD_NUMBER: _ClassVar[int]
     kind: str
     peer: int
     step: int
-    def __init__(self, kind: _Optional[str] = ..., peer: _Optional[int] = ..., step: _Optional[int] = ...) -> None: ...
+    checkpoint_step: int
+    def __init__(self, kind: _Optional[str] = ..., peer: _Optional[int] = ..., step: _Optional[int] = ..., checkpoint_step: _Optional[int] = ...) -> None: ...
 
 class Addresses(_message.Message):
     __slots__ = ("generation", "values")

@@ -157,6 +157,8 @@ class ScriptJoin:
     """Layer of its declared stages -> its kind (recovery/kinds.py). Empty unless lost stages may be rebuilt."""
     sharded: bool = False
     """Whether it has only a part of those layers' state."""
+    prefers_checkpoint: bool = False
+    """Whether its lost layers continue with their own weights in a checkpoint, if there is one."""
     global_batch: GlobalBatch | None = None
     """The batch that it keeps under --keep-global-batch."""
     epoch_end: int = 0
@@ -487,6 +489,8 @@ class Source:
     kind: SourceKind
     peer: int = -1
     step: int = NO_STEP
+    checkpoint_step: int = 0
+    """With "neighbours", the checkpoint whose weights a script's rank takes instead of an average; 0 for none."""
 
 
 LIVE: Final = Source("live")

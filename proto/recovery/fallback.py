@@ -129,6 +129,8 @@ def announce(sources: Mapping[int, Source], numbers: Mapping[int, int], step: in
         if source.kind == "stale":
             age = step - source.step
             text = f"stage {numbers[rank]} went back alone to step {source.step} ({age} step{'s' * (age != 1)} old)"
+        elif source.checkpoint_step:
+            text = RebuildChoice("checkpoint", checkpoint_step=source.checkpoint_step).line(numbers[rank])
         elif source.kind == "neighbours":
             text = RebuildChoice().line(numbers[rank])
         else:

@@ -5,6 +5,7 @@
 All ranks have restarted, so the survivors' state is in their snapshots. Invariants:
 
 * No stage is rebuilt if memory has any step of all ranks, or if a checkpoint is about as new as the survivors' step.
+* All rebuilt ranks take their own weights from the same checkpoint, or none does.
 * If one rank of a sharded stage is lost, all its ranks are rebuilt, so that their optimizer states have the same age.
 """
 
@@ -39,7 +40,11 @@ def decide_for_stages(reports: Sequence[Join], reachable: Reachable) -> Resume |
     start = exact.step if isinstance(exact, Resume) else 0
     if step <= start + max(report.of_script.snapshot_every for report in reports) + 1:
         return exact
-    sources = choose_sources(in_memory, step, reachable) | _rebuilt(reports, lost_at[step], step)
+    saved = start if all(report.of_script.prefers_checkpoint for report in reports) else 0
+    rebuilt = {
+        rank: replace(one, checkpoint_step=saved) for rank, one in _rebuilt(reports, lost_at[step], step).items()
+    }
+    sources = choose_sources(in_memory, step, reachable) | rebuilt
     hosted = {report.rank: report.layers for report in reports}
     layout = layout_of_stages(hosted)
     intact = [rank for rank, source in sources.items() if source.kind != "neighbours"]

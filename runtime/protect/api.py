@@ -12,11 +12,13 @@ from typing import Any, Literal, SupportsFloat
 
 from holdfast.proto.errors import ConfigError
 
+from . import startup
 from .assembly import start_loop
 from .deprecated import DeprecatedMembers
 from .loop import ProtectedLoop
 from .refusal import refuse
 from .snapshot.checkpointing import CheckpointRequest
+from .state.found_stages import with_found_stages
 from .state.objects import labelled
 from .state.stages import with_pipeline
 
@@ -225,6 +227,7 @@ def protect(
             load_state_dict(), such as schedulers, scalers, samplers and averages. Random generators of torch, numpy and
             Python, and tensors that change in place, are accepted too. In checkpoints each is named after its class.
             With each `PipelineStage` or `Stage` in place of its module, a pipeline can resume with other stages.
+            If its stages are parts of a transformers model, add that model's `config` for the export.
         every: Steps between snapshots. A failure repeats the steps since the last one. "auto" chooses the interval with
             the best expected goodput, and lets surviving replicas snapshot the last step after a failure.
             `holdfast run --snapshot-every` overrides it.
@@ -256,6 +259,8 @@ def protect(
         refuse(f"accumulation must be an integer of at least 1, got {accumulation!r}")
     try:
         protected = with_pipeline({**labelled(objects), **named})
+        if startup.is_running():
+            protected = with_found_stages(protected)
     except ConfigError as error:
         refuse(str(error))
     disk = CheckpointRequest(checkpoint_dir, checkpoint_every, checkpoint_compression)

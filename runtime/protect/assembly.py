@@ -62,6 +62,7 @@ from .state.adapters import without_containers
 from .state.forms.registry import state_forms
 from .state.objects import tensors_in
 from .state.registration import OWN_NAME, Registration, register, register_in_advance
+from .state.stages import SEPARATE
 from .state.uneven_objects import UNEVEN, with_uneven
 from .step_counter import StepCounter
 from .uneven_inputs import JoinWatch
@@ -143,7 +144,7 @@ class _Assembly:
         self.session = session = turn.session
         self.by_script = by_script
         self.notify: Callable[[str], None] = partial(notify, session)
-        self.objects = [value for name, value in objects.items() if name != UNEVEN]
+        self.objects = [value for name, value in objects.items() if name not in (SEPARATE, UNEVEN)]
         self.modules = [value for value in self.objects if isinstance(value, Module)]
         self.keeper = RankKeeper(session)
         self.joins = JoinWatch(session)
@@ -201,6 +202,19 @@ class _Assembly:
             shares = f"{ranks} x {self.progress.accumulation}"
             text = f"keeping the global batch of {batch.microbatches} microbatches: ranks x accumulation = {shares}"
             notify(self.session, text, logging.INFO)
+
+    def _announce_layout(self) -> None:
+        identity = self.session.identity
+        if self.state.conflicts:
+            self.notify(
+                f"the stages had different values of {', '.join(self.state.conflicts)}. Each continues with that of "
+                "its role, and a single stage with the last one's. To keep all values, give them different keys"
+            )
+        may_change = identity.checkpoints or identity.elastic or identity.max_ranks > identity.world_size
+        if may_change and not identity.rank and not identity.incarnation:
+            from .fixed_layout import announce_layout
+
+            announce_layout(self.state, partial(notify, self.session))
 
     def _check_schedule(self) -> None:
         """Only a launch with other ranks is refused, and not one that is elastic or names its checkpoint."""
@@ -348,6 +362,7 @@ class _Assembly:
         self._check_ranks()
         self._check_schedule()
         self._announce_batch()
+        self._announce_layout()
         for observer in self.observers:
             observer.joined()
         if self.restorer.source == "disk" and identity.resume != self.launcher_resume:  # The launcher logs its own.

@@ -331,7 +331,7 @@ class ProtectedLoop:
     def _resume(self) -> None:
         """Resume from the restored state. Later loops of the script continue from this one."""
         self._session.done(over=False)
-        self.progress.initial_memory = dict(self.progress.memory)
+        self.progress.begin(has_stages=self._state.pipeline is not None)
         self.other_loaders.loop_begins()
         self.restore_rng()
         self.progress.announces_start = True

@@ -202,6 +202,7 @@ class Restorer:
                 snapshot_every=(1 if snapshots.schedule.auto else snapshots.schedule.every) if snapshots.enabled else 0,
                 layers=self._rebuild.layers,
                 sharded=bool(self._rebuild.layers) and self._is_sharded(),
+                prefers_checkpoint=self._rebuild.prefers_checkpoint,
                 global_batch=self._loop.global_batch,
                 epoch_end=page.marked_step(Word.EPOCH_END, self._session.trainer),
                 possible_epoch_end=page.marked_step(Word.POSSIBLE_EPOCH_END, self._session.trainer),
@@ -226,7 +227,7 @@ class Restorer:
             sources = []
         else:
             sources = self._memory.restore(formed) + self._checkpoints.restore(formed)
-            sources += self._rebuild.restore(formed, self._memory)
+            sources += self._rebuild.restore(formed, self._memory, self._checkpoints)
             self._formed = formed
         if not formed.resume_step and not sources and self._state.overwritten:
             raise ConfigError("cannot start from step 0: a restore has overwritten the initial weights")

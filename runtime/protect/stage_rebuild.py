@@ -1,6 +1,7 @@
 """Rebuilds the lost stages of a script's pipeline, when proto/recovery/lost_stages.py has decided so.
 
-    weights and buffers     from a surviving snapshot if one has these elements, or else the neighbours' average
+    weights and buffers     from a surviving snapshot if one has these elements, or else from the checkpoint that the
+                            Form names, or else the neighbours' average
     optimizer state         kept only for a layer of which all of it has survived
     everything else         from a neighbour, as for a rank with other stages (base/recovery/restaged.py)
 
@@ -35,6 +36,7 @@ from holdfast.proto.recovery.neighbours import Copy, Recipe, plan_rebuild
 from ..base.rank.session import Session
 from ..base.recovery.assemble import Keeper, Pieces, old_of
 from ..base.recovery.averaging import combine
+from ..base.recovery.disk import Checkpoints
 from ..base.recovery.memory import Memory
 from ..base.recovery.remap import Old, compose, wanted
 from ..base.recovery.restaged import REBUILDS
@@ -62,6 +64,7 @@ class StageRebuild:
             for rank in layer.ranks:
                 self._hosted.setdefault(rank, {})[number] = layer.kind
         self._layout = layout_of_stages(self._hosted)
+        self.prefers_checkpoint = bool(layers) and os.environ.get(env.RECOVERY) == "auto"
         self._rebuilt: tuple[Tensors, SnapshotMetadata] | None = None
         self.lost: list[str] = []
         """The objects that a rebuilt rank has as the script created them."""
@@ -98,12 +101,14 @@ class StageRebuild:
             text += f". The loss of {_listed(found[False])} needs a checkpoint: some layers resemble no others"
         notify(text, logging.INFO if found[True] else logging.WARNING)
 
-    def restore(self, formed: Form, memory: Memory) -> list[Fetched]:
+    def restore(self, formed: Form, memory: Memory, checkpoints: Checkpoints) -> list[Fetched]:
         """Lend this rank's snapshot to the rebuilt ranks, and load the state if it is one of them. Collective."""
         self._rebuilt = None
         borrowers = sorted(rank for rank, source in formed.sources.items() if source.kind == "neighbours")
         waiting = partial(self._session.lease.renew, Phase.WAITING)
         lenders = {borrower: self._lenders(formed, borrower) for borrower in borrowers}
+        saved_step = formed.sources[self._rank].checkpoint_step
+        older = checkpoints.own_weights(saved_step) if saved_step else {}
         with ExitStack() as opened:
             is_lender = any(self._rank in ranks for ranks in lenders.values())
             own = memory.open(formed, [self._rank] if is_lender else [], opened)[1]
@@ -111,7 +116,7 @@ class StageRebuild:
                 waiting()
                 if borrower == self._rank:
                     lent = [LentSnapshot(rank, waiting) for rank in lenders[borrower] if rank != borrower]
-                    self._rebuilt = self._combined(formed, [*own, *lent])
+                    self._rebuilt = self._combined(formed, [*own, *lent], older)
                     for snapshot in lent:
                         snapshot.close()
                 elif self._rank in lenders[borrower]:
@@ -146,7 +151,7 @@ class StageRebuild:
         sources = formed.sources
         return sorted(rank for rank in holders if sources[rank].kind != "neighbours" or sources[rank].step != NO_STEP)
 
-    def _combined(self, formed: Form, snapshots: Sequence[Keeper]) -> tuple[Tensors, SnapshotMetadata]:
+    def _combined(self, formed: Form, snapshots: Sequence[Keeper], older: Tensors) -> tuple[Tensors, SnapshotMetadata]:
         state = self._state
         pieces = Pieces(snapshots)
         old = old_of(snapshots, "the other stages' snapshots")
@@ -160,6 +165,8 @@ class StageRebuild:
             read = partial(pieces.read, state=entry.state, region=entry.region)
             if _has(pieces, entry.name, entry.state, entry.region):
                 tensors[entry.name, entry.state] = read(entry.name).clone()
+            elif (entry.name, entry.state) in older:
+                tensors[entry.name, entry.state] = older[entry.name, entry.state]
             else:
                 tensors[entry.name, entry.state] = self._estimate(entry.name, recipes, read).to(entry.tensor.dtype)
         restarted = self._incomplete(old, pieces)
@@ -169,10 +176,13 @@ class StageRebuild:
                 tensors[name, kind] = pieces.read(name, kind, region).clone()
         metadata = compose(state, old, pieces.copy)
         self.lost = [*metadata["restaged"].unmatched, *sorted(own["user"].keys() - metadata["user"].keys())]
+        self.lost += metadata["restaged"].conflicts
+        metadata["restaged"].conflicts.clear()
         metadata["user"] = expanded(own["user"] | metadata["user"])
         reconcile(metadata, expanded(own), old, state.setup())  # The stage keeps its own rates and schedule.
         metadata["scalars"] = {n: values for n, values in metadata["scalars"].items() if block_of(n) not in restarted}
-        metadata["user"][REBUILDS]["rebuilt"] |= dict.fromkeys(restarted, formed.resume_step)
+        if not older:  # Only an average has to catch up at a higher rate.
+            metadata["user"][REBUILDS]["rebuilt"] |= dict.fromkeys(restarted, formed.resume_step)
         return tensors, metadata
 
     def _stand_in(self, name: str, recipes: Mapping[str, Recipe]) -> str:

@@ -85,6 +85,20 @@ def loss_with(weights):
     return torch.nn.functional.cross_entropy(model(x), y).item()
 
 
+def lose_the_middle_host(folder, *options):
+    """Return the recovery's event, and the job's output."""
+    (gate := folder / "gate").touch()
+    options = ("--redundancy", "none", "--checkpoint-dir", str(folder / "saved"), *options)
+    with LoopbackJob(folder, 3) as job:
+        for host in range(3):
+            job.start(host, *options, str(SCRIPT), "1F1B", "1", "30", variables={"GATE": str(gate)})
+        wait_for(lambda: all("at the gate" in job.output(host) for host in range(3)), jobs.DEADLINE_S, "the gate")
+        job.send(job.processes(1, "host"), signal.SIGKILL)
+        gate.unlink()
+        assert job.wait([0, 2], jobs.DEADLINE_S) == [0, 0], job.output()
+        return job.events("recovery")[0], job.output()
+
+
 def checkfree(lost_after, steps):
     """A plain loop that rebuilds layers 3 to 5 as in the paper. Returns the weights at that moment and at the end."""
 
@@ -110,17 +124,7 @@ def checkfree(lost_after, steps):
     [("auto", ["--faults", "rank=2,step=20"]), pytest.param("neighbours", [], marks=pytest.mark.long)],
 )
 def test_a_middle_host_without_parity_is_rebuilt_from_its_neighbours(tmp_path, mode, faults):
-    (gate := tmp_path / "gate").touch()
-    options = ("--recovery", mode, "--redundancy", "none", "--checkpoint-dir", str(tmp_path / "saved"), *faults)
-    with LoopbackJob(tmp_path, 3) as job:
-        for host in range(3):
-            job.start(host, *options, str(SCRIPT), "1F1B", "1", "30", variables={"GATE": str(gate)})
-        wait_for(lambda: all("at the gate" in job.output(host) for host in range(3)), jobs.DEADLINE_S, "the gate")
-        job.send(job.processes(1, "host"), signal.SIGKILL)
-        gate.unlink()
-        assert job.wait([0, 2], jobs.DEADLINE_S) == [0, 0], job.output()
-        rebuild, *_ = job.events("recovery")
-        output = job.output()
+    rebuild, output = lose_the_middle_host(tmp_path, "--recovery", mode, *faults)
     assert "can rebuild stage 1 from neighbours. The loss of stage 0, 2 needs a checkpoint" in output
     assert "NOT exact: stage 1 rebuilt from its neighbours" in output
     assert not rebuild["exact"]
@@ -128,3 +132,20 @@ def test_a_middle_host_without_parity_is_rebuilt_from_its_neighbours(tmp_path, m
     weights = load(tmp_path / "saved/step-00000030")
     torch.testing.assert_close(weights, expected, rtol=0, atol=1e-10)
     assert loss_with(weights) < loss_with(own_pipeline.plain_weights(rebuild["resume_step"])) < loss_with(rebuilt)
+
+
+@pytest.mark.long
+def test_under_auto_a_lost_stage_continues_with_its_own_weights_from_the_checkpoint(tmp_path):
+    saved = train(tmp_path, "1F1B", 2, 1, 4)
+    rebuild, output = lose_the_middle_host(tmp_path, "--recovery", "auto", "--resume", "latest")
+    assert "NOT exact: stage 1 rebuilt from its weights in the checkpoint of step 4" in output
+
+    def update(step, model, optimizer):
+        optimizer.step()
+        for name, parameter in model.named_parameters():
+            if step == rebuild["resume_step"] and name.startswith(("layers.3", "layers.4", "layers.5")):
+                parameter.data = saved[name].clone()
+                del optimizer.state[parameter]
+
+    expected = dict(own_pipeline.plain_weights(30, update))
+    torch.testing.assert_close(load(tmp_path / "saved/step-00000030"), expected, rtol=0, atol=1e-10)

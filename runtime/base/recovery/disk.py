@@ -306,7 +306,9 @@ class Checkpoints:
             found.report.add(reconcile(meta, expanded(self._owner.metadata()), found.old, self._script()))
         return meta
 
-    def _tensors(self, reader: Reader, resumed: Restorable) -> dict[tuple[str, str], torch.Tensor]:
+    def _tensors(
+        self, reader: Reader, resumed: Restorable, *, with_optimizer: bool = True
+    ) -> dict[tuple[str, str], torch.Tensor]:
         """Read every tensor of the owner's state, keyed by the owner's names."""
         own, checkpoint, old = self._owner.metadata(), reader.checkpoint, resumed.old
         tensors = dict(resumed.kept)
@@ -314,7 +316,7 @@ class Checkpoints:
         size = 0
         keys = [key for key in wanted(self._owner.entries(), own, old) if key not in tensors]
         keys += [(name, "buffer") for name in self._script().unset_buffers if _find(checkpoint, name, "buffer")]
-        for name, state in keys:
+        for name, state in (key for key in keys if with_optimizer or key[1] in MODEL_STATES):
             found = _own(checkpoint, old, own, name, state) or checkpoint.tensor(name, state)
             region = self._owner.region(name, state, found.shape)
             if is_selection(region):
@@ -328,8 +330,8 @@ class Checkpoints:
                 self._take(reader, batch)
                 batch, size = [], 0
         self._take(reader, batch)
-        for key, dtype in resumed.dtypes.items():
-            tensors[key] = tensors[key].to(dtype)
+        for key in resumed.dtypes.keys() & tensors.keys():
+            tensors[key] = tensors[key].to(resumed.dtypes[key])
         if old.step_dtype:
             for name in trained(own, old):
                 value = checkpoint.steps.get(checkpoint.aliases.get(name, name))
@@ -353,6 +355,16 @@ class Checkpoints:
         for tile, box in pairs if len(tiles) > 1 else ():
             made.as_strided(box.shape, tile.strides, tile.offset).copy_(box)
         return made
+
+    def own_weights(self, step: int) -> dict[tuple[str, str], torch.Tensor]:
+        """Read the owner's part of the weights and buffers of one of steps(). Raises SnapshotCorrupt."""
+        try:
+            found = self._open(self._path_of(step), step)
+            with found.reader() as reader:
+                return self._tensors(reader, found, with_optimizer=False)
+        except CheckpointError as error:
+            self._bad.add(step)
+            raise SnapshotCorrupt(f"the checkpoint cannot be read: {error}", path=self._path_of(step)) from error
 
     def weights(self, step: int, keys: Iterable[tuple[str, str]]) -> dict[tuple[str, str], torch.Tensor] | None:
         """Read complete tensors of one of steps() without loading them. Returns None if that is impossible."""

@@ -104,7 +104,9 @@ class Old:
 
     def user_names(self, own: SnapshotMetadata) -> set[str]:
         """Return the names of the user's objects. Each stage of a script may have others."""
-        if is_restaged(self.slots, own) or "pipeline" in own:
+        if is_restaged(self.slots, own):
+            return {name for meta in self.slots.values() for name in meta["user"]}
+        if "pipeline" in own:
             return set(self.slots[self.source_of(own)]["user"])
         return {*next(iter(self.slots.values()))["user"], *self.uneven_states(own)}
 
@@ -224,7 +226,11 @@ def compose(owner: StateOwner, old: Old, read: Callable[[str, str], torch.Tensor
     meta["by_hand"] = max(slot.get("by_hand", NO_STEP) for slot in old.slots.values())
     meta["lossy"] = _lossy(old, {entry.name.partition(".")[0] for entry in owner.entries()})
     if "groups" in own:
-        pairs = _pairs(_groups(own, old), old, old.group_of(own["origin"]), read)
+        places = old.group_of(own["origin"])
+        # A stage with only frozen parameters may have had no optimizer.
+        idle = {entry.name for entry in owner.entries() if entry.frozen and has_other_stages} - places.keys()
+        groups = [{**group, "names": [n for n in group["names"] if n not in idle]} for group in _groups(own, old)]
+        pairs = _pairs(groups, old, places, read)
         meta["groups"] = [old.slots[slot]["groups"][index] for slot, index in pairs]
         schedulers = {slot: old.slots[slot].get("scheduler") for slot, _ in pairs}
         if "scheduler" in own:

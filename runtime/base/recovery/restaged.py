@@ -1,10 +1,11 @@
 """Maps what is not stored by a tensor's name onto a script's rank, if its pipeline now has other stages. No I/O.
 
-    generators, data position, run.memory   from a rank with the same role: the first, a middle or the last stage
+    generators, data position               from a rank with the same role: the first, a middle or the last stage
     objects that Holdfast has found itself  likewise
+    run.memory                              from all stages (stage_memory.py)
     schedulers                              with the entries of the groups that had this rank's parameters
     flags and attributes of modules         by their paths
-    any other object                        only if all stages had the same state
+    any other object                        only if all stages that had it had the same state
 
 Invariant: stages of one replica that drew the same random numbers still do. The first and the last may each shuffle.
 """
@@ -86,6 +87,8 @@ class Restaged:
     settings: NamedSettings
     unmatched: list[str] = field(default_factory=list)
     """The objects of which each stage had its own state. They keep the rank's current one."""
+    conflicts: list[str] = field(default_factory=list)
+    """Likewise the entries of `run.memory`. They have one stage's value."""
 
 
 def is_restaged(slots: Slots, own: SnapshotMetadata) -> bool:
@@ -129,27 +132,31 @@ def restage(
             raise refusal("a script without stages had changed flags or attributes of its modules")
     meta["restaged"] = Restaged(settings)
     meta["early"] = sorted({name for old in slots.values() for name in old.get("early", ())})
-    meta["user"] = user = dict(meta["user"])
+    elsewhere = {name: state for old in replica for name, state in old["user"].items() if name not in meta["user"]}
+    meta["user"] = user = meta["user"] | elsewhere
     if "run" in user:
-        memory = {name: value for old in (*replica, meta) for name, value in old["user"]["run"]["memory"].items()}
-        user["run"] = {**user["run"], "memory": memory, "nonfinite": None}
+        from .stage_memory import merged_memory
+
+        user["run"], conflicts = merged_memory(meta, replica, StagePlace.of(own), resolve)
+        meta["restaged"].conflicts.extend(conflicts)
     if REBUILDS in user:
         records = [old["user"][REBUILDS]["rebuilt"] for old in slots.values()]
         user[REBUILDS] = {**user[REBUILDS], "rebuilt": dict(ChainMap(*records))}
     by_role = {*meta.get("by_role", ()), *own.get("by_role", ())}
     for name in sorted((user.keys() & own["user"].keys()) - {"run"}):
-        if _is_only_scheduler(name, own, slots) and pairs:
+        states = [old["user"][name] for old in replica if name in old["user"]]
+        if pairs and _is_only_scheduler(name, [own, *(slots[slot] for slot, _ in pairs)]):
             user[name] = merge_scheduler({slot: slots[slot]["user"][name] for slot, _ in pairs}, pairs)
-        elif name not in by_role and len({digest(resolve(old["user"].get(name))) for old in replica}) > 1:
+        elif name not in by_role and len({digest(resolve(state)) for state in states}) > 1:
             meta["restaged"].unmatched.append(name)
             user[name] = own["user"][name]
 
 
-def _is_only_scheduler(name: str, own: SnapshotMetadata, slots: Slots) -> bool:
-    """Whether it schedules all groups of a rank, before and now."""
+def _is_only_scheduler(name: str, ranks: Sequence[SnapshotMetadata]) -> bool:
+    """Whether it schedules all groups of each of these ranks."""
     return all(
         " and " not in meta["origin"]["optimizer"] and position_of(scheduler_part(meta["user"].get(name))) is not None
-        for meta in (own, *slots.values())
+        for meta in ranks
     )
 
 

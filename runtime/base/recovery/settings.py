@@ -113,7 +113,10 @@ def reconcile(meta: SnapshotMetadata, own: SnapshotMetadata, old: Old, setup: Sc
         reschedule(states, groups, script, stepped)
     if "groups" in own and "scheduler" not in own and any("scheduler" in slot for slot in old.slots.values()):
         report.lost.append("the scheduler, because the script has none")
-    report.lost += [f"the state of {name}" for name in sorted(old.user_names(own) - setup.objects.keys())]
+    unloaded = sorted(old.user_names(own) - setup.objects.keys())
+    report.lost += [
+        f"the state of {name}" for name in unloaded if name.removesuffix(" state_dict") not in setup.other_objects
+    ]
     return report
 
 

@@ -50,6 +50,12 @@ def configs_of(model: nn.Module) -> dict[str, str]:
     return found | ({"model_topics": json.dumps(topics, default=_json_value)} if topics else {})
 
 
+def is_config(value: object) -> bool:
+    """Whether it is the configuration of a transformers model, or of its generation."""
+    classes = {kind.__name__ for kind in type(value).__mro__ if kind.__module__.startswith("transformers.")}
+    return not classes.isdisjoint({"PretrainedConfig", "PreTrainedConfig", "GenerationConfig"})
+
+
 def named_tensors(model: nn.Module) -> dict[str, Tensor]:
     """A model's parameters and buffers, named without wrappers. Unlike state_dict(), it runs no hooks."""
     named = [*model.named_parameters(remove_duplicate=False), *model.named_buffers(remove_duplicate=False)]

@@ -174,5 +174,7 @@ class ScriptSetup:
     split_tensors: Collection[str] = ()
     split_modules: Collection[str] = ()
     """The names of the tensors, and with a Trainer's `model` of the modules with extra state, in all stages."""
+    other_objects: Collection[str] = ()
+    """The names of the objects that any of a script's stages protects."""
     optimizers: Mapping[str, int] = field(default_factory=lambda: {OPTIMIZER: 0})
     """The number of groups of each optimizer. 0 stands for all of the owner's."""

@@ -26,6 +26,10 @@ class LoopState:
         self.memory: dict[str, Any] = {}
         """Values that the user's loop carries from step to step."""
         self.initial_memory: dict[str, Any] = {}  # `memory` when the loop began.
+        self.unchanged: dict[str, int] = {}
+        """In a pipeline, the digest of each entry as a setup has created it (base/recovery/stage_memory.py)."""
+        self._restored: set[str] = set()
+        self._has_begun = False
         self.batches: Batches | None = None
         self.position: Any = None  # The restored state of `batches`.
         self.epoch_generators: Any = None
@@ -52,11 +56,21 @@ class LoopState:
         """The index of that batch in its epoch, or -1."""
         return self.batches.taken - 1 if self.batches is not None else -1
 
+    def begin(self, *, has_stages: bool) -> None:
+        """Note the entries of `memory` at the end of the setup."""
+        self.initial_memory = dict(self.memory)
+        if has_stages and not self._has_begun:
+            from ...base.recovery.stage_memory import digest_of
+
+            self.unchanged |= {name: digest_of(one) for name, one in self.memory.items() if name not in self._restored}
+        self._has_begun = True
+
     def state_dict(self) -> dict[str, Any]:
         """Return the state to snapshot."""
         kept = {} if self.global_batch is None else {"global_batch": encode([self.global_batch])}
         return {
             **kept,
+            **({"unchanged": self.unchanged} if self.unchanged else {}),
             "memory": self.memory,
             "data": self.batches.state_dict() if self.batches is not None else self.position,
             "ranks": self._ranks,
@@ -77,6 +91,8 @@ class LoopState:
         """Restore the result of state_dict()."""
         for name, kept in state["memory"].items():
             self.memory[name] = kept if name in state.get("replaced", ()) else refill(self.memory.get(name), kept)
+        self._restored = set(state["memory"])
+        self.unchanged = dict(state.get("unchanged", {}))
         self.other_loaders.load_state_dict(state.get("worker_seeds"))
         self.announces_start = state.get("told", False)
         self.epoch_generators = state.get("turn")

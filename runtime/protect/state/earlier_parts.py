@@ -20,9 +20,10 @@ from holdfast.ckpt.universal.open import open_checkpoint
 from ...base.rank.config import Identity
 from ...base.recovery.remap import Old
 from ...base.repeat.setup import recalled, remember
-from .stages import PIPELINE
+from .stages import PIPELINE, SEPARATE
 
 _KEY: Final = "the resumed checkpoint has no stages"
+_REASON: Final = "its checkpoint was written without stages: start a new job to change that"
 
 
 def as_resumed(objects: Mapping[str, Any], identity: Identity) -> dict[str, Any]:
@@ -34,7 +35,10 @@ def as_resumed(objects: Mapping[str, Any], identity: Identity) -> dict[str, Any]
         checkpoint = next(_checkpoints(identity), None)
         lacks_stages = checkpoint is not None and _lacks_stages(checkpoint, objects[PIPELINE].place.count)
         remember(_KEY, lacks_stages)
-    return {name: value for name, value in objects.items() if name != PIPELINE or not lacks_stages}
+    if not lacks_stages:
+        return dict(objects)
+    plain = {name: value for name, value in objects.items() if name != PIPELINE}
+    return plain | ({SEPARATE: _REASON} if objects[PIPELINE].place.count > 1 else {})
 
 
 def _checkpoints(identity: Identity) -> Iterator[Checkpoint]:

@@ -47,6 +47,7 @@ from ...base.snapshot.mutation_check import Watch
 from ...base.state.dtensor import local_of, placement_of
 from ...base.state.extra_state import extra_state_of, load_extra_state
 from ...base.state.inspection import declared
+from ...base.state.model_configs import is_config
 from ...base.state.optimizer import is_frozen, local_optimizer
 from ...base.state.owner import MODEL_STATES, Entry, Region, Tensors, needed
 from ...base.state.plain_data import is_generator
@@ -63,7 +64,7 @@ from .parameter_part import ParameterPart
 from .parameters import Parameters
 from .rank_generators import RankGenerators, role_of
 from .replica_groups import Declared, declared_by_torch, replica_groups
-from .stages import PIPELINE, Pipeline
+from .stages import PIPELINE, SEPARATE, Pipeline
 from .uneven_objects import UNEVEN
 
 KEEPS_INITIAL_WEIGHTS: Final = "the resumed checkpoint lacks weights"
@@ -115,11 +116,20 @@ class ScriptState:
         self._near = near
         self._devices = (device,) if isinstance(device, torch.device) else tuple(device)
         self.pipeline: Pipeline | None = objects.get(PIPELINE)
+        self.separate_because: str = objects.get(SEPARATE, "")
+        self.conflicts: list[str] = []
+        """The entries of `run.memory` of which the stages of the loaded state had different values."""
         self._uneven: dict[str, bool] = objects.get(UNEVEN, {})
         self._uneven_prefixes = tuple(f"{name}." for name, is_module in self._uneven.items() if is_module)
+        configs = {name: value for name, value in objects.items() if is_config(value)}
         self.objects = found = ScriptObjects(
-            {name: objects[name] for name in objects if name not in (PIPELINE, UNEVEN)}
+            {name: objects[name] for name in objects if name not in (PIPELINE, SEPARATE, UNEVEN, *configs)}
         )
+        self._configs: dict[str, str] = {}
+        if configs:
+            from ...base.state.given_config import described
+
+            self._configs = described(list(configs.values()), found.modules.values())
         settable = {
             n: one
             for n, one in found.others.items()
@@ -399,6 +409,7 @@ class ScriptState:
 
     def metadata(self) -> SnapshotMetadata:
         """Return all state that is not an entry."""
+        configs = self._configs or self._named.configs
         metadata: dict[str, Any] = {
             "signature": self.plan_digest.hex(),
             "origin": self._origin(generation=self.born, resized=bool(self.partition)),
@@ -412,14 +423,14 @@ class ScriptState:
             "gradients": self.gradients.capture(self._found.optimizer_states, self.untrained),
             "graded": self.gradients.present(self._found.by_name),
             "grown": counts if (counts := self.objects.group_counts()) != self._first_groups else [],
-            "config": self._named.configs["config"],
+            "config": configs["config"],
             "early": sorted(self._early),
             "separate": self._separate,
         }
         metadata["origin"]["settings"] = self._record
         metadata["origin"]["role"] = self.generators.record()
         metadata["origin"].update(launch.origin())
-        if topics := self._named.configs.get("model_topics"):
+        if topics := configs.get("model_topics"):
             metadata["model_topics"] = topics
         if self._found.shards:
             metadata["sharding"] = self._sharding
@@ -511,6 +522,7 @@ class ScriptState:
             found,
             modules=self.objects.modules,
             split_tensors=self.pipeline.tensors if self.pipeline else (),
+            other_objects=self.pipeline.labels if self.pipeline else (),
             optimizers=groups if is_complete else {OPTIMIZER: 0},
         )
 
@@ -525,6 +537,7 @@ class ScriptState:
         self.gradients.has_uncommitted_update = False
         metadata = on_devices(metadata, self._devices)
         restaged = metadata.get("restaged")
+        self.conflicts = restaged.conflicts if restaged else []
         if restaged or metadata.get("paths", self._paths) != self._paths:  # It comes from a rank with other modules.
             settings = restaged.settings if restaged else NamedSettings.of(metadata)
             modules = list(zip(self._named.paths, self._named.modules, strict=True))

@@ -53,5 +53,7 @@ class Declaration:
     """The rank's data-parallel replica, and their number."""
     is_optional: bool = False
     """Whether the ranks continue with separate parts, instead of failing, if the stages are not one model."""
+    is_found: bool = False
+    """Whether the script has passed only the module of a `PipelineStage`."""
     problem: str = ""
     """Why this optional declaration is incomplete."""

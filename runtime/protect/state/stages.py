@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import logging
 import os
 import zlib
 from collections.abc import Callable, Mapping, Sequence
@@ -20,7 +19,7 @@ from dataclasses import astuple, dataclass, field, replace
 from typing import Any, Final
 
 import torch.distributed as dist
-from torch import nn
+from torch import Tensor, nn
 
 from holdfast.ckpt.model_parts import StagePlace
 from holdfast.proto import env
@@ -33,9 +32,10 @@ from .param_names import is_a, named
 from .stage import Declaration, Stage
 from .stage_layers import Layer, kinds_of
 
-log = logging.getLogger(__name__)
 PIPELINE: Final = "pipeline stages"
 """The key of the Pipeline among the protected objects."""
+SEPARATE: Final = "why the stages are separate"
+"""The key of the reason why optional declarations have given no Pipeline."""
 Renames = Mapping[str, Mapping[str, str]]
 """For the label of a module, the new names of its submodules and tensors."""
 
@@ -55,6 +55,11 @@ class StageNames:
     is_optional: bool = False
     kinds: dict[str, str] = field(default_factory=dict)
     """The kinds of its layers, in their order. Empty unless the job may rebuild stages."""
+    labels: dict[str, bool] = field(default_factory=dict, repr=False)
+    """The rank's objects, each with whether other stages can load it only if all had the same state.
+
+    Checkpoints store a digest of the repr(), which therefore omits this.
+    """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -73,6 +78,10 @@ class Pipeline:
     holders: Sequence[int]
     """The ranks that have this rank's first stage."""
     declares_replicas: bool
+    labels: frozenset[str]
+    """The names of the objects of all stages."""
+    unmerged: Sequence[str]
+    """Those among them that other stages can load only if all had the same state."""
 
 
 def gather_from_ranks(own: bytes) -> tuple[int, list[bytes]]:
@@ -99,16 +108,17 @@ def with_pipeline(
     plain = {label: _module_or_itself(value) for label, value in objects.items()}
     renames = {**(renames or {}), **{label: found.stage.names for label, found in declared.items()}}
     others = _other_tensors(plain, declared, renames)
-    own = [_names_of(declaration, others) for declaration in declared.values()]
+    own = [replace(_names_of(declaration, others), labels=_labels(plain)) for declaration in declared.values()]
+    is_found = any(declaration.is_found for declaration in declared.values())
+    if is_found:
+        own[0] = replace(own[0], problem=_collision(plain, renames))
     rank, packed = gather(zlib.compress(json.dumps([astuple(names) for names in own]).encode()))
     decoded = {data: [StageNames(*fields) for fields in json.loads(zlib.decompress(data))] for data in packed}
     distinct = [stage for stages in decoded.values() for stage in stages]
-    if problem := problem_of(list(decoded.values())):
+    if problem := problem_of(list(decoded.values())) or (_unequal_replicas(distinct) if is_found else ""):
         if not all(stage.is_optional for stage in distinct):
             raise ConfigError(problem)
-        if not rank:
-            log.info("checkpoints will hold each rank's part, which only this layout can resume: %s", problem)
-        return plain
+        return {**plain, SEPARATE: problem}
     tensors = frozenset(name for stage in distinct for name in (*stage.parameters, *stage.others))
     # Hosts may have different builds of zlib, and launches different recovery modes.
     digests = {data: _digest([replace(stage, kinds={}) for stage in stages]) for data, stages in decoded.items()}
@@ -134,8 +144,38 @@ def with_pipeline(
         objects=list(plain.values()),
         holders=holders,
         declares_replicas=any(declaration.replica for declaration in declared.values()),
+        labels=frozenset(label for stage in distinct for label in stage.labels),
+        unmerged=sorted({label for stage in distinct for label, is_unmerged in stage.labels.items() if is_unmerged}),
     )
     return {**plain, PIPELINE: pipeline}
+
+
+def _labels(objects: Mapping[str, Any]) -> dict[str, bool]:
+    """base/recovery/restaged.py merges the scheduler of a rank's only optimizer."""
+    optimizers = [label for label, value in objects.items() if hasattr(value, "param_groups")]
+    labels = {}
+    for label, value in objects.items():
+        has_state = isinstance(value, Tensor) or hasattr(value, "load_state_dict")
+        is_by_name = isinstance(value, (nn.Module, nn.Parameter)) or label in optimizers
+        labels[label] = has_state and not is_by_name and not (len(optimizers) == 1 and hasattr(value, "optimizer"))
+    return labels
+
+
+def _collision(objects: Mapping[str, Any], renames: Renames) -> str:
+    """Why the names of a rank's chunks need their labels. Empty if they do not."""
+    try:
+        named({label: value for label, value in objects.items() if isinstance(value, nn.Module)}, renames)
+    except ConfigError as error:
+        return str(error)
+    return ""
+
+
+def _unequal_replicas(stages: Sequence[StageNames]) -> str:
+    parameters: dict[int, list[str]] = {}
+    for stage in stages:
+        if parameters.setdefault(stage.index, stage.parameters) != stage.parameters:
+            return f"the ranks of stage {stage.index} have different parameters: shard a stage only with DTensors"
+    return ""
 
 
 def _layers(ranks: Sequence[Sequence[StageNames]]) -> list[Layer]:

@@ -26,7 +26,7 @@ def with_uneven(objects: dict[str, Any]) -> dict[str, Any]:
     """Add UNEVEN, if there are such objects. Collective if a model spans all ranks; otherwise each has its own."""
     if PIPELINE in objects or not dist.is_initialized() or dist.get_world_size() == 1:
         return objects
-    if (shared := _shared_parameter(objects)) is None:
+    if (shared := shared_parameter(objects)) is None:
         return objects
     parameter, group = shared
     own = {name: isinstance(value, nn.Module) for name, value in objects.items()}
@@ -39,7 +39,7 @@ def with_uneven(objects: dict[str, Any]) -> dict[str, Any]:
     return {**objects, UNEVEN: uneven} if uneven and any(own[name] for name in common) else objects
 
 
-def _shared_parameter(objects: Mapping[str, Any]) -> tuple[torch.Tensor, dist.ProcessGroup | None] | None:
+def shared_parameter(objects: Mapping[str, Any]) -> tuple[torch.Tensor, dist.ProcessGroup | None] | None:
     """A parameter whose DDP group or device mesh consists of all ranks, and that group."""
     ranks = dist.get_world_size()
     modules: list[nn.Module] = [value for value in objects.values() if isinstance(value, nn.Module)]

@@ -2,6 +2,7 @@
 
 own_pipeline.py SCHEDULE REPLICAS STEPS [PAUSE_S]
 
+With several chunks on a rank, it passes their modules to protect() instead of the stages.
 If the file that GATE names exists, the job waits in step GATE_STEP until it is removed.
 """
 
@@ -87,7 +88,8 @@ def main(kind, replicas, steps, pause_s=0):
     parameters = [parameter for stage in stages for parameter in stage.submod.parameters()]
     tied = [part.weight for stage in stages for part in (stage.submod.embed, stage.submod.head) if part]
     optimizer, scheduler = optimizer_of(parameters)
-    run = holdfast.protect(*stages, optimizer, scheduler)
+    parts = stages if kind == "1F1B" else [stage.submod for stage in stages]
+    run = holdfast.protect(*parts, optimizer, scheduler)
     for step, batch in run.batches(loader_of(replica, replicas), until=steps):
         while step == GATE_STEP and os.path.exists(os.environ.get("GATE", "")):
             print("at the gate", flush=True)

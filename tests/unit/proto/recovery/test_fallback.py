@@ -217,12 +217,12 @@ def test_ranks_with_the_same_layers_are_one_stage() -> None:
     assert stages([report(rank, 9) for rank in range(8)]) == {0: 0, 1: 1, 2: 2, 3: 3, 4: 0, 5: 1, 6: 2, 7: 3}
 
 
-def script_stages(lost, *, step=20, disk=(), replicas=1, sharded=False, held=None):
+def script_stages(lost, *, step=20, disk=(), replicas=1, **script_fields, held=None):
     """The decision for a script's four stages, each of whose ranks is on its own host."""
     reports = []
     for rank in range(4 * replicas):
         kept = {} if rank in lost else {rank: frozenset((held or {}).get(rank, (step - 1, step)))}
-        script = ScriptJoin(snapshot_every=1, layers={at: KINDS[at] for at in EVEN[rank % 4]}, sharded=sharded)
+        script = ScriptJoin(snapshot_every=1, layers={at: KINDS[at] for at in EVEN[rank % 4]}, **script_fields)
         reports.append(Join(rank, -1, (rank,), kept, frozenset(disk), of_script=script))
     return decide("exact", reports)
 
@@ -235,6 +235,15 @@ def test_a_scripts_lost_stages_are_rebuilt_at_the_newest_step_that_all_others_ha
     decision = script_stages({1, 2}, disk={10}, held={3: (18, 19)})
     assert (decision.step, rebuilt(decision)) == (19, {1: -1, 2: -1})
     assert {decision.sources[rank].kind for rank in (0, 3)} == {"snapshot"}
+
+
+def test_under_auto_a_scripts_lost_stages_take_their_weights_from_the_newest_checkpoint():
+    def saved(**options):
+        sources = script_stages({1, 2}, **options).sources
+        return [sources[rank].checkpoint_step for rank in range(4)]
+
+    assert saved(disk={5, 10}, prefers_checkpoint=True) == [0, 10, 10, 0]
+    assert saved(prefers_checkpoint=True) == saved(disk={5, 10}) == [0] * 4
 
 
 def test_a_scripts_stage_is_not_rebuilt_while_an_exact_state_is_near():

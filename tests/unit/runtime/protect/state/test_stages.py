@@ -10,10 +10,15 @@ from torch import nn
 from holdfast import ConfigError, Stage
 from holdfast.ckpt.cli.app import main
 from holdfast.ckpt.tensors import load
+from holdfast.runtime.base.device.backend import CpuDevice
+from holdfast.runtime.protect.data.loop_state import LoopState
+from holdfast.runtime.protect.data.worker_seeds import OtherLoaders
+from holdfast.runtime.protect.fixed_layout import announce_layout
 from holdfast.runtime.protect.stage_rebuild import StageRebuild
 from holdfast.runtime.protect.state.param_names import named
 from holdfast.runtime.protect.state.registration import register
 from holdfast.runtime.protect.state.script_state import ScriptState
+from holdfast.runtime.protect.state.stage import Declaration
 from holdfast.runtime.protect.state.stage_layers import kinds_of
 from holdfast.runtime.protect.state.stages import PIPELINE, with_pipeline
 
@@ -31,6 +36,15 @@ def stages_of(layout):
 def objects_of(ranks, more=lambda rank: {}):
     """What the ranks that have these stages protect."""
     labelled = [{f"stage{stage.index}": stage for stage in stages} for stages in ranks]
+    for rank, stages in enumerate(ranks):
+        parameters = [parameter for stage in stages for parameter in stage.module.parameters()]
+        if any(parameter.requires_grad for parameter in parameters):
+            labelled[rank] |= zip(("optimizer", "scheduler"), optimizer_of(parameters), strict=True)
+        labelled[rank] |= more(rank)
+    return exchanged(labelled)
+
+
+def exchanged(labelled):
     sent = []
 
     def send(data):
@@ -40,12 +54,7 @@ def objects_of(ranks, more=lambda rank: {}):
     for stages in labelled:
         with contextlib.suppress(StopIteration):
             with_pipeline(stages, send)
-    found = []
-    for rank, stages in enumerate(labelled):
-        optimizer, scheduler = optimizer_of([p for stage in stages.values() for p in stage.module.parameters()])
-        objects = {**stages, "optimizer": optimizer, "scheduler": scheduler, **more(rank)}
-        found.append(with_pipeline(objects, lambda _, rank=rank: (rank, sent)))
-    return found
+    return [with_pipeline(objects, lambda _, rank=rank: (rank, sent)) for rank, objects in enumerate(labelled)]
 
 
 def states_of(ranks):
@@ -64,10 +73,11 @@ def job(ranks, more=lambda rank: {}):
 def update(state):
     for group in state.param_groups:
         for parameter in group["params"]:
-            parameter.grad = parameter.detach().sin()
-    state.optimizers[0].step()
-    state.others["scheduler"].step()
-    state.optimizers[0].zero_grad()
+            parameter.grad = parameter.detach().sin() if parameter.requires_grad else None
+    for optimizer in state.optimizers:
+        optimizer.step()
+        state.others["scheduler"].step()
+        optimizer.zero_grad()
     state.step += 1
 
 
@@ -101,6 +111,68 @@ def test_other_stages_continue_as_if_they_had_trained_from_the_start(host, tmp_p
             update(state)
             assert values(state) == values(unbroken[rank])
         assert len(draws) == len(set(dict(draws).values())) == after.count(after[0]), "one stream for each replica"
+
+
+@pytest.mark.parametrize(("before", "after"), [(3, 1), (1, 3), (3, 2), (2, 3)])
+@pytest.mark.parametrize("frozen", [(0, 1), (4, 5)])
+def test_a_stage_without_an_optimizer_continues_with_other_stages(host, tmp_path, before, after, frozen):
+    def fine_tuning(count):
+        torch.manual_seed(0)
+        layers = [nn.Linear(2, 2).requires_grad_(number not in frozen) for number in range(6)]
+        parts = [{str(n): layer for n, layer in enumerate(layers) if n * count // 6 == at} for at in range(count)]
+        return job([[Stage(nn.ModuleDict(part), index=at, count=count)] for at, part in enumerate(parts)])
+
+    path = train_and_save(fine_tuning(before), host, tmp_path)
+    unbroken = fine_tuning(after)
+    for state in unbroken * 2:
+        update(state)
+    for restore in (Keeper.from_memory, lambda keeper, step: keeper.resume(step, path)):
+        for rank, state in enumerate(fine_tuning(after)):
+            assert "Not carried over" not in restore(Keeper(state, rank, after, host.manager_socket), 1)
+            update(state)
+            assert values(state) == values(unbroken[rank])
+
+
+def test_each_stages_changes_to_its_memory_reach_the_new_stages_and_a_conflict_is_named(host, tmp_path):
+    def with_memory(count):
+        states = job(stages_of([[index] for index in range(count)]))
+        for state in states:
+            state.keep("run", loop := LoopState(CpuDevice(), count, OtherLoaders()))
+            loop.memory.update(tokens=0, norms=[], best=9.0, seconds=0)
+            loop.begin(has_stages=True)
+        return states
+
+    states = with_memory(3)
+    first, middle, last = (state.others["run"].memory for state in states)
+    first.update(tokens=5, seconds=1)
+    middle["norms"] += range(100)
+    last.update(best=0.5, seconds=3)
+    train_and_save(states, host, tmp_path)
+    norms = list(range(100))
+    expected = {1: [[5, norms, 0.5, 3]], 2: [[5, norms, 9.0, 1], [0, norms, 0.5, 3]]}
+    for restore in RESTORES:
+        for count, memories in expected.items():
+            for rank, state in enumerate(with_memory(count)):
+                restore(Keeper(state, rank, count, host.manager_socket, tmp_path), 1)
+                assert list(state.others["run"].memory.values()) == memories[rank]
+                assert state.conflicts == ["run.memory['seconds']"]
+
+
+def test_what_keeps_a_job_in_its_layout_is_said_at_its_start():
+    def said(ranks):
+        lines = []
+        announce_layout(states_of(ranks)[0], lambda text, _: lines.append(text))
+        return "".join(lines)
+
+    def found(name, index, count):
+        stage = Stage(nn.ModuleDict({name: nn.Linear(1, 1)}), index=index, count=count)
+        return {"model": Declaration(stage, is_optional=True, is_found=True)}
+
+    assert "both have a parameter a.weight" in said(exchanged([found("a", 0, 2), found("a", 1, 2)]))
+    assert "have different parameters" in said(exchanged([found("actor", 0, 1), found("critic", 0, 1)]))
+    assert "same state of count" in said(objects_of(stages_of([[0], [1]]), lambda _: {"count": torch.tensor(0)}))
+    assert not said(exchanged([found("a", 0, 2), found("b", 1, 2)]))
+    assert not said(objects_of(stages_of([[0], [1]])))
 
 
 def test_local_names_are_mapped_and_a_modules_settings_follow_it(host, tmp_path):
@@ -215,3 +287,23 @@ def test_the_export_of_a_pipelined_llama_loads_with_from_pretrained(host, tmp_pa
     loaded = AutoModelForCausalLM.from_pretrained(tmp_path / "model")
     torch.testing.assert_close(loaded.state_dict(), first.state_dict() | last.state_dict(), rtol=0, atol=0)
     assert (loaded.lm_head.weight is loaded.model.embed_tokens.weight) == is_tied
+
+
+def test_stages_of_a_scripts_own_class_export_with_the_configuration_that_one_rank_has_given(host, tmp_path):
+    from transformers import AutoModelForCausalLM, GenerationConfig, MixtralConfig
+
+    sizes = {"vocab_size": 16, "hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 2}
+    heads = {"num_attention_heads": 2, "num_key_value_heads": 2}
+    config = MixtralConfig(**sizes, **heads, num_local_experts=2, architectures=["MixtralForCausalLM"])
+    model = AutoModelForCausalLM.from_config(config)
+    ranks = []
+    for paths in (["model.embed_tokens", "model.layers.0"], ["model.layers.1", "model.norm", "lm_head"]):
+        names = {str(number): path for number, path in enumerate(paths)}
+        ranks.append([Stage(nn.Sequential(*map(model.get_submodule, paths)), index=len(ranks), count=2, names=names)])
+    given = {"config": model.config, "generation": GenerationConfig(eos_token_id=7)}
+    path = train_and_save(job(ranks, lambda rank: given if rank else {}), host, tmp_path)
+    assert main(["export", str(path), str(tmp_path / "model")]) == 0
+    loaded = AutoModelForCausalLM.from_pretrained(tmp_path / "model")
+    tokens = torch.arange(16)[None]
+    assert torch.equal(loaded(tokens).logits, model(tokens).logits)
+    assert loaded.generation_config.eos_token_id == 7
