@@ -14,6 +14,7 @@ from typing import Any, Final
 
 import torch.distributed as dist
 from torch import nn
+from torch.nn.parameter import is_lazy
 
 from holdfast.ckpt.universal.model_names import unwrapped
 from holdfast.proto import env
@@ -39,8 +40,9 @@ def with_found_stages(objects: dict[str, Any]) -> dict[str, Any]:
     if not os.environ.get(env.SETUP_ALONE):  # Otherwise the record of the setup answers the collective.
         store = torch_compat.store_of(dist.group.WORLD)
         keys = _keys(store, is_new_call=True)
-        shapes = {unwrapped(name): tuple(p.shape) for one in modules.values() for name, p in one.named_parameters()}
-        store.set(keys[dist.get_rank()], _STAGED.decode() if found else str(digest(sorted(shapes.items()))))
+        parameters = [pair for module in modules.values() for pair in module.named_parameters()]
+        shapes = sorted((unwrapped(name), tuple(tensor.shape)) for name, tensor in parameters if not is_lazy(tensor))
+        store.set(keys[dist.get_rank()], _STAGED.decode() if found else str(digest(shapes)))
         if found and set(store.multi_get(keys)) != {_STAGED}:
             return objects
     return with_pipeline(objects | found) if found else objects

@@ -217,7 +217,7 @@ def test_ranks_with_the_same_layers_are_one_stage() -> None:
     assert stages([report(rank, 9) for rank in range(8)]) == {0: 0, 1: 1, 2: 2, 3: 3, 4: 0, 5: 1, 6: 2, 7: 3}
 
 
-def script_stages(lost, *, step=20, disk=(), replicas=1, **script_fields, held=None):
+def script_stages(lost, *, step=20, disk=(), replicas=1, held=None, **script_fields):
     """The decision for a script's four stages, each of whose ranks is on its own host."""
     reports = []
     for rank in range(4 * replicas):
