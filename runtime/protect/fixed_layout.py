@@ -12,7 +12,14 @@ from .state.script_state import ScriptState
 def announce_layout(state: ScriptState, notify: Callable[[str, int], None]) -> None:
     """Call on one rank, after all have joined."""
     reason = state.separate_because
-    if state.pipeline is None and not reason and ranks_have_other_parameters() and "part" in state.metadata():
+    is_new = not state.step  # Otherwise the ranks' initial values have been replaced.
+    if (
+        is_new
+        and state.pipeline is None
+        and not reason
+        and ranks_have_other_parameters()
+        and "part" in state.metadata()
+    ):
         reason = (
             "its ranks have different parameters. If they are the stages of a pipeline, pass each PipelineStage or a "
             "holdfast.Stage to protect()"

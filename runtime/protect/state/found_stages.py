@@ -2,7 +2,7 @@
 
 Declared stages exchange their names in a collective, which is safe only if every rank has some. Each rank therefore
 writes to the store what it has, and only those with stages wait for the others' entries.
-Invariant: an entry depends only on its key, because torchrun's store keeps those of earlier attempts.
+Invariant: whether an entry has stages depends only on its key, because torchrun's store keeps earlier attempts' entries.
 """
 
 from __future__ import annotations
@@ -12,15 +12,15 @@ import sys
 from collections.abc import Mapping
 from typing import Any, Final
 
+import torch
 import torch.distributed as dist
 from torch import nn
-from torch.nn.parameter import is_lazy
 
 from holdfast.ckpt.universal.model_names import unwrapped
 from holdfast.proto import env
 
 from ...base import torch_compat
-from ...base.state.digest import digest
+from ...base.state.digest import digest, sample
 from ...base.state.inspection import living
 from .stage import Declaration, Stage
 from .stages import PIPELINE, SEPARATE, with_pipeline
@@ -40,10 +40,8 @@ def with_found_stages(objects: dict[str, Any]) -> dict[str, Any]:
     if not os.environ.get(env.SETUP_ALONE):  # Otherwise the record of the setup answers the collective.
         store = torch_compat.store_of(dist.group.WORLD)
         keys = _keys(store, is_new_call=True)
-        parameters = [pair for module in modules.values() for pair in module.named_parameters()]
-        shapes = sorted((unwrapped(name), tuple(tensor.shape)) for name, tensor in parameters if not is_lazy(tensor))
-        store.set(keys[dist.get_rank()], _STAGED.decode() if found else str(digest(shapes)))
-        if found and set(store.multi_get(keys)) != {_STAGED}:
+        store.set(keys[dist.get_rank()], _STAGED.decode() if found else _summary(modules))
+        if found and not _are_all_staged(store, keys):
             return objects
     return with_pipeline(objects | found) if found else objects
 
@@ -54,7 +52,26 @@ def ranks_have_other_parameters() -> bool:
         return False
     store = torch_compat.store_of(dist.group.WORLD)
     keys = _keys(store, is_new_call=False)
-    return store.check(keys) and len(set(store.multi_get(keys))) > 1
+    return store.check(keys) and len(set(map(store.get, keys))) > 1
+
+
+def _summary(modules: Mapping[str, nn.Module]) -> str:
+    """A digest of the parameters' names, and of a few values of the trained ones that are plain tensors."""
+    found = {}
+    for name, tensor in (pair for module in modules.values() for pair in module.named_parameters()):
+        is_plain = type(tensor) is nn.Parameter and tensor.layout is torch.strided and not tensor.is_meta
+        found[unwrapped(name)] = sample(tensor.detach(), 8) if is_plain and tensor.requires_grad else None
+    return str(digest(sorted(found.items())))
+
+
+def _are_all_staged(store: dist.Store, keys: list[str]) -> bool:
+    """Only rank 0 reads every entry."""
+    if store.get(keys[0]) != _STAGED:
+        return False
+    verdict = f"{keys[0]} and of the others"
+    if not dist.get_rank():
+        store.set(verdict, "yes" if set(map(store.get, keys)) == {_STAGED} else "no")
+    return store.get(verdict) == b"yes"
 
 
 def _keys(store: dist.Store, *, is_new_call: bool) -> list[str]:
