@@ -2,7 +2,7 @@
 
 Declared stages exchange their names in a collective, which is safe only if every rank has some. Each rank therefore
 writes to the store what it has, and only those with stages wait for the others' entries.
-Invariant: whether an entry has stages depends only on its key, because torchrun's store keeps earlier attempts' entries.
+Invariant: whether an entry has stages depends only on its key, because torchrun's store keeps earlier attempts' keys.
 """
 
 from __future__ import annotations
