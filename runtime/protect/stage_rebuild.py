@@ -22,6 +22,7 @@ from dataclasses import replace
 from functools import partial
 
 import torch
+from torch.utils.hooks import RemovableHandle
 
 from holdfast.ckpt.memory.history import expanded
 from holdfast.ckpt.snapshot_metadata import SnapshotMetadata
@@ -42,8 +43,6 @@ from ..base.recovery.remap import Old, compose, wanted
 from ..base.recovery.restaged import REBUILDS
 from ..base.recovery.settings import reconcile
 from ..base.state.owner import MODEL_STATES, Region
-from .lent_snapshots import LentSnapshot, lend
-from .state.rebuild_record import RebuildRecord
 from .state.script_state import ScriptState
 from .state.stage_layers import block_of
 
@@ -68,9 +67,13 @@ class StageRebuild:
         self._rebuilt: tuple[Tensors, SnapshotMetadata] | None = None
         self.lost: list[str] = []
         """The objects that a rebuilt rank has as the script created them."""
-        self._record = RebuildRecord(state, self._paths) if layers else None
-        if self._record is not None:
-            state.keep(REBUILDS, self._record)
+        self._handles: list[RemovableHandle] = []
+        if layers:
+            from .state.rebuild_record import RebuildRecord
+
+            record = RebuildRecord(state, self._paths)
+            self._handles = record.handles
+            state.keep(REBUILDS, record)
 
     @property
     def layers(self) -> Mapping[int, str]:
@@ -79,7 +82,7 @@ class StageRebuild:
 
     def detach(self) -> None:
         """Remove the optimizers' hooks."""
-        for handle in self._record.handles if self._record is not None else ():
+        for handle in self._handles:
             handle.remove()
 
     def announce(self, notify: Callable[[str, int], None]) -> None:
@@ -105,6 +108,10 @@ class StageRebuild:
         """Lend this rank's snapshot to the rebuilt ranks, and load the state if it is one of them. Collective."""
         self._rebuilt = None
         borrowers = sorted(rank for rank, source in formed.sources.items() if source.kind == "neighbours")
+        if not borrowers:
+            return []
+        from .lent_snapshots import LentSnapshot, lend
+
         waiting = partial(self._session.lease.renew, Phase.WAITING)
         lenders = {borrower: self._lenders(formed, borrower) for borrower in borrowers}
         saved_step = formed.sources[self._rank].checkpoint_step

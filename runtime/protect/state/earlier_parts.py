@@ -27,9 +27,7 @@ _REASON: Final = "its checkpoint was written without stages: start a new job to 
 
 
 def as_resumed(objects: Mapping[str, Any], identity: Identity) -> dict[str, Any]:
-    """Return the objects without their Pipeline, if the job must continue without it."""
-    if PIPELINE not in objects or not identity.resume:
-        return dict(objects)
+    """Return a resumed job's objects without their Pipeline, if it must continue without it."""
     lacks_stages = recalled(_KEY)
     if lacks_stages is None:
         checkpoint = next(_checkpoints(identity), None)

@@ -13,10 +13,10 @@ from ...base.device.backend import device_of
 from ...base.rank.config import Identity
 from ...base.rank.session import identity_from_environment
 from .build import Built, claim
-from .earlier_parts import as_resumed
 from .forms.registry import state_forms
 from .objects import tensors_in
 from .script_state import ScriptState
+from .stages import PIPELINE
 
 log = logging.getLogger(__name__)
 OWN_NAME: Final = "run"
@@ -37,7 +37,11 @@ def register(objects: Mapping[str, Any], identity: Identity, near: Collection[in
     built = claim(value for value in objects.values() if isinstance(value, nn.Module))
     if OWN_NAME in objects and not identity.rank:
         log.warning("the argument %s= of protect() is not protected: pass the object under another name", OWN_NAME)
-    objects = as_resumed({name: value for name, value in objects.items() if name != OWN_NAME}, identity)
+    objects = {name: value for name, value in objects.items() if name != OWN_NAME}
+    if PIPELINE in objects and identity.resume:
+        from .earlier_parts import as_resumed
+
+        objects = as_resumed(objects, identity)
     ranks = {"rank": identity.rank, "world_size": identity.world_size}
     return Registration(
         state_of(objects, device=devices, near=near, parity=bool(identity.parity_service), **ranks), built
