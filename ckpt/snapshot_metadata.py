@@ -141,6 +141,14 @@ class SnapshotMetadata(TypedDict):
     counters: NotRequired[dict[str, dict[str, float]]]
     """The numbers that optimizers have changed outside their groups and per-parameter state. Absent if none."""
 
+    # Written by both APIs, about replicas.
+    separate: NotRequired[bool]
+    """Whether replicas snapshot their full state instead of one share each."""
+    shared: NotRequired[bool]
+    """Whether this snapshot has only a share of the state that replicas have in common."""
+    checksums: NotRequired[dict[str, Any]]
+    """The "sums" and "must_agree" of ReplicaSums, if the replicas were compared for this snapshot."""
+
     # Written only by protect().
     flags: NotRequired[list[str]]
     """Changes to `training`, `requires_grad` and `require_forward_param_sync`, with one character per object."""
@@ -156,14 +164,8 @@ class SnapshotMetadata(TypedDict):
     """Number of groups of each optimizer if the script has added groups since protect(), else empty."""
     early: NotRequired[list[str]]
     """Parameters that change between optimizer steps, and are therefore cloned at commit."""
-    separate: NotRequired[bool]
-    """Whether replicas snapshot their full state instead of one share each."""
-    shared: NotRequired[bool]
-    """Whether this snapshot has only a share of the state that replicas have in common."""
     collectives: NotRequired[dict[str, int]]
     """For each group of ranks that train weights together, its collectives since the generation began."""
-    checksums: NotRequired[dict[str, Any]]
-    """The "sums" and "must_agree" of ReplicaSums, if the replicas were compared for this snapshot."""
     metrics: NotRequired[dict[str, float]]
     """The scores that the script or its framework reported for this very step. Absent if there are none."""
     sharding: NotRequired[str]

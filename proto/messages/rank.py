@@ -123,6 +123,7 @@ class TrainerJoin:
     """The costs of the layers that it works on, if the layers can be repartitioned."""
     replicates: bool = False
     """Whether ranks with the same layers have the same state: no per-rank buffers and no ZeRO-1."""
+    replicas_differ: bool = False  # whether it knows that the job continues with replicas that differ
     sharded: bool = False  # whether ZeRO divides its state among the replicas
     by_hand: str = ""
     """Recent changes that its loop made to the optimizer's groups (runtime/trainer/lr_overrides.py). They are passed to
@@ -565,6 +566,7 @@ class Form:
     replays: bool = False
     """Whether some rank of a Trainer will repeat several steps without running its loop's body for them."""
     last_step: int = 0  # the step after which some rank has left a Trainer's loop early
+    replicas_differ: bool = False  # whether any rank of a Trainer has reported that
 
     @property
     def hosts(self) -> dict[int, int]:

@@ -65,6 +65,13 @@ def united(holdings: Iterable[Reachable]) -> dict[int, frozenset[int]]:
     return held
 
 
+def with_known_peers(joins: dict[int, Join]) -> dict[int, Join]:
+    """No rank can restore another once a Trainer's replicas differ. A replacement does not know that when it joins."""
+    if not any(joined.of_trainer.replicas_differ for joined in joins.values()):
+        return joins
+    return {rank: replace(joined, peers=(rank,)) for rank, joined in joins.items()}
+
+
 def ranks_without_source(
     reports: Sequence[Join], step: int, reachable: Reachable, *, solo: bool = False
 ) -> tuple[int, ...]:

@@ -89,6 +89,8 @@ class Engine:
         self.step = 0
         self.born = 0  # generation that committed the state in memory
         self.begun = False  # whether this process has ever had the job's state, and not only the script's initial one
+        self.replicas_differ = False
+        """Whether the job continues although copies of its weights or optimizer state differ (guard/replicas.py)."""
         self.report: StepReport | None = None
         self.skips = SkipLedger(identity.skip_bad_steps, identity.skip_steps)
         self.identity = identity
@@ -270,7 +272,7 @@ class Engine:
 
         Buffers and user objects see only their own replica's microbatches, and ZeRO-1 shards the optimizer state.
         """
-        own = bool(self.config.state) or bool(self.state.extra()) or bool(self.config.zero)
+        own = bool(self.config.state) or bool(self.state.extra()) or bool(self.config.zero) or self.replicas_differ
         return not own and not any(map(self.state.buffers, self.state.modules))
 
     # ---- a generation -------------------------------------------------------------------------------
@@ -366,6 +368,8 @@ class Engine:
             "rng": rng.capture(self.device.device),
             "outside": self.outside.stored(),
             "by_hand": self.adjustments.newest,
+            "separate": self.replicas_differ,
+            "shared": len(self.peers()) > 1,
             **_topics(self.lossy.metadata()),
             **_topics(self.loop.metadata(self.step)),
             **_topics(self.model.description if self.model is not None else {}),
@@ -382,6 +386,7 @@ class Engine:
         self.state.load(tensors, metadata, moments=moments)
         self.adjustments.captured()
         self.adjustments.newest = saved.get("by_hand", NO_STEP)
+        self.replicas_differ |= saved.get("separate", False)
         self.scaler.load_state_dict(saved["scaler"])
         self.prefetcher.load(step, metadata)
         rng.restore(saved["rng"], self.device.device)

@@ -365,6 +365,7 @@ class Worker:
                 all_layers=engine.all_kinds if engine.may_move else {},
                 sharded=engine.state.shards is not None,
                 replicates=engine.replicates(),
+                replicas_differ=engine.replicas_differ,
                 by_hand=engine.adjustments.parting(),
                 has_initial=lossy.allowed and self._candidates.has_initial,
                 rejected=self._candidates.rejected,
@@ -405,7 +406,7 @@ class Worker:
     def enter(self, formed: Form, group: Group | None) -> Restored:
         """Restore the generation's resume state and attach to `group`, which is None if this rank is alone."""
         engine, session, snapshots = self.engine, self.session, self.snapshots
-        self._replicas.resuming(formed.resume_step)
+        self._replicas.resuming(formed.resume_step, replicas_differ=formed.replicas_differ)
         self.early_end.enter(formed.last_step, group)
         for observer in self.observers:
             observer.entering(formed)
@@ -434,7 +435,8 @@ class Worker:
         if engine.step == 0 or from_disk:
             self._state_check.starts(group, from_disk=formed.sources[engine.rank].kind == "disk")
         # Optimizer state may still be migrating, and a script that has left its loop may have changed the model.
-        self._replicas.restored(is_complete=self._migration is None and not formed.last_step)
+        is_complete = self._migration is None and not formed.last_step
+        self._replicas.restored(formed.sources[engine.rank].kind, is_complete=is_complete)
         if self.gatherer is not None:
             self.gatherer.attach(group)
         engine.begun = self._first = True

@@ -90,22 +90,32 @@ def test_a_fault_that_repeats_stops_the_job_with_the_last_finite_state_on_disk(
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("step", [2, 4, 8])
+@pytest.mark.parametrize("step", [4, 8])
 def test_no_checkpoint_mixes_replicas_that_differ(tmp_path: Path, step: int) -> None:
     common = ("--replicas", "2", "--no-norm")
     options = ("--checkpoint-dir", "checkpoints", "--checkpoint-every", "3")
     ended = run(tmp_path / "run", 2, *common, "--flip-weight", str(step), options=options)
     saved = sorted((tmp_path / "run" / "checkpoints").glob("step-*"))
     assert "the copies of layer 0 differ between ranks 0 and 1" in ended.err
-    if step < 3:
-        assert (ended.code, saved, len(ended.errors)) == (1, [], 1), ended.err
-        assert "no snapshot or checkpoint is known to be from before that" in ended.errors[0]
-        return
     torch.testing.assert_close(ended.state(), run(tmp_path / "plain", 2, *common).state(), rtol=0, atol=0)
     assert "NOT exact" not in ended.err
     resume = ("--resume", str(saved[-2]))
     resumed = run(tmp_path / "resumed", 2, *common, options=resume)
     torch.testing.assert_close(resumed.state(), ended.state(), rtol=0, atol=0)
+
+
+@pytest.mark.long
+def test_replicas_that_differ_by_design_keep_their_own_state_through_a_kill_and_a_new_launch(tmp_path: Path) -> None:
+    common = ("--replicas", "2", "--no-norm", "--noise")
+    options = ("--checkpoint-dir", "checkpoints", "--checkpoint-every", "3")
+    plain = run(tmp_path / "plain", 2, *common, options=("--max-restarts", "0"))
+    ended = run(tmp_path / "run", 2, *common, options=options, faults=["rank=1,step=6,at=forward:0,kind=kill"])
+    assert_same(ended, plain)
+    assert ended.err.count("the replicas differ in their weights") == 1
+    assert "NOT exact" not in ended.err
+    first = min((ended.folder / "checkpoints").glob("step-*"))
+    resumed = run(tmp_path / "resumed", 2, *common, options=("--resume", str(first)))
+    torch.testing.assert_close(resumed.state_by_rank(), plain.state_by_rank(), rtol=0, atol=0)
 
 
 @pytest.mark.long

@@ -35,7 +35,7 @@ from holdfast.proto.lease import PAGE_BYTES, LeasePage
 from holdfast.proto.messages.rank import Fetched, Form, Join, Participant, RankOrder, Restored, Source
 from holdfast.proto.net.codec import body_of
 from holdfast.proto.recovery.fallback import Mode, decide, stages
-from holdfast.proto.recovery.resume_step import Impossible, Resume
+from holdfast.proto.recovery.resume_step import Impossible, Resume, with_known_peers
 from holdfast.runtime.base.rank.config import Identity
 from holdfast.runtime.base.rank.heartbeat import Lease
 from holdfast.runtime.base.rank.session import Session
@@ -380,7 +380,7 @@ class ThreadedJob:
         for rank in self.dead:
             self.workers[rank] = self._worker(rank, 1)
         self.dead = set()
-        reports = [self._report(worker) for worker in self.workers]
+        reports = [*with_known_peers(dict(enumerate(map(self._report, self.workers)))).values()]
         decision = decide(self.mode, reports)
         if isinstance(decision, Impossible):
             return decision
@@ -391,6 +391,7 @@ class ThreadedJob:
         self.restored = {}
         members = tuple(Participant(rank, 0, 0, source) for rank, source in sorted(decision.sources.items()))
         told = {"inexact": self.formation.description, "inexact_since": self.formation.since}
+        told["replicas_differ"] = any(report.of_trainer.replicas_differ for report in reports)
         self.enter(Form(self.generation + 1, members, decision.step, fresh=decision.fresh, **told))
         return decision
 

@@ -17,7 +17,7 @@ from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages.agent import Announce, StopJob
 from holdfast.proto.messages.drill import DrillPhase
 from holdfast.proto.messages.rank import LIVE, Form, HeldBefore, Participant
-from holdfast.proto.recovery.resume_step import Impossible, Resume
+from holdfast.proto.recovery.resume_step import Impossible, Resume, with_known_peers
 
 from ..job import Job
 from ..placement.handover import Before
@@ -172,6 +172,7 @@ def _decide_and_form(job: Job, now_ns: int) -> list[Action]:  # noqa: C901
         return [Announce(f"{unfit}, so fewer restart"), *start.replace_all(job, now_ns, unfit)]
     if job.drill.state.phase is DrillPhase.STARTING_OVER:
         _forget_rehearsal(job)
+    joins = membership.joins = with_known_peers(joins)
     reachable = partial(job.parity.reachable, joins)
     solo = bool(finished)
     better, job.planned.better = job.planned.better, None
@@ -298,6 +299,7 @@ def _form(job: Job, now_ns: int, division: Division, *, solo: bool) -> list[Acti
         drill=job.drill.state if starts_over or (job.drill.state.number and not solo) else None,
         host_spans=host_spans(members) if any(joined.defers_steps for joined in joins.values()) else {},
         last_step=max(joined.of_trainer.left_step for joined in joins.values()),
+        replicas_differ=any(joined.of_trainer.replicas_differ for joined in joins.values()),
         replays=any(joined.of_trainer.loop_step > decision.step + LAG_STEPS for joined in joins.values()),
     )
     return [*actions, *job.publisher.propose(form)]

@@ -180,7 +180,8 @@ class Memory:
         peers, mark = owner.peers(), mark_of(owner)
         buffers: list[StoredKeeper] = [self._open(slot, where[slot], step, opened) for slot in peers if slot in where]
         if len(buffers) == len(peers) and all(buffer.table.plan_digest == mark for buffer in buffers):
-            pieces = Pieces(buffers)
+            # A new process may not know yet that its replicas differ, and that each snapshot has all the tensors.
+            pieces = Pieces(sorted(buffers, key=lambda buffer: buffer.slot != self._slot))
             wished = pieces.names()
             metadata = next(buffer for buffer in buffers if buffer.slot == self._slot).metadata(pieces.copy)
         else:

@@ -1,8 +1,8 @@
 """Compares complete checksums of a Trainer's replicas and tied weights, and undoes the steps since they were equal.
 
-    equal ▸ a bit flips ▸ steps and snapshots ▸ they differ ▸ all ranks drop their state and those snapshots
-          ▸ a recovery ─┬─ from a state that is not newer than the last equal one
-                        └─ there is none, or they differ again: the job ends
+    they differ ─┬─ all ranks drop their state and the newer snapshots ▸ a recovery from a step at which they were equal
+                 └─ there is none, or they differ again ──▶ the script may mean it: one warning, no more comparisons,
+                                                            and each replica snapshots all of its state
 
 No replica is taken for the right one, because the other's wrong weights have entered the gradients of both.
 A step is compared before it is snapshotted. A checkpoint that the ranks cannot foresee, as at a stop, is left to the
@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
-from typing import Final, NoReturn
+from typing import Final
 
 from torch import nn
 
@@ -22,6 +22,8 @@ from holdfast.ckpt.memory import metadata as blob
 from holdfast.proto.errors import PeerLost
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase, Word
+from holdfast.proto.log import terminal
+from holdfast.proto.messages.replicas import DIFFER, ReplicaSums
 
 from ...base.rank.session import Session
 from ...base.snapshot.buffer import CopyJob
@@ -34,7 +36,8 @@ from ..engine import Engine
 
 UNEQUAL: Final = "differ between ranks"
 """Part of the reason for a generation that undoes steps. They should differ from their first computation."""
-_CAUSES: Final = "a device is faulty, or the script changes the weights on each rank in its own way"
+_FIRST_STEP: Final = 2
+"""The first comparison follows one pass through the loop's body, so that a recovery knows what the script means."""
 
 
 class ReplicaCheck:
@@ -49,19 +52,21 @@ class ReplicaCheck:
         self._session = session
         self._on_disk = on_disk
         self._equal_step = NO_STEP
-        self._unequal_step = NO_STEP  # until the replicas are equal after that step
+        self._unequal_step = NO_STEP  # until they are equal after a later step, since a redo omits the loop's body
         self._undoing = ""  # the finding, until a recovery has undone it
         self._layers: set[int] = set()
         self._shares_snapshots = False
+        self._may_be_mixed = False
         snapshots.before_copy = self._stamped
 
-    def restored(self, *, is_complete: bool) -> None:
-        """Follow the generation's plan, and compare its state if that `is_complete`. Collective."""
+    def restored(self, source: str, *, is_complete: bool) -> None:
+        """Follow the generation's plan, and compare the state from `source` if that `is_complete`. Collective."""
         engine = self._engine
         self._layers = {
             layer for layer in engine.plan.worked(engine.rank) if not _rescales(engine.state.modules[layer])
         }
         self._shares_snapshots = len(engine.peers()) > 1
+        self._may_be_mixed = self._shares_snapshots and source in ("snapshot", "parity", "peer")
         if is_complete:
             self.compare()
 
@@ -71,13 +76,15 @@ class ReplicaCheck:
         identity = self._session.identity
         durability = self._snapshots.durability
         is_saved = NO_STEP < durability.due <= step and min(durability.sealed, self._equal_step) < durability.due
-        return (
-            is_saved or (is_last and bool(identity.checkpoints)) or identity.audits(step) or identity.audits(step + 1)
-        )
+        is_first = step == _FIRST_STEP and self._engine.layout.replicas > 1
+        is_audited = identity.audits(step) or identity.audits(step + 1)
+        return is_saved or is_first or is_audited or (is_last and bool(identity.checkpoints))
 
     def compare(self) -> None:
-        """Collective. Raises Fenced, or PeerLost to undo steps. If that cannot help, it ends the job."""
+        """Collective. Raises Fenced, or PeerLost for a generation that undoes steps or separates the replicas."""
         engine = self._engine
+        if engine.replicas_differ:
+            return
         self._session.lease.renew(Phase.SNAPSHOT)
         own = self._checksums(engine.entries())
         self._session.lease.renew(Phase.WAITING)
@@ -85,51 +92,76 @@ class ReplicaCheck:
         self._equal_step = max(row[1] for row in rows.values())  # A replacement knows neither.
         self._unequal_step = max(row[2] for row in rows.values())
         if difference := _difference({rank: row[0] for rank, row in rows.items()}):
-            self._undo(f"after step {engine.step}, {difference}")
+            self._resolve(f"after step {engine.step}, {difference}", dict(own))
+            return
+        self._may_be_mixed = False
         self._equal_step = engine.step
-        if engine.step >= self._unequal_step:
+        if engine.step > self._unequal_step:
             self._unequal_step = NO_STEP
 
     def trusted(self, steps: Iterable[int]) -> frozenset[int]:
         """Those of the steps from which the next generation may resume."""
         return frozenset(step for step in steps if not self._undoing or step <= self._equal_step)
 
-    def resuming(self, step: int) -> None:
-        """End the job if it resumes from a step that it has to undo, which other hosts' parity may have kept."""
+    def resuming(self, step: int, *, replicas_differ: bool) -> None:
+        """Begin a generation at `step`. Other hosts' parity may have kept one that the job had to undo."""
+        self._engine.replicas_differ |= replicas_differ
         if not self.trusted([step]):
-            self._session.fail(f"{self._undoing}, and the job could not return to a step at which they were equal")
+            self._session.inexact(step, f"{self._undoing}, and the job could not return to a step before that")
         self._undoing = ""
 
-    def _undo(self, finding: str) -> NoReturn:
+    def _resolve(self, finding: str, checksums: Mapping[str, int]) -> None:
+        """Undo the steps since the replicas were equal, or else let them differ. Collective."""
         engine = self._engine
-        arenas = self._snapshots.arenas
-        is_repeated = self._unequal_step != NO_STEP
-        self._unequal_step = engine.step
-        self._undoing = finding
         self._snapshots.wait_before_update()
         self._snapshots.just_in_time.nothing_to_save()
-        engine.forget()
-        held = {step for slots in arenas.held().values() for step in slots.get(engine.rank, ())}
-        for step in held - self.trusted(held):
-            self._snapshots.discard(step)
-            arenas.drop(engine.rank, step)  # An earlier process may have written it.
+        held = {step for slots in self._snapshots.arenas.held().values() for step in slots.get(engine.rank, ())}
+        equal = {step for step in (*held, *self._on_disk()) if 0 < step <= self._equal_step}
+        self._drop(held - equal)
         # This also keeps the job from ending, and saving its newest snapshots, before all ranks have dropped them.
-        rows = allgather_json(engine.group, sorted(self.trusted([*held, *self._on_disk()])))
-        if is_repeated:
-            self._session.fail(f"{finding}, as they did before the steps were redone: {_CAUSES}")
-        if not set.intersection(*map(set, rows.values())):
-            self._session.fail(f"{finding}, and no snapshot or checkpoint is known to be from before that: {_CAUSES}")
-        raise PeerLost(finding)
+        rows = allgather_json(engine.group, [sorted(equal), self._shares_snapshots]).values()
+        if self._unequal_step == NO_STEP and set.intersection(*(set(steps) for steps, _ in rows)):
+            self._unequal_step = engine.step
+            self._undoing = finding
+            engine.forget()
+            raise PeerLost(finding)
+        self._drop(held if self._shares_snapshots else ())  # A share no longer restores any rank.
+        self._accept(checksums)
+        if self._session.managed and any(shares for _, shares in rows):
+            raise PeerLost("each replica now snapshots all of its state")  # The parity is placed for shares.
+
+    def _drop(self, steps: Iterable[int]) -> None:
+        for step in steps:
+            self._snapshots.discard(step)
+            self._snapshots.arenas.drop(self._engine.rank, step)  # An earlier process may have written it.
+
+    def _accept(self, checksums: Mapping[str, int]) -> None:
+        """Continue with replicas that differ. The coordinator warns when it has compared their checksums."""
+        engine = self._engine
+        session = self._session
+        engine.replicas_differ = True
+        self._shares_snapshots = False
+        self._snapshots.arenas.invalidate_size()
+        session.send(ReplicaSums(session.generation, engine.step, checksums))
+        if not (session.managed or engine.rank):
+            terminal.warning(DIFFER.format(step=engine.step))
+        if self._may_be_mixed:
+            engine.lossy.began(engine.step + 1)
+            session.inexact(engine.step, f"the replicas differ, and rank {engine.rank} was restored from another one")
 
     def _stamped(self, job: CopyJob) -> CopyJob:
-        """Add the checksums to a share that may become a checkpoint without having been compared (copy thread)."""
+        """Mark a share that has been compared, or add its checksums if it may become a checkpoint (copy thread)."""
         snapshots = self._snapshots
-        if not self._shares_snapshots or not self._session.identity.checkpoints or job.step == self._equal_step:
+        if not self._shares_snapshots or not self._session.identity.checkpoints:
             return job
         is_stopping = self._session.lease.page.get(Word.STOP_REQUEST)
-        if not (is_stopping or snapshots.schedule.auto or snapshots.saver.may_want(job.step, snapshots.durability)):
+        if job.step == self._equal_step:
+            sums = {}
+        elif is_stopping or snapshots.schedule.auto or snapshots.saver.may_want(job.step, snapshots.durability):
+            sums = dict(self._checksums(job.all_entries))
+        else:
             return job
-        stamp, _ = blob.encode({"checksums": {"sums": dict(self._checksums(job.all_entries)), "must_agree": True}})
+        stamp, _ = blob.encode({"checksums": {"sums": sums, "must_agree": True}})
         return replace(job, metadata=marked(blob.merged([blob.unmarked(job.metadata), stamp]), replicated=True))
 
     def _checksums(self, entries: Iterable[Entry]) -> list[tuple[str, int]]:

@@ -38,6 +38,7 @@ parser.add_argument("--wrong-product", type=int, nargs="+", default=(), help="st
 parser.add_argument("--flip-weight", type=int, default=-1, help="once, after rank 0's update of this step")
 parser.add_argument("--flip-message", type=int, default=-1, help="the first that rank 0 sends in this step")
 parser.add_argument("--stop-at", type=int, default=-1, help="rank 0 sends the agent a SIGTERM in this step")
+parser.add_argument("--noise", action="store_true", help="each rank changes a weight in its own way in every update")
 parser.add_argument("--no-norm", action="store_true", help="without buffers, replicas share their snapshots")
 parser.add_argument("--out", type=Path)
 options = parser.parse_args()
@@ -82,6 +83,8 @@ class Overflowing(torch.optim.AdamW):
         if step == options.overflow or (step == options.overflow_once and RANK == 1):
             options.overflow_once = -1
             weight[0, 0] = math.inf
+        if options.noise:
+            weight[0, 0] += 0.01 * RANK
         if current == options.flip_weight and PROCESS == (0, 0):
             options.flip_weight = -1
             weight.view(torch.int32)[0, 0] ^= 1 << 10

@@ -10,6 +10,7 @@ import torch
 from torch import nn
 
 from holdfast.proto.errors import JobFailed
+from holdfast.proto.messages.replicas import ReplicaSums, disagree
 from holdfast.proto.recovery.resume_step import Resume
 
 from support.protected import Host
@@ -182,18 +183,41 @@ def test_replicas_that_differ_return_to_a_step_at_which_they_were_equal_but_only
     job.train(6)
     assert resumed_step(job) == 4
     flip(job, 0, "0.weight")
-    with pytest.raises(JobFailed, match="after step 5, the copies of layer 0 differ between ranks 0 and 1, as they"):
-        job.train(6)
+    job.train(6)
+    assert [(engine.step, engine.peers()) for engine in job.engines] == [(6, (0,)), (6, (1,))]
 
 
-def test_a_recovery_that_would_separate_replicas_ends_the_job_and_leaves_no_mixed_snapshot(host: Host) -> None:
+def weights(job: ThreadedJob) -> list[list[float]]:
+    return [engine.state.modules[1].weight.view(-1).tolist() for engine in job.engines]
+
+
+@pytest.mark.parametrize("lost", [{1}, {0, 1}])
+def test_replicas_that_differ_by_design_are_reported_once_and_each_recovers_its_own_state(
+    host: Host, lost: set[int]
+) -> None:
     job = threaded(1, 2, manager_socket=host.manager_socket)
     job.train(1)
     flip(job, 1, "1.weight")
-    job.train(3)
-    with pytest.raises(JobFailed, match="layer 1 differ between ranks 0 and 1, and no snapshot or checkpoint"):
-        job.recover()
-    assert job.workers[0].snapshots.arenas.held() == {}
+    job.train(4)
+    job.leave()
+    before = weights(job)
+    assert [sent.step for sent in job.workers[0].session.sent if isinstance(sent, ReplicaSums)] == [2]
+    job.dead = lost
+    assert resumed_step(job) == 4
+    assert weights(job) == before != before[::-1]
+    assert [(engine.peers(), engine.lossy.since) for engine in job.engines] == [((0,), 0), ((1,), 0)]
+
+
+def test_a_recovery_that_has_combined_replicas_which_differ_is_not_exact(host: Host) -> None:
+    job = threaded(1, 2, manager_socket=host.manager_socket)
+    job.train(2)
+    for layer in range(2):
+        flip(job, 1, f"{layer}.weight")
+    job.train(5)
+    job.leave()
+    job.dead = {1}
+    assert resumed_step(job) == 5
+    assert job.engines[1].lossy.since == 6
 
 
 def test_tied_weights_are_compared_between_stages() -> None:
@@ -202,8 +226,8 @@ def test_tied_weights_are_compared_between_stages() -> None:
     job = threaded(2, 1, layers=layers)
     job.train(1)
     flip(job, 1, "1.weight")
-    with pytest.raises(JobFailed, match=r"the copies of 0\.weight differ between ranks 0 and 1"):
-        job.recover()
+    job.recover()
+    assert disagree(worker.session.sent[-1].sums for worker in job.workers)
 
 
 def test_an_embedding_that_rescales_its_rows_may_differ() -> None:
