@@ -97,7 +97,7 @@ class Worker:
         self.snapshots.arenas.reserve()
         self._retention = BarrierRetention(self.snapshots, session, engine.device.device, engine.loop.is_lost)
         self._state_check = StateCheck(engine, self.snapshots, session)
-        self._replicas = ReplicaCheck(engine, self.snapshots, session, self.checkpoints.steps)
+        self._replicas = ReplicaCheck(engine, self.snapshots, session, self._state_check, self.checkpoints.steps)
         self._losses = RepeatedLosses(engine, session)
         self.memory = Memory(engine, self.snapshots, session)
         self._candidates = Candidates(engine, self.checkpoints, session.lease)
@@ -156,6 +156,8 @@ class Worker:
         """Compute and commit the next step. After Fenced or PeerLost, the state is unchanged or marked invalid."""
         engine, session, lease, snapshots = self.engine, self.session, self.session.lease, self.snapshots
         session.check()
+        if not self._first:
+            self._replicas.step_begins()
         gathered, gradients, seconds = self._compute()
         self._losses.computed(self.step + 1, gathered.loss)
         lease.set_snapshot_pending(True)

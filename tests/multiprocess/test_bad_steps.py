@@ -94,7 +94,7 @@ def test_a_fault_that_repeats_stops_the_job_with_the_last_finite_state_on_disk(
 def test_no_checkpoint_mixes_replicas_that_differ(tmp_path: Path, step: int) -> None:
     common = ("--replicas", "2", "--no-norm")
     options = ("--checkpoint-dir", "checkpoints", "--checkpoint-every", "3")
-    ended = run(tmp_path / "run", 2, *common, "--flip-weight", str(step), options=options)
+    ended = run(tmp_path / "run", 2, *common, "--flip-weight", str(step), "--saved-before", "5", options=options)
     saved = sorted((tmp_path / "run" / "checkpoints").glob("step-*"))
     assert "the copies of layer 0 differ between ranks 0 and 1" in ended.err
     torch.testing.assert_close(ended.state(), run(tmp_path / "plain", 2, *common).state(), rtol=0, atol=0)

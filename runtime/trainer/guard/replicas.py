@@ -12,7 +12,7 @@ saver, which compares the checksums in their snapshots (ckpt/saver/replica_gate.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import replace
 from typing import Final
 
@@ -33,23 +33,29 @@ from ...base.snapshot.writer import Snapshots
 from ...base.state.owner import Entry
 from ..comm.group import allgather_json
 from ..engine import Engine
+from .state_check import StateCheck
 
 UNEQUAL: Final = "differ between ranks"
 """Part of the reason for a generation that undoes steps. They should differ from their first computation."""
 _FIRST_STEP: Final = 2
-"""The first comparison follows one pass through the loop's body, so that a recovery knows what the script means."""
 
 
 class ReplicaCheck:
     """One rank's part in the comparisons. Main thread only, unless noted."""
 
     def __init__(
-        self, engine: Engine, snapshots: Snapshots, session: Session, on_disk: Callable[[], Iterable[int]]
+        self,
+        engine: Engine,
+        snapshots: Snapshots,
+        session: Session,
+        finite: StateCheck,
+        on_disk: Callable[[], Iterable[int]],
     ) -> None:
         """`on_disk` lists the steps of the checkpoints."""
         self._engine = engine
         self._snapshots = snapshots
         self._session = session
+        self._finite = finite
         self._on_disk = on_disk
         self._equal_step = NO_STEP
         self._unequal_step = NO_STEP  # until they are equal after a later step, since a redo omits the loop's body
@@ -70,15 +76,19 @@ class ReplicaCheck:
         if is_complete:
             self.compare()
 
+    def step_begins(self) -> None:
+        """Make the first comparison, so that a recovery knows what the script means. Collective, like compare()."""
+        if self._engine.step == _FIRST_STEP and self._engine.layout.replicas > 1:
+            self.compare()
+
     def is_due(self, *, is_last: bool) -> bool:
         """Whether the step that was just applied may get a checkpoint, or borders on an audit. All ranks agree."""
         step = self._engine.step
         identity = self._session.identity
         durability = self._snapshots.durability
         is_saved = NO_STEP < durability.due <= step and min(durability.sealed, self._equal_step) < durability.due
-        is_first = step == _FIRST_STEP and self._engine.layout.replicas > 1
         is_audited = identity.audits(step) or identity.audits(step + 1)
-        return is_saved or is_first or is_audited or (is_last and bool(identity.checkpoints))
+        return is_saved or is_audited or (is_last and bool(identity.checkpoints))
 
     def compare(self) -> None:
         """Collective. Raises Fenced, or PeerLost for a generation that undoes steps or separates the replicas."""
@@ -113,7 +123,7 @@ class ReplicaCheck:
     def _resolve(self, finding: str, checksums: Mapping[str, int]) -> None:
         """Undo the steps since the replicas were equal, or else let them differ. Collective."""
         engine = self._engine
-        self._snapshots.wait_before_update()
+        self._finite.check(scan=True, buffers=False)  # A NaN shows which replica is wrong.
         self._snapshots.just_in_time.nothing_to_save()
         held = {step for slots in self._snapshots.arenas.held().values() for step in slots.get(engine.rank, ())}
         equal = {step for step in (*held, *self._on_disk()) if 0 < step <= self._equal_step}
@@ -130,10 +140,12 @@ class ReplicaCheck:
         if self._session.managed and any(shares for _, shares in rows):
             raise PeerLost("each replica now snapshots all of its state")  # The parity is placed for shares.
 
-    def _drop(self, steps: Iterable[int]) -> None:
+    def _drop(self, steps: Collection[int]) -> None:
         for step in steps:
             self._snapshots.discard(step)
             self._snapshots.arenas.drop(self._engine.rank, step)  # An earlier process may have written it.
+        if steps:
+            self._snapshots.arenas.reconnect()  # The manager no longer has the buffers that this rank maps.
 
     def _accept(self, checksums: Mapping[str, int]) -> None:
         """Continue with replicas that differ. The coordinator warns when it has compared their checksums."""

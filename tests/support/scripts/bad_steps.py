@@ -21,6 +21,7 @@ from torch.utils.data import DataLoader
 from holdfast import Trainer
 from holdfast.runtime.trainer.comm import endpoint
 
+from support.waiting import wait_for
 from support.wrong_results import WrongResults
 
 DIM = 8
@@ -38,6 +39,7 @@ parser.add_argument("--wrong-product", type=int, nargs="+", default=(), help="st
 parser.add_argument("--flip-weight", type=int, default=-1, help="once, after rank 0's update of this step")
 parser.add_argument("--flip-message", type=int, default=-1, help="the first that rank 0 sends in this step")
 parser.add_argument("--stop-at", type=int, default=-1, help="rank 0 sends the agent a SIGTERM in this step")
+parser.add_argument("--saved-before", type=int, default=-1, help="this step waits for a checkpoint")
 parser.add_argument("--noise", action="store_true", help="each rank changes a weight in its own way in every update")
 parser.add_argument("--no-norm", action="store_true", help="without buffers, replicas share their snapshots")
 parser.add_argument("--out", type=Path)
@@ -117,6 +119,8 @@ told = []
 for step in trainer.steps(until=options.steps):
     broken = 0 < options.broken_from <= step.number and PROCESS == (1, 1)
     current = step.number
+    if current == options.saved_before:
+        wait_for(lambda: any(Path("checkpoints").glob("step-*")), 60, "a checkpoint")
     if current == options.stop_at and PROCESS == (0, 0):
         next(one for one in psutil.Process().parents() if "--checkpoint-every" in " ".join(one.cmdline())).terminate()
     if current == options.flip_message and PROCESS == (0, 0):

@@ -210,7 +210,7 @@ def test_replicas_that_differ_by_design_are_reported_once_and_each_recovers_its_
 
 def test_a_recovery_that_has_combined_replicas_which_differ_is_not_exact(host: Host) -> None:
     job = threaded(1, 2, manager_socket=host.manager_socket)
-    job.train(2)
+    job.train(3)
     for layer in range(2):
         flip(job, 1, f"{layer}.weight")
     job.train(5)
