@@ -155,6 +155,7 @@ class Word(IntEnum):
     # Two fields of ScriptJoin, as trainer << 40 | step. The agent passes them on from the previous page.
     EPOCH_END = 57
     POSSIBLE_EPOCH_END = 58
+    HAS_LOSS = 59  # 1: the rank may have a loss that rank 0 lacks, as a pipeline's last stage does
     REJOINING = 118  # 1: the rank is recovering, or has only waited for peers since it was
     EXIT_LOCKED = 119  # 1: the monitor thread holds EXIT_LOCK
     EXIT_LOCK = 120  # the first of 8 words that hold a mutex (exit_lock.py)

@@ -2,6 +2,7 @@
 
     events.jsonl                events; the leading coordinator appends to it
     events.d/steps-N.bin        commits (proto/lease.py) of incarnation N of rank 0; its agent appends to it
+    events.d/losses-R-N.bin     the same of rank R, if it may have a loss that rank 0 lacks
     events.d/host-N.json        a HostState; the host's agent replaces it
     events.d/host-N.stack       a request for the stacks of that host's ranks; the host's agent removes it
 
@@ -17,6 +18,7 @@ import io
 import json
 import os
 import secrets
+import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, BinaryIO, Final, TextIO
@@ -31,6 +33,7 @@ from holdfast.proto.inputs.values import parse_path
 
 from .. import job_registry as registry
 from ..event_log import records_folder
+from .losses import awaited, mapped, with_losses
 from .model import HostState, RankState, RunModel
 from .steps import STEP, Commits
 
@@ -56,9 +59,12 @@ class RunRecords:
         """Read new records and return the model. Raises ConfigError if a file cannot be read."""
         try:
             there = {path: path.stat().st_size // STEP.itemsize for path in self.files("steps-*.bin")}
+            if there and self._read:  # A reader that follows the job gets another chance.
+                last = next(reversed(there))
+                there[last] -= self.awaited_steps()
             # commits first, so that their generation's events are already written
             for commits in _portions(self._steps, there):
-                self.model.add_commits(valid := _valid(commits))
+                self.model.add_commits(valid := self._completed(commits))
                 self.model.damaged += len(commits) - len(valid)
             for event in heapq.merge(*map(self._events, self.events), key=lambda event: event["time"]):
                 self.model.add_event(event)
@@ -74,7 +80,16 @@ class RunRecords:
 
     def commits(self, read: dict[Path, int]) -> Iterator[Commits]:
         """Yield the model's commits in batches, and advance `read` (file -> commits read). Pass {} to get all."""
-        return map(_valid, _portions(read, self._steps))
+        return map(self._completed, _portions(read, self._steps))
+
+    def _completed(self, commits: Commits) -> Commits:
+        return with_losses(_valid(commits), self.files("losses-*.bin"))
+
+    def awaited_steps(self) -> int:
+        """Count the newest commits whose loss another host has yet to record. Raises OSError."""
+        others = self.files("losses-*.bin")
+        steps = self.files("steps-*.bin") if others else []
+        return awaited(mapped(steps[-1]), others, time.time()) if steps else 0
 
     def ask_for_stacks(self, host: int) -> None:
         """Ask a host's agent to include its ranks' stacks in its next reports. Raises OSError."""

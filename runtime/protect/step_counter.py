@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-from holdfast.proto.lease import Phase
+from holdfast.proto.lease import Phase, Word
 
 from ..base.rank.session import Session
 from ..base.snapshot.writer import Snapshots
@@ -34,7 +34,19 @@ class StepCounter:
         """Call when a generation hands control to the script."""
         self.is_first = True
         self._began_s = time.monotonic()
+        self._lease.page.set(Word.HAS_LOSS, self._may_have_only_loss())
         self._lease.renew(Phase.SCRIPT)
+
+    def _may_have_only_loss(self) -> bool:
+        """The first replica of the last stage, or else the last rank if its model is not known to be rank 0's."""
+        state = self._state
+        identity = self._session.identity
+        if not identity.rank:
+            return False
+        if state.pipeline is not None and (place := state.pipeline.place).count > 1:
+            return place.is_last and not place.replica
+        is_last = identity.rank == identity.world_size - 1
+        return is_last and 0 not in state.replicas() and all(entry.whole is None for entry in state.entries())
 
     def ends_at(self, until: int) -> None:
         """Publish the loop's last step."""

@@ -2,6 +2,7 @@
 
     rank 0's ring of commits ──▶ steps-N.bin         every rank's state ──▶ host-N.json         (records/files.py)
     rank 0's ring of values ───▶ values-N.bin        rank 0's program ────▶ command.json    (records/replay_record.py)
+    a last stage's commits ────▶ losses-R-N.bin                                         (records/losses.py)
 
 The recorder has its own thread and mappings, and takes no lock. Neither a rank nor the agent's loop ever waits for it,
 so a full disk costs only records. While the storage pauses, it keeps emptying the rings, and queues their entries.
@@ -47,6 +48,8 @@ USUAL_ENTRIES: Final = RING // 8
 STATES_PER_S: Final = 32
 """The limit on state writes of all hosts together, which may share one file server."""
 CLOSE_S: Final = 10.0
+LAST_LOSS_S: Final = 0.5
+"""How long the report waits for the last losses from another host."""
 SLOW_S: Final = 5.0
 """A pause of the storage is reported after this long."""
 
@@ -71,6 +74,10 @@ class _Followed:
     values_taken: int = 0
     described: int = 0  # the newest trainer whose numerics identity is on disk
     layers: tuple[int, ...] = ()  # those of the previous process, until this one reports its own
+
+    @property
+    def is_recorded(self) -> bool:
+        return self.slot.rank == 0 or bool(self.page.get(Word.HAS_LOSS))
 
     def state(self) -> RankState:
         slot, page = self.slot, self.page
@@ -173,7 +180,7 @@ class Recorder:
 
     def _adapt_pause(self, entries: list[_Entries]) -> None:
         step_s = min((one.page.step_ns for one in self._ranks.values()), default=0) / 1e9
-        if 0 not in self._ranks:  # This host has no ring to empty.
+        if not any(one.is_recorded for one in self._ranks.values()):  # This host has no ring to empty.
             step_s = max(step_s, STATE_S)
         commits = sum(len(taken.commits) for taken in entries) // COMMIT.size
         self._pause_s = next_pause_s(self._pause_s, commits=commits, step_s=step_s)
@@ -190,14 +197,14 @@ class Recorder:
             job_log.warning("the job's storage is slow; training continues, and its files are written late")
 
     def _take_entries(self) -> list[_Entries]:
-        sources = [self._ranks[0]] if 0 in self._ranks else []
+        sources = list(self._ranks.values())
         while self._new:
             new = self._new.popleft()
             new.layers = self._ranks.get(new.slot.rank, new).layers
             self._ranks = self._ranks | {new.slot.rank: new}  # A late write may be reading the old one.
-            sources += [new] if new.slot.rank == 0 else []
+            sources.append(new)
         entries = []
-        for source in sources:
+        for source in (one for one in sources if one.is_recorded):
             source.taken, commits = source.page.commits(source.taken)
             source.values_taken, values = source.page.values(source.values_taken)
             if commits or values or source.page.numerics[0] > source.described:
@@ -207,6 +214,9 @@ class Recorder:
     def _write(self, entries: list[_Entries], *, with_state: bool) -> None:
         try:
             for one in entries:
+                if rank := one.source.slot.rank:
+                    self._append(f"losses-{rank}-{one.source.incarnation:08}.bin", one.commits, COMMIT.size)
+                    continue
                 self._append(f"steps-{one.source.incarnation:08}.bin", one.commits, COMMIT.size)
                 self._append(f"values-{one.source.incarnation:08}.bin", one.values, VALUES.size)
                 self._describe(one.source)
@@ -261,7 +271,11 @@ class Recorder:
         if not is_log_of(self._events, self._job):
             job_log.warning(f"no report: another job has taken over {self._events}; give each job its own --log-dir")
             return
-        model = RunRecords([self._events]).refresh()
+        records = RunRecords([self._events])
+        deadline = time.monotonic() + LAST_LOSS_S
+        while records.awaited_steps() and time.monotonic() < deadline:  # Another host's file gives no event.
+            time.sleep(STEPS_S)
+        model = records.refresh()
         if not model.generation and not model.steps.count:
             return  # the job never trained, or is a plain script that ran as under torchrun
         from ...observe.report import report_path, write_report  # imported late to keep start-up fast

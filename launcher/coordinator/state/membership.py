@@ -15,6 +15,7 @@ No I/O. Invariants:
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection, Mapping
 from enum import Enum
 from itertools import chain
@@ -73,6 +74,7 @@ class Membership:
         """Number of the newest trainer for which a generation was formed."""
         self.step = NO_STEP
         self.loss = float("nan")
+        self._rank_0_has_loss = False
         self._awaited = NO_RANK  # a rank that had not joined at the last check; saves a scan of all ranks per join
         self._addresses = AddressBook(generation, {})
         self._suspected: tuple[int, int, str] | None = None  # deadline, generation, reason
@@ -145,11 +147,16 @@ class Membership:
     def begin_trainer(self, trainer: int) -> None:
         """Move on to the script's next trainer, which counts its own steps."""
         self.trainer, self.step, self.loss, self.members = trainer, NO_STEP, float("nan"), {}
+        self._rank_0_has_loss = False
 
     def commit(self, rank: int, step: int, loss: float) -> None:
         """Record a step that a member has committed."""
         self.ranks[rank].step = step
-        if step > self.step or (step == self.step and rank == 0):  # with protect(), each rank has its own loss
+        self._rank_0_has_loss |= rank == 0 and not math.isnan(loss)
+        if not self._rank_0_has_loss:  # A pipeline's last stage reports it, not always for the same steps.
+            self.step = max(self.step, step)
+            self.loss = self.loss if math.isnan(loss) else loss
+        elif step > self.step or (step == self.step and rank == 0):  # with protect(), each rank has its own loss
             self.step, self.loss = step, loss if rank == 0 else float("nan")
 
     def on_address(self, rank: int, message: Address | WhereAre) -> list[Action]:

@@ -339,14 +339,17 @@ class Session:
     def committed(
         self, step: int, loss: float, durability: Durability, *, first: bool, urgent: bool = False, alarm: str = ""
     ) -> None:
-        """Report a generation's first commit, an alarm, or rank 0's periodic progress. Never blocks."""
+        """Report a generation's first commit, an alarm, or periodically the progress and the loss. Never blocks."""
         now = time.monotonic()
         every = self.snapshot_every
         waited_s = now - self._reported_at
         is_periodic = step % 8 == 0 and (waited_s > QUIET_S or not self._is_quiet(step, durability))
         due = urgent or every != self._reported_every or is_periodic or waited_s > REPORT_S
         has_news = (self.obstacle or self._reported_obstacle) and waited_s > OBSTACLE_S
-        if self._member is not None and (first or alarm or has_news or (self.identity.rank == 0 and due)):
+        if self.identity.rank and not self.lease.page.get(Word.HAS_LOSS):
+            loss = math.nan
+        reports = self.identity.rank == 0 or not math.isnan(loss)
+        if self._member is not None and (first or alarm or has_news or (reports and due)):
             self._reported_obstacle = self.obstacle
             self._reported_at = now
             self._reported_every = every

@@ -10,6 +10,7 @@ incomplete, and the log names it.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from typing import Any, ClassVar
@@ -153,7 +154,15 @@ class _Integration(Integration):
         ema = self._engine.optim.ema
         if ema is not None and ema.offload_to_cpu:  # Another stream copies the averages to the host.
             torch.accelerator.synchronize()
-        return StepResult()
+        return StepResult(self._logged_loss())
+
+    def _logged_loss(self) -> float:
+        """The rank's loss, if the Trainer has just waited for the device to log it. Other stages have a placeholder."""
+        engine = self._engine
+        if not engine.pp_has_last_stage or self._trainer.metrics_processor.step_last_log != self.completed_steps():
+            return math.nan
+        mesh = engine.parallelism_context.get_optional_mesh("loss")  # Its ranks divide by the tokens of all of them.
+        return float(engine.loss) * (1 if mesh is None else mesh.size())
 
     def why_finished(self) -> str:
         """See Integration."""

@@ -25,6 +25,9 @@ TORCHTITAN: Final = Library(
             "step self.config self.optimizers self.lr_schedulers self.ema",
         ),
         Use(_TRAINER, "torchtitan.trainer:TrainingEngine", "self.parallelism_context self.pp_schedule"),
+        Use(_TRAINER, "torchtitan.trainer:TrainingEngine", "self.loss self.pp_has_last_stage"),
+        Use(_TRAINER, "torchtitan.trainer:Trainer", "self.metrics_processor"),
+        Use(_TRAINER, "torchtitan.trainer:MetricsProcessor", "self.step_last_log"),
         Use(_TRAINER, "torchtitan.components.optim:Optim.Config", "self.enable_cuda_graph"),
     ),
 )

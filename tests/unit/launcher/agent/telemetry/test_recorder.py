@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import threading
 import time
@@ -13,7 +14,7 @@ import pytest
 from holdfast.launcher.agent.ranks.spawner import Program
 from holdfast.launcher.agent.ranks.watcher import Slot
 from holdfast.launcher.agent.telemetry.recorder import Recorder, next_pause_s
-from holdfast.launcher.records.files import open_run
+from holdfast.launcher.records.files import RunRecords, open_run
 from holdfast.proto.lease import COMMIT, PAGE_BYTES, RING, STEADY_COMMITS, LeasePage, Phase, StepCommit, Word
 from holdfast.runtime.base.rank.heartbeat import Lease
 
@@ -38,6 +39,49 @@ def live_and_die(recorder: Recorder, incarnation: int, steps: range) -> None:
     for step in steps:
         lease.committed(step, 1 / step, 0.1, 8)
     slot.page.close()
+
+
+def commit_losses(recorder: Recorder, rank: int, generation: int, losses: dict[int, float], has_loss: bool) -> None:
+    slot = Slot.vacant(rank, rank, generation - 1, 0)
+    slot.page.lease.set(Word.HAS_LOSS, has_loss)
+    lease = Lease(slot.page.lease)
+    lease.joined(generation, min(losses) - 1)
+    for step, loss in losses.items():
+        lease.committed(step, loss, 0.1, 8)
+    recorder.follow(slot, Program(command=(), environment={}, stdout="", stderr="", error_file="", python=None))
+    slot.page.close()
+
+
+def test_the_last_stages_loss_fills_in_for_rank_0_through_a_change_of_stages(
+    recorder: Recorder, tmp_path: Path
+) -> None:
+    commit_losses(recorder, 0, 1, {1: math.nan, 2: 0.5, 3: math.nan}, has_loss=False)
+    commit_losses(recorder, 1, 1, {1: 9.0, 2: 9.0, 3: 9.0}, has_loss=False)
+    commit_losses(recorder, 2, 1, {1: 1.0, 2: 2.0, 3: 3.0}, has_loss=True)
+    commit_losses(recorder, 0, 2, {3: math.nan, 4: math.nan}, has_loss=False)
+    commit_losses(recorder, 1, 2, {3: 3.5, 4: 4.0}, has_loss=True)
+    recorder.close("finished", leads=True, deadline=None)
+    records = RunRecords([tmp_path / "events.jsonl"])
+    assert records.refresh().steps.recent["loss"].tolist() == [1.0, 0.5, 3.0, 3.5, 4.0]
+    assert [loss for commits in records.commits({}) for loss in commits["loss"]] == [1.0, 0.5, 3.0, 3.5, 4.0]
+    assert [path.name[:8] for path in records.files("losses-*")] == ["losses-1", "losses-2"]
+
+
+def test_a_live_reader_waits_for_a_loss_that_another_host_records_later(tmp_path: Path) -> None:
+    def append(name: str, step: int, loss: float) -> None:
+        with (tmp_path / "events.d" / name).open("ab") as file:
+            file.write(COMMIT.pack(*StepCommit(time.time() + 4, 0.1, loss, step, 0, 1, 1)))
+
+    (tmp_path / "events.d").mkdir()
+    (tmp_path / "events.jsonl").touch()
+    records = RunRecords([tmp_path / "events.jsonl"])
+    records.refresh()
+    append("losses-1-0.bin", 1, 1.0)
+    for step in (1, 2):
+        append("steps-0.bin", step, math.nan)
+    assert records.refresh().steps.recent["loss"].tolist() == [1.0]
+    append("losses-1-0.bin", 2, 2.0)
+    assert records.refresh().steps.recent["loss"].tolist() == [1.0, 2.0]
 
 
 @pytest.mark.parametrize(
