@@ -11,6 +11,7 @@ from typing import Any, Final
 from holdfast.ckpt.saver.shared_page import newest_checkpoint
 from holdfast.proto.errors import ConfigError, PeerLost
 from holdfast.proto.inputs.terminal import printable
+from holdfast.proto.messages.slow_ranks import COMPUTE, PHASES
 
 from .. import job_registry as registry
 from ..coordinator_client import client_of
@@ -66,7 +67,8 @@ def describe(job: str, events: str, state: dict[str, Any]) -> list[str]:
         *_describe_devices(state.get("bad_devices", [])),
         *_describe_stages(state),
         *(
-            "slow: rank {rank} on {host}, by a factor of {slowdown}".format(**row)
+            "slow: rank {rank} on {host}, by a factor of {slowdown}, ".format(**row)
+            + PHASES[row.get("phase") or COMPUTE]
             for row in state.get("stragglers", [])
         ),
         f"{'rank':>4}  {'pid':>8}  {'process':>7}  {'host':<20}  state",

@@ -261,7 +261,7 @@ def status(job: Job) -> dict[str, Any]:
         "waiting": sorted(rank for rank in waiting if rank < shown),
         "redundancy": job.parity.status(),
         "stages": stage_rows(stages, partitioner.loads()),
-        "stragglers": [elastic.straggler_row(job, rank) for rank in sorted(partitioner.stragglers.slow)],
+        "stragglers": elastic.straggler_rows(job),
         "bad_devices": bad_devices.device_rows(job.book.live().values()),
         "stall": job.hangs.stall or job.waits.stall,
         "lapse": job.parity.monitor.lapse,

@@ -13,6 +13,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from holdfast.proto.messages.slow_ranks import describe_straggler
+
 from .steps import Commits, StepHistory
 
 SPANS: Final = ("detect", "reform", "restore", "resume")
@@ -347,8 +349,7 @@ class RunModel:
             case "drill":
                 self._drilled(time, event)
             case "straggler":
-                slow = f"rank {event['rank']} on {event['host']} takes {event['slowdown']} times as long as expected"
-                self.log.append(LogLine(time, "straggler", slow))
+                self.log.append(LogLine(time, "straggler", describe_straggler(event)))
             case "stop_notice":
                 self.log.append(LogLine(time, "stop notice", f"{event['name']}: {event['state']}"))
             case "trainer":

@@ -637,7 +637,7 @@ class ReplayDiffers(_message.Message):
     def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ...) -> None: ...
 
 class Pace(_message.Message):
-    __slots__ = ("generation", "seconds", "busy")
+    __slots__ = ("generation", "seconds", "busy", "phases", "step_s")
     class SecondsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -645,13 +645,24 @@ class Pace(_message.Message):
         key: int
         value: float
         def __init__(self, key: _Optional[int] = ..., value: _Optional[float] = ...) -> None: ...
+    class PhasesEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: float
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[float] = ...) -> None: ...
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     SECONDS_FIELD_NUMBER: _ClassVar[int]
     BUSY_FIELD_NUMBER: _ClassVar[int]
+    PHASES_FIELD_NUMBER: _ClassVar[int]
+    STEP_S_FIELD_NUMBER: _ClassVar[int]
     generation: int
     seconds: _containers.ScalarMap[int, float]
     busy: float
-    def __init__(self, generation: _Optional[int] = ..., seconds: _Optional[_Mapping[int, float]] = ..., busy: _Optional[float] = ...) -> None: ...
+    phases: _containers.ScalarMap[str, float]
+    step_s: float
+    def __init__(self, generation: _Optional[int] = ..., seconds: _Optional[_Mapping[int, float]] = ..., busy: _Optional[float] = ..., phases: _Optional[_Mapping[str, float]] = ..., step_s: _Optional[float] = ...) -> None: ...
 
 class Suspect(_message.Message):
     __slots__ = ("generation", "what")
@@ -1720,14 +1731,16 @@ class DeviceRow(_message.Message):
     def __init__(self, host: _Optional[int] = ..., name: _Optional[str] = ..., device: _Optional[str] = ..., state: _Optional[str] = ..., rank: _Optional[int] = ..., reason: _Optional[str] = ..., places_left: _Optional[int] = ...) -> None: ...
 
 class StragglerRow(_message.Message):
-    __slots__ = ("rank", "host", "slowdown")
+    __slots__ = ("rank", "host", "slowdown", "phase")
     RANK_FIELD_NUMBER: _ClassVar[int]
     HOST_FIELD_NUMBER: _ClassVar[int]
     SLOWDOWN_FIELD_NUMBER: _ClassVar[int]
+    PHASE_FIELD_NUMBER: _ClassVar[int]
     rank: int
     host: str
     slowdown: float
-    def __init__(self, rank: _Optional[int] = ..., host: _Optional[str] = ..., slowdown: _Optional[float] = ...) -> None: ...
+    phase: str
+    def __init__(self, rank: _Optional[int] = ..., host: _Optional[str] = ..., slowdown: _Optional[float] = ..., phase: _Optional[str] = ...) -> None: ...
 
 class StageRow(_message.Message):
     __slots__ = ("layers", "ranks", "microbatches", "load")

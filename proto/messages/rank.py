@@ -312,6 +312,9 @@ class Pace:
     """Layer -> time for the forward and backward pass of one microbatch."""
     busy: float
     """Fraction of the step that it spent in its layers."""
+    phases: Mapping[str, float] = field(default_factory=dict)
+    """Its seconds per step outside the passes (rank/phase_timer.py). Empty unless they have been measured again."""
+    step_s: float = 0.0  # the mean length of the steps in which they were
 
 
 @dataclass(frozen=True, slots=True)

@@ -354,6 +354,7 @@ class _Assembly:
             observers=self.observers,
         )
         self.hooks.before_update = self.loop.wait_for_copy
+        self.hooks.after_update = self.counter.continuing
         return self.loop
 
     def join(self) -> None:

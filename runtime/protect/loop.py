@@ -256,9 +256,14 @@ class ProtectedLoop:
         batches: AnyBatches = self._session.guarded(make)
         self.progress.batches = batches
         batches.on_batch = self._reporter.note_read
+        batches.timed = self.timed
         self.restorer.move(batches, batches_per_step)
         self._guard.omission.follow(batches, self.keeps_batches_because)
         return batches
+
+    def timed(self, batches: Iterable[Any], has_workers: bool) -> Iterator[Any]:
+        """Iterate over a loader's batches, so that a rank which waits for them can be named."""
+        return self._counter.reading(batches, has_workers)
 
     def note_batch(self, batch: Batch) -> Batch:
         """Include a batch of the current step in the step's fingerprint, and return it."""
@@ -294,10 +299,12 @@ class ProtectedLoop:
     def wait_for_copy(self, *_: Any) -> None:
         """Wait until the snapshot copy is complete, because an optimizer is about to change the state."""
         self._updated = True
+        self._counter.pause()
         self._snapshotter.wait_before_update()
         self.keeper.check()
         self._guard.updating()
         self._checks.before_update(in_loop=not self._counter.is_first or self.progress.announces_start)
+        self._counter.updating()
 
     def note_update(self) -> None:
         """Record that all optimizers have stepped without calling their hooks."""
@@ -408,6 +415,7 @@ class ProtectedLoop:
     def _commit(self, loss: float, *, updated: bool) -> None:
         """`updated` is false for a step that only accumulates gradients."""
         state = self._state
+        self._counter.pause()
         updated = updated and state.admits_snapshot() and not self._guard.is_amid_omission
         self._checks.admit(state.step + 1, updated=self._updated, is_first=self._counter.is_first)
         if self._counter.is_first and self.is_first_process and not setup.starts_over():

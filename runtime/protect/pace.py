@@ -2,6 +2,8 @@
 
 That part is the model inside DDP, or one of FSDP2's innermost units between its all-gather and its end. Only calls with
 gradients count, so evaluation and saving do not. Times are compared among parts and inputs of about the same size.
+The wait for the loader is timed in any script. The optimizer and the other code are only if all ranks train one model,
+because a pipeline's stages wait for each other there.
 """
 
 from __future__ import annotations
@@ -10,7 +12,7 @@ import math
 import sys
 import zlib
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 import torch
@@ -21,6 +23,7 @@ from torch.utils.hooks import RemovableHandle
 from holdfast.proto.messages.rank import Pace
 
 from ..base.rank.layer_timer import Instant, LayerTimer
+from ..base.rank.phase_timer import PhaseTimer
 from ..base.rank.session import Session
 from ..base.rank.step_timing import STEPS, PaceWindow
 from .snapshot.input_hooks import Observer, TrainingHook
@@ -47,6 +50,13 @@ def timed_part(models: Iterable[nn.Module]) -> tuple[nn.Module, int] | None:
     return None
 
 
+def _is_on_all_ranks(model: nn.Module, ranks: int) -> bool:
+    if isinstance(model, DistributedDataParallel):
+        return bool(model.process_group.size() == ranks)
+    meshes = (getattr(parameter, "device_mesh", None) for parameter in model.parameters())
+    return any(mesh is not None and mesh.size() == ranks for mesh in meshes)
+
+
 def _hook(observe: Observer) -> TrainingHook:
     """The compiler may skip a hook's own frame, and would then trace the functions that it calls."""
     return TrainingHook(torch.compiler.disable(observe))  # type: ignore[no-untyped-call, unused-ignore]
@@ -63,7 +73,7 @@ def _elements(inputs: Any, depth: int = 4) -> int:
 class ScriptPace:
     """Times one call in a few steps of each window. Nothing inside compiled code is timed."""
 
-    def __init__(self, session: Session, models: Iterable[nn.Module], device: torch.device) -> None:
+    def __init__(self, session: Session, models: Sequence[nn.Module], device: torch.device) -> None:
         self._session = session
         self._device = device
         self._window = PaceWindow()
@@ -75,8 +85,20 @@ class ScriptPace:
         self._calls = 0  # since the last sample
         self._elapsed_s = 0.0
         self._is_due = False
-        if session.managed and session.identity.world_size > 1 and (found := timed_part(models)):
+        ranks = session.identity.world_size
+        self.phases = PhaseTimer(device, enabled=session.managed and ranks > 1)
+        self._times_code = False
+        if session.managed and ranks > 1 and (found := timed_part(models)):
             self._attach(*found)
+            self._times_code = all(_is_on_all_ranks(model, ranks) for model in models)
+        if self._times_code:
+            end = _hook(lambda *_: self.phases.switch())
+            self._handles += [model.register_forward_pre_hook(end, prepend=True, with_kwargs=True) for model in models]
+
+    def enter(self, phase: str) -> None:
+        """Call when the optimizer or the script's other code begins. A forward pass ends either."""
+        if self._times_code:
+            self.phases.switch(phase)
 
     def _attach(self, part: nn.Module, count: int) -> None:
         self._count = count
@@ -120,11 +142,14 @@ class ScriptPace:
     def committed(self, step_s: float) -> None:
         """Count a step, and report the best time of a window that it ends."""
         self._elapsed_s += step_s
+        report = None
         if self._timer is not None and (seconds := self._timer.seconds()) is not None:
             busy = min(1.0, PASSES * self._count * self._calls * sum(seconds.values()) / self._elapsed_s)
-            if busy and (report := self._window.add(Pace(self._session.generation, seconds, busy), self._elapsed_s)):
-                self._session.send(report)
+            if busy:
+                report = self._window.add(Pace(self._session.generation, seconds, busy), self._elapsed_s)
             self._timer = None
             self._calls = 0
             self._elapsed_s = 0.0
+        if report := self.phases.committed(self._session.generation, report):
+            self._session.send(report)
         self._is_due = self._timer is None and self._elapsed_s + step_s >= self._window.length_s / STEPS

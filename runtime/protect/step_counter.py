@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
 
 from holdfast.proto.lease import Phase, Word
+from holdfast.proto.messages.slow_ranks import OPTIMIZER, SCRIPT
 
 from ..base.rank.session import Session
 from ..base.snapshot.writer import Snapshots
@@ -56,6 +58,23 @@ class StepCounter:
         """Call before the loop's body."""
         self._comparison.step_begins()
 
+    def reading(self, batches: Iterable[Any], has_workers: bool) -> Iterator[Any]:
+        """Time the wait for each batch. With workers, that depends on the rank's stage."""
+        pipeline = self._state.pipeline
+        return self._pace.phases.reading(batches, str(pipeline.place.stages) if pipeline and has_workers else "")
+
+    def updating(self) -> None:
+        """Call when an optimizer's step begins."""
+        self._pace.enter(OPTIMIZER)
+
+    def continuing(self) -> None:
+        """Call when it has ended."""
+        self._pace.enter(SCRIPT)
+
+    def pause(self) -> None:
+        """Call before Holdfast's own work, which may wait for other ranks."""
+        self._pace.phases.switch()
+
     def count(self, loss: float, *, updated: bool) -> None:
         """Advance the step, and report it."""
         session = self._session
@@ -79,4 +98,5 @@ class StepCounter:
         self._state.gradients.next_step()
         await_stop()  # Not earlier: another rank's loop may already have continued past this step.
         self._lease.renew(Phase.SCRIPT)
+        self.continuing()
         self._session.injector.at("user", self._state.step + 1)

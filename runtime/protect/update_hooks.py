@@ -15,10 +15,12 @@ class UpdateHooks:
 
     def __init__(self, state: ScriptState, objects: Iterable[object]) -> None:
         self.before_update: Callable[[], None] = lambda: None
+        self.after_update: Callable[[], None] = lambda: None
         layers = [layer for value in objects if isinstance(value, Optimizer) for layer in layers_of(value)]
         # An optimizer wrapper may have no hooks, or never call them.
         hookable = [layer for layer in layers if "_optimizer_step_pre_hooks" in vars(layer)]
         self.handles = [layer.register_step_pre_hook(self._on_step) for layer in hookable]
+        self.handles += [layer.register_step_post_hook(lambda *_: self.after_update()) for layer in hookable]
         self.handles += state.hook_updates(self._on_step)
 
     def _on_step(self, *_: object) -> None:

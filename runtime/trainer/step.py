@@ -21,14 +21,18 @@ from holdfast.proto.errors import Fenced, PeerLost
 from holdfast.proto.lease import Phase
 from holdfast.proto.messages.bad_steps import StepRedone
 from holdfast.proto.messages.rank import LayerCost, Pace
+from holdfast.proto.messages.slow_ranks import DATA, OPTIMIZER
 from holdfast.proto.planning.plan import Plan
 from holdfast.proto.recovery.durability import Holdings
 
+from ..base.data.microbatch import Batch
 from ..base.device import rng
 from ..base.rank.heartbeat import Lease
+from ..base.rank.phase_timer import PhaseTimer
 from . import replica_buffers
 from .agreement import agree_on_start
 from .comm.group import Group
+from .data_source import wanted
 from .engine import Engine, StepReport
 from .guard.redo import Halted, Redo
 from .guard.skipping import is_skippable
@@ -77,6 +81,8 @@ class StepRunner:
         self._trained_ties: tuple[Tie, ...] = ()
         self._tied = TiedGradients()
         self._warnings = StepWarnings()
+        identity = engine.identity
+        self.phases = PhaseTimer(engine.device.device, enabled=bool(identity.agent) and identity.world_size > 1)
         self.lay_out()
 
     def lay_out(self) -> None:
@@ -86,6 +92,10 @@ class StepRunner:
         # Repartitioned stages differ in length, and a schedule that ignores this makes them wait.
         costs = engine.layout.costs if not engine.division.stages else (1.0,) * engine.plan.layers
         self._executor = engine.make_executor(engine.plan, costs)
+        # Ranks are compared if they read as much. What a rank waits for its workers also depends on its stage.
+        self._stage = str(hash(tuple(engine.plan.hosted(engine.rank))))
+        reads = len(wanted(engine.plan, engine.rank, every_hop=engine.prefetcher.every_hop))
+        self.reading = f"{DATA} {reads} {self._stage if getattr(engine.config.data, 'num_workers', 0) else ''}"
 
     def abort(self) -> None:
         """Stop using the engine's layers, because they are about to change or training has ended."""
@@ -233,10 +243,14 @@ class StepRunner:
         else:
             self._reducer.begin(group.tensors.shares(), evidence)
         self._tied.begin(group, engine.plan, self._trained_ties, engine.state.gradient_like)
-        source = engine.prefetcher.source
-        outcome = self._executor.run(step, source, self._reducer, scaler=engine.scaler, evidence=evidence)
+        outcome = self._executor.run(step, self, self._reducer, scaler=engine.scaler, evidence=evidence)
         gradients = self._final = self._exchange(group, step, evidence)
         return self._gather(group, step, outcome.on_host(), gradients, ready(), evidence), gradients
+
+    def microbatch(self, step: int, microbatch: int) -> Batch:
+        """See Microbatches."""
+        with self.phases.during(self.reading):
+            return self.engine.prefetcher.source.microbatch(step, microbatch)
 
     def _exchange(self, group: Group, step: int, evidence: Evidence | None) -> Gradients:
         engine = self.engine
@@ -357,7 +371,8 @@ class StepRunner:
             if present and scale != 1.0:
                 torch._foreach_mul_(present, scale)
             engine.injector.at("optimizer", step)
-            self._update(step, gradients, gathered)
+            with self.phases.during("" if self._is_collective(gathered.hooked) else f"{OPTIMIZER} {self._stage}"):
+                self._update(step, gradients, gathered)
             engine.injector.at("applied", step)
             if engine.identity.elastic and not self._movable:
                 engine.state.check_movable()

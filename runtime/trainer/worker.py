@@ -25,6 +25,7 @@ from holdfast.proto.lease import Phase, StepValues
 from holdfast.proto.messages.bad_device import DeviceFaultRepeated
 from holdfast.proto.messages.bad_steps import StepRedone
 from holdfast.proto.messages.rank import Fetched, Form, HeldBefore, Join, Restored, TrainerJoin
+from holdfast.proto.messages.slow_ranks import SCRIPT
 from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition
 from holdfast.proto.recovery.durability import Holdings
 
@@ -147,10 +148,12 @@ class Worker:
         that was due at the resume step therefore runs first.
         """
         self._loop_step = number
+        self.runner.phases.switch()
         self._validate()
         while self.step < number:
             self.train_step()
             self._validate()
+        self.runner.phases.switch(SCRIPT)
 
     def train_step(self) -> None:
         """Compute and commit the next step. After Fenced or PeerLost, the state is unchanged or marked invalid."""
@@ -177,7 +180,8 @@ class Worker:
         session.committed(
             step, gathered.loss, durability, first=first, urgent=urgent, alarm=snapshots.redundancy.alarm()
         )
-        if (pace := self._pace.add(self.runner.pace(session.generation, seconds), seconds)) and pace.seconds:
+        pace = self._pace.add(self.runner.pace(session.generation, seconds), seconds)
+        if (pace := self.runner.phases.committed(session.generation, pace)) and (pace.seconds or pace.phases):
             session.send(pace)
         lease.renew(Phase.USER)
         reached = durability.reached() if snapshots.enabled else step - 2
@@ -189,7 +193,8 @@ class Worker:
             for observer in self.observers:
                 observer.updated(step)
         try:
-            engine.prefetcher.begin(step + 1, engine.group)
+            with self.runner.phases.during(self.runner.reading):
+                engine.prefetcher.begin(step + 1, engine.group)
         finally:  # The step is already reported, so snapshot it even if prefetching fails.
             self._retention.begin(step)
         if snapshots.settled:

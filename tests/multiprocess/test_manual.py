@@ -29,7 +29,7 @@ TIMING = re.compile(r"in [\d.]+ m?s|resumed from step \d+, step \d+ committed")
 """Durations, and the step that a recovery resumes from, which depends on how far the last snapshot got."""
 RECOVERED = re.compile(r"\[holdfast\] recovered .*\n")
 """The agent prints this while the ranks continue, so it has no fixed place among their lines."""
-STRAGGLER = re.compile(r"\[holdfast\] rank \d+ on .* (?:times as long as expected|is no longer slow)\n")
+STRAGGLER = re.compile(r"\[holdfast\] rank \d+ on .* (?:times as long as expected, .*|is no longer slow)\n")
 
 
 def comparable(output: str) -> str:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from holdfast.proto.messages.agent import Announce
 from holdfast.proto.messages.rank import Pace
+from holdfast.proto.messages.slow_ranks import COMPUTE, describe_straggler
 
 from ..generation import start
 from ..job import Job
@@ -59,23 +60,33 @@ def on_committed(job: Job, now_ns: int, rank: int, generation: int, step: int, *
 
 
 def on_pace(job: Job, now_ns: int, rank: int, pace: Pace) -> list[Action]:
-    """Record a rank's compute times. A straggler is reported, and in an elastic job it gets less work."""
+    """Record a rank's times. A straggler is reported, and in an elastic job one that computes slowly gets less work."""
     stragglers = job.partitioner.stragglers
-    if pace.generation != job.membership.generation or not stragglers.record(rank, pace):
+    if pace.generation != job.membership.generation:
         return []
-    row = straggler_row(job, rank)
-    does = f"takes {row['slowdown']} times as long as expected" if rank in stragglers.slow else "is no longer slow"
-    line = f"rank {rank} on {row['host']} {does}"
+    actions: list[Action] = []
+    if pace.phases and stragglers.delays.record(rank, pace):
+        row = _straggler_row(job, rank, *stragglers.delays.slow.get(rank, ("", 1.0)))
+        actions += [Record({"event": "straggler", **row}), Announce(describe_straggler(row))]
+    if not (pace.seconds and stragglers.record(rank, pace)):
+        return actions
+    row = _straggler_row(job, rank, COMPUTE if rank in stragglers.slow else "", stragglers.slow.get(rank, 1.0))
+    line = describe_straggler(row)
     if not job.membership.is_done():
         _rebalance(job, line)
-    return [Record({"event": "straggler", **row}), Announce(line), *start.begin_planned(job, now_ns)]
+    return [*actions, Record({"event": "straggler", **row}), Announce(line), *start.begin_planned(job, now_ns)]
 
 
-def straggler_row(job: Job, rank: int) -> dict[str, object]:
-    """A rank's host and slowdown, for the event log and `holdfast status`."""
+def straggler_rows(job: Job) -> list[dict[str, object]]:
+    """The slow ranks, for `holdfast status`."""
+    stragglers = job.partitioner.stragglers
+    computing = [(rank, (COMPUTE, slowdown)) for rank, slowdown in stragglers.slow.items()]
+    return [_straggler_row(job, rank, *found) for rank, found in sorted([*computing, *stragglers.delays.slow.items()])]
+
+
+def _straggler_row(job: Job, rank: int, phase: str, slowdown: float) -> dict[str, object]:
     host = job.book.all.get(job.ranks[rank].host)
-    slowdown = job.partitioner.stragglers.slow.get(rank, 1.0)
-    return {"rank": rank, "host": host.name if host is not None else "", "slowdown": slowdown}
+    return {"rank": rank, "host": host.name if host is not None else "", "slowdown": slowdown, "phase": phase}
 
 
 def _grow(job: Job, now_ns: int) -> list[Action]:

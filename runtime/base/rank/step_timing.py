@@ -18,6 +18,11 @@ LATER_FACTOR: Final = 5
 """Later windows are this much longer, because each report takes time from a step."""
 
 
+def window_s(ended: int) -> float:
+    """The least step time of a window, after so many others."""
+    return SECONDS if ended < FIRST_WINDOWS else LATER_FACTOR * SECONDS
+
+
 class PaceWindow:
     """The current window of step timings in one generation."""
 
@@ -29,7 +34,7 @@ class PaceWindow:
     @property
     def length_s(self) -> float:
         """The least step time of this window."""
-        return SECONDS if self._ended < FIRST_WINDOWS else LATER_FACTOR * SECONDS
+        return window_s(self._ended)
 
     def add(self, pace: Pace, step_s: float) -> Pace | None:
         """Count a step that took `step_s` seconds. Returns the report if it ends a window."""

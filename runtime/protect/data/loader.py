@@ -134,6 +134,7 @@ class Batches:
         """Called with the reason if resuming the epoch shows that the next batches may differ."""
         self.on_batch: Callable[[BatchRead], None] = lambda read: None
         """Called for a batch when it is next to be used, perhaps twice, for the comparison after a recovery."""
+        self.timed: Callable[[Iterator[Any], bool], Iterator[Any]] = lambda batches, has_workers: batches
         self._reads: dict[int, BatchRead] = {}  # Of the batches that are read and not yet used.
         self.epoch = 0
         """The epoch of the most recent batch, from 0."""
@@ -210,7 +211,9 @@ class Batches:
     def _noted(self, batches: Iterator[Any], first: int) -> Iterator[Any]:
         inner = layers(self._original)[-1]
         dataset = name_of(inner.dataset if isinstance(inner, DataLoader) else inner)
-        for number, batch in enumerate(batches, first):
+        for number, batch in enumerate(
+            self.timed(batches, isinstance(inner, DataLoader) and inner.num_workers > 0), first
+        ):
             indices = self._source.indices_of(number) if isinstance(self._source, Indexed) else {}
             self._reads[number] = BatchRead(batch, dataset, indices)
             self.report_next_batch()
@@ -333,6 +336,7 @@ class Batches:
         batches.place(self._rank, self._ranks)
         batches.counted_by_script = True
         batches.on_batch = self.on_batch
+        batches.timed = self.timed
         batches._dataset_state.observer.follow(self._dataset_state.observer)
         batches._left_at = self._left_at
         batches._earlier = self._earlier | ({old} if isinstance(old, DataLoader) else set())

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from typing import Any
@@ -246,6 +246,10 @@ class Driver:
             self._run.cover(iterator)
         else:
             self._readers.append(iterator)
+
+    def timed(self, batches: Iterator[Any]) -> Iterator[Any]:
+        """Time the wait for a loader that the framework positions itself, and that may read ahead."""
+        return self._run.timed(batches, has_workers=True) if self.has_begun else batches
 
     def inexact(self, why: str) -> None:
         """Report that the steps after the restored one may differ from an uninterrupted run."""

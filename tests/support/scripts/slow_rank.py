@@ -1,4 +1,4 @@
-"""Rank 0 evaluates and saves after each of the first steps. After those, rank 1 computes at half speed."""
+"""Rank 0 evaluates and saves after every other one of the first steps. After those, rank 1 computes at half speed."""
 
 import sys
 import time
@@ -37,7 +37,7 @@ for step in run.steps(EVEN_STEPS + 50):
     optimizer.step()
     optimizer.zero_grad()
     if step < EVEN_STEPS:
-        if rank == 0:
+        if rank == 0 and step % 2:
             with torch.no_grad():
                 torch.save(evaluated(torch.randn(4, 2)), "outputs.pt")
             time.sleep(0.1)

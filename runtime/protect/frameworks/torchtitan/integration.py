@@ -229,7 +229,7 @@ class _Integration(Integration):
         return norm
 
     def _read(self, loader: Any) -> Any:
-        microbatches = self._microbatches(loader)
+        microbatches = self.driver.timed(self._microbatches(loader))
         if any(loader is stateful for stateful in _states_of(self._trainer).values()):
             self.driver.reads_through(microbatches)
         return microbatches

@@ -193,6 +193,13 @@ def test_a_rank_that_another_coordinator_put_into_this_generation_begins_a_newer
     assert (again.generation, again.ranks) == (3, (0,)), "a rank from an older generation joins as usual"
 
 
+def test_the_loss_in_the_status_is_the_last_stages_if_rank_0_has_none() -> None:
+    job = formed()
+    for rank, step, loss in ((1, 7, 0.5), (0, 8, float("nan"))):
+        rank_events.on_committed(job, rank, 1, step, 9, loss, False)
+    assert (job.membership.step, job.membership.loss) == (8, 0.5)
+
+
 def test_the_loss_in_the_status_is_rank_0s_of_the_step_beside_it_also_after_a_rollback() -> None:
     job = formed()
     for rank, step, loss in ((0, 8, 0.25), (1, 8, 0.5), (1, 6, 0.75)):
