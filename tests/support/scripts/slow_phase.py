@@ -47,6 +47,7 @@ def train_with_trainer():
         optimizer=lambda parameters: Optimizer(parameters, lr=0.01),
         loss=nn.functional.mse_loss,
         data=loader,
+        microbatch_size=2,
         microbatches=2,
         replicas=2 if kind == "replicas" else 1,
     )
