@@ -269,7 +269,7 @@ class _Assembly:
         wrapper_hook = register_module_module_registration_hook(partial(_refuse_later_wrapper, session, self.modules))
         self.hooks = UpdateHooks(state, self.objects)
         self.guard = Guard(session, state, self.snapshots, self.snapshotter, self.objects, skip=skip)
-        for hook in (wrapper_hook, *self.hooks.handles):
+        for hook in (wrapper_hook, *self.hooks.handles, *self.hooks.post_handles):
             self.release.callback(hook.remove)
         for part in (comparison, pace, self.guard):
             self.release.callback(part.detach)

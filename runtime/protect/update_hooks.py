@@ -20,7 +20,7 @@ class UpdateHooks:
         # An optimizer wrapper may have no hooks, or never call them.
         hookable = [layer for layer in layers if "_optimizer_step_pre_hooks" in vars(layer)]
         self.handles = [layer.register_step_pre_hook(self._on_step) for layer in hookable]
-        self.handles += [layer.register_step_post_hook(lambda *_: self.after_update()) for layer in hookable]
+        self.post_handles = [layer.register_step_post_hook(lambda *_: self.after_update()) for layer in hookable]
         self.handles += state.hook_updates(self._on_step)
 
     def _on_step(self, *_: object) -> None:

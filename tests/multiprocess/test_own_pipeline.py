@@ -7,6 +7,7 @@ import pytest
 import torch
 
 from holdfast.ckpt.tensors import load
+from holdfast.launcher.records.files import open_run
 
 from long.host_losses import is_protected
 from support import jobs
@@ -149,3 +150,15 @@ def test_under_auto_a_lost_stage_continues_with_its_own_weights_from_the_checkpo
 
     expected = dict(own_pipeline.plain_weights(30, update))
     torch.testing.assert_close(load(tmp_path / "saved/step-00000030"), expected, rtol=0, atol=1e-10)
+
+
+@pytest.mark.long
+def test_the_loss_of_a_last_stage_on_another_host_is_recorded_through_a_kill(tmp_path):
+    script = Path(jobs.__file__).parent / "scripts" / "last_stage_loss.py"
+    with LoopbackJob(tmp_path, 2) as job:
+        for host in range(2):
+            job.start(host, "--nproc-per-node", "1", "--host-lease", "30", "--faults", "rank=1,step=6", str(script))
+        assert job.wait([0, 1], 120) == [0, 0], job.output()
+    computed = map(str.split, (tmp_path / "host1" / "losses").read_text().splitlines())
+    recorded = open_run(str(tmp_path)).model.steps.recent[["step", "loss"]].tolist()
+    assert dict(recorded) == {int(step): float(loss) for step, loss in computed}
