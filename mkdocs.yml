@@ -42,6 +42,7 @@ nav:
       - guides/trainer.md
       - guides/large-models.md
       - guides/neighbours.md
+      - guides/testing.md
       - guides/exactness.md
       - guides/fast-recovery.md
       - guides/multi-host.md

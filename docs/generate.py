@@ -61,6 +61,7 @@ def command_reference() -> Iterator[str]:
     yield help_section()
     for command in cli.COMMANDS:
         verbs = [(command, verb) for verb in VERBS] if command == "ckpt" else []
+        verbs += [(command, "script")] if command == "bench" else []
         for words in ((command,), *verbs):
             text = OPTION.sub(unless_described, TORCHRUNS_OPTIONS.sub("", help_section(*words)))
             if words[-1] != "convert":

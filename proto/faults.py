@@ -78,6 +78,7 @@ class FaultKind(IntEnum):
     NAN = 9  # one element of a tensor becomes NaN
     FLIP = 10  # the highest exponent bit of one element of a tensor is inverted
     DEVICE = 11  # from now on, everything that runs on this rank's device fails, in later processes too
+    LOSE = 12  # SIGKILL, after dropping the rank's snapshots, as if its host had died
 
 
 CORRUPTIONS: Final = (FaultKind.NAN, FaultKind.FLIP)

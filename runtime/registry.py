@@ -66,6 +66,15 @@ def agent_hooks(environment: Mapping[str, str]) -> list[AgentHook]:
 
 
 def loop_observers(loop: ObservedLoop) -> list[LoopObserver]:
+    """The heuristics' observers, and the probe of a tool, which infers nothing."""
+    if env.PROBE not in os.environ:
+        return _inferring_observers(loop)
+    from .probe import Probe
+
+    return [*_inferring_observers(loop), Probe(loop)]
+
+
+def _inferring_observers(loop: ObservedLoop) -> list[LoopObserver]:
     """The search for state, the experiment's check, the trace of `holdfast check`, and the drill."""
     if not has_heuristics():
         return []
@@ -78,6 +87,15 @@ def loop_observers(loop: ObservedLoop) -> list[LoopObserver]:
     if request := os.environ.get(env.TRACE):
         observers.append(Tracer(loop, request))
     return [*observers, Rehearsal(loop)]
+
+
+def watch_files(folder: str) -> None:
+    """Record in `folder` which files the script changes from now on, for a tool that undoes that in any mode."""
+    from .heuristics.drill import trace
+    from .heuristics.hooks import make_saves_atomic
+
+    make_saves_atomic(Path(folder))
+    trace.watch_files(folder)
 
 
 def search(modules: Mapping[int, torch.nn.Module] | Mapping[str, torch.nn.Module]) -> Findings | None:

@@ -1,9 +1,9 @@
-"""Invariants that can be checked from a job's event record and status. No I/O.
+"""Invariants that can be checked from a job's event record. No I/O.
 
-    event record ──▶ broken_in_record()        losses by step, data ledger ──▶ History, against itself and a reference
+    event record ──▶ broken_in_record()
 
 Each check returns one line per violation. A record may have gaps, for example after a full disk, so no check requires
-an event to be present. Checks that need processes or files are in job.py.
+an event to be present. history.py compares results, and job.py checks processes and files.
 
 Under dynamic loss scaling, `nan` and `flip` look like overflows and count as unnoticed. Growing memory use is not
 checked here; `holdfast bench campaign cycles` does that.
@@ -11,9 +11,7 @@ checked here; `holdfast bench campaign cycles` does that.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
 from typing import Any
 
 from holdfast.proto.recovery.fallback import INEXACT
@@ -66,33 +64,6 @@ def misdiagnosed(kind: str, rank: int, found: Sequence[Mapping[str, Any]]) -> It
             yield f"{fault} was transient, but a device was excluded"
         if event["event"] == "step_redone" and kind != "device" and event["cause"] != "transient":
             yield f"{fault} was transient, but step {event['step']} was blamed on the {event['cause']}"
-
-
-@dataclass(slots=True)
-class History:
-    """The observed results of a run. The status is sampled, so fast steps are missed."""
-
-    losses: dict[str, float] = field(default_factory=dict)
-    """Keyed by "trainer:step". Recorded only while the run reports itself as exact."""
-    ledgers: list[int] = field(default_factory=list)
-    """For each finished trainer, a hash of the data of all its steps in order."""
-
-    def saw(self, status: Mapping[str, Any]) -> list[str]:
-        """Record a status and return violations. A repeated step must have the same loss as before."""
-        step, loss = status["step"], status["loss"]
-        if status["state"] != "running" or not math.isfinite(loss) or not status["exactness"]["exact"]:
-            return []
-        before = self.losses.setdefault(f"{status['trainer']}:{step}", loss)
-        return [] if before == loss else [f"step {step} had loss {before!r}, and {loss!r} when it was repeated"]
-
-    def against(self, reference: History) -> Iterator[str]:
-        """Report the first step whose loss differs from the reference run, and any difference in the data."""
-        for key, loss in self.losses.items():
-            if (wanted := reference.losses.get(key, loss)) != loss:
-                yield f"step {key.partition(':')[2]} has loss {loss!r}, the reference {wanted!r}"
-                break
-        if any(ours != theirs for ours, theirs in zip(self.ledgers, reference.ledgers, strict=False)):
-            yield "the data ledger differs from the reference's: a sample was skipped or trained twice"
 
 
 def span_percentiles(events: Sequence[Mapping[str, Any]]) -> dict[str, dict[str, float]]:

@@ -23,12 +23,14 @@ from holdfast.ckpt.universal.retention import committed
 from holdfast.ckpt.universal.tools.verify import verify
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError, PeerLost
+from holdfast.proto.probe import ProbeRequest
 
 from .. import job_registry as registry
 from ..coordinator_client import ControlClient
 from ..event_lines import events_in
 from ..processes import become_subreaper, read_stat, reap_orphans
-from .invariants import History, broken_in_record
+from .history import History, Position, broken_by_recovery, compare, inexact_from, read_records
+from .invariants import broken_in_record
 from .namespaces import SHARED_MEMORY, EmulatedHosts
 from .preload import FaultPage
 
@@ -58,12 +60,18 @@ class JobUnderTest:
         library: Path | None,
         rack_size: int,
         storage: Path | None = None,
+        *,
+        probes: Path,
     ) -> None:
+        """The ranks record their steps in the folder `probes`."""
         self.name, self.hosts, self.host_count = name, hosts, len(hosts) if hosts else 1
         self.pages = [FaultPage(library, host, storage) for host in range(self.host_count)] if library else []
         self.agents: dict[int, subprocess.Popen[bytes]] = {}
         """The agents of the hosts that have not been taken down."""
         self.history = History()
+        self.comparison = compare(self.history, self.history)
+        self.inexact_from: Position | None = None
+        self._probes = probes
         self.violations: list[str] = []
         self.records: set[str] = set()
         self._command, self._rack_size = command, rack_size
@@ -78,6 +86,7 @@ class JobUnderTest:
         """Run the command on a host. With `join`, it joins the coordinator that last responded. Raises ConfigError."""
         options, enter = ["--job-id", self.name], []
         environment = {**os.environ, env.TOKEN: self._token, **(self.pages[host].environment() if self.pages else {})}
+        environment[env.PROBE] = ProbeRequest(folder=str(self._probes)).encode()
         if self.hosts is not None:
             options += ["--nnodes", str(self.host_count), "--rdzv-backend", "c10d", "--rdzv-id", self.name]
             options += ["--rdzv-endpoint", f"{self.hosts[0].address}:{RENDEZVOUS_PORT}"]
@@ -152,7 +161,6 @@ class JobUnderTest:
             with contextlib.suppress(PeerLost):
                 if not (status := client.status(ANSWER_S)).get("standby"):
                     self._client = client
-                    self.note(self.history.saw(status))
                     return status
             client.close()
             self._client = None
@@ -175,7 +183,7 @@ class JobUnderTest:
         return None
 
     def watch(self, seconds: float) -> bool:
-        """Record the job's steps for `seconds` or until it exits. Returns whether it is still running."""
+        """Wait for `seconds` or until the job exits. Returns whether it is still running."""
         self.await_status(lambda status: False, seconds)
         return self.running()
 
@@ -194,12 +202,15 @@ class JobUnderTest:
         """Check the event record, the losses, the processes and the newest checkpoint, and record any violations."""
         reap_orphans(agent.pid for agent in self.agents.values())
         events = self.events()
-        self.history.ledgers = list(dict.fromkeys(event["ledger"] for event in events if event["event"] == "trained"))
-        self.note([*broken_in_record(events), *self.history.against(reference)])
+        steps = read_records(self._probes)
+        self.history = History.of(steps, events)
+        self.inexact_from = inexact_from(steps, events)
+        self.comparison = compare(self.history, reference, self.inexact_from)
+        self.note([*broken_in_record(events), *broken_by_recovery(steps, events), *self.comparison.differences])
         alive = {process.pid for process in self.processes()}
         started = {event["pid"]: event for event in events if event["event"] == "rank_started"}
         members = next((event["members"] for event in reversed(events) if event["event"] == "formed"), dict[str, int]())
-        if self.records and self.history.losses and not members:
+        if self.records and steps and not members:
             self.note(["the event record is missing the generations that were formed"])
         for pid in alive & started.keys():
             if started[pid]["incarnation"] < members.get(str(started[pid]["rank"]), 0):

@@ -16,6 +16,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
+from holdfast.proto import env
 from holdfast.proto.log import job_log
 from holdfast.proto.messages.drill import listed
 from holdfast.runtime.base.compat.own_code import is_installed
@@ -66,8 +67,9 @@ class Leftovers:
                         found[path] = os.lstat(path)
         return found
 
-    def undo(self, files: RehearsedFiles) -> None:
+    def undo(self, run_folder: Path) -> None:
         """Call after each run. A folder that only native code has kept from going would be a partial checkpoint."""
+        files = RehearsedFiles({env.SETUP_RECORDS: str(run_folder)})
         is_new = files.paths()
         files.undo()
         self._noted.update(is_new)

@@ -15,7 +15,6 @@ from typing import Any, Final
 from holdfast.proto import env
 from holdfast.proto.faults import ScriptedFault
 from holdfast.proto.trace import TraceRecord
-from holdfast.runtime.heuristics.drill.rehearsed import RehearsedFiles
 
 from ..options import MANAGED_BUDGET
 from .command import RUN_COMMAND, complete_lines, log_tail, started
@@ -77,7 +76,7 @@ class TracedJob:
             with started(self.command(folder, kills), log, environment) as process:
                 code = self._wait(process, traces)
         finally:  # The next run, and the real job, must neither refuse nor load what this one has saved.
-            self.leftovers.undo(RehearsedFiles({env.SETUP_RECORDS: str(folder)}))
+            self.leftovers.undo(folder)
         files = sorted(traces.iterdir())
         trace = [TraceRecord.decode(line) for path in files for line in complete_lines(path)]
         events = [json.loads(line) for line in complete_lines(folder / "events.jsonl") if line.endswith("}\n")]

@@ -113,7 +113,9 @@ ALIASES: Final = {
 }
 """The names of removed benchmarks, with the nearest remaining measurement."""
 
+SCRIPT: Final = "your own job: what protection and each failure cost it, and whether its result stays the same"
 EXAMPLES: Final = """examples:
+  holdfast bench script --steps 100 -- --nproc-per-node 2 train.py
   holdfast bench lost_time --only holdfast_ddp dcp_ddp
   holdfast bench compare --short
   holdfast bench step_cost real_size --only replicas_2
@@ -152,11 +154,15 @@ def resolved(name: str, options: Sequence[str]) -> list[str]:
 
 def main(argv: Sequence[str]) -> int:
     """Run `holdfast bench`, and return the benchmark's exit code."""
+    if argv and argv[0] == "script":
+        from . import bench_script
+
+        return bench_script.main(argv[1:])
     benchmarks = "\n".join(f"  {name:<16} {SUMMARIES.get(name) or ROWS[name].summary}" for name in BENCHMARKS)
-    epilog = f"benchmarks:\n{benchmarks}\n\n{EXAMPLES}"
+    epilog = f"benchmarks:\n  {'script':<16} {SCRIPT}\n{benchmarks}\n\n{EXAMPLES}"
     parser = OneLineParser("holdfast bench", "Run a benchmark on this machine.", epilog)
     parser.add_argument(
-        "name", choices=sorted({*BENCHMARKS, *ROWS, *ALIASES}), metavar="NAME", help="the benchmark to run"
+        "name", choices=sorted({"script", *BENCHMARKS, *ROWS, *ALIASES}), metavar="NAME", help="the benchmark to run"
     )
     parser.add_argument(
         "arguments", nargs=argparse.REMAINDER, help="a row of the benchmark and its options; NAME --help lists both"

@@ -28,8 +28,9 @@ from holdfast.proto.inputs.terminal import printable
 from holdfast.proto.inputs.text import parse_json
 from holdfast.proto.inputs.values import parse_path, path_argument
 
+from ..chaos.history import History, other_end, position_of
 from ..chaos.inject import FaultOutcome, aimed, inject, is_healthy
-from ..chaos.invariants import History, span_percentiles
+from ..chaos.invariants import span_percentiles
 from ..chaos.job import END_S, JobUnderTest, with_options
 from ..chaos.namespaces import EmulatedHosts
 from ..chaos.preload import build_library
@@ -99,7 +100,7 @@ def _parser() -> argparse.ArgumentParser:
         "--reference",
         type=path_argument,
         metavar="FILE",
-        help="--json report of a run without faults; losses and data order must match it",
+        help="--json report of a run without faults; the losses, the final state and the data order must match it",
     )
     add(
         "--deadline",
@@ -185,13 +186,16 @@ class Campaign:
         arguments = self._arguments
         with contextlib.ExitStack() as stack:
             hosts = library = None
+            scratch = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="chaos-")))
             if set(PRELOADED) & set(self._mix.kinds):
-                library = build_library(Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="chaos-"))))
+                library = build_library(scratch)
             if arguments.hosts > 1:
                 hosts = stack.enter_context(EmulatedHosts(arguments.hosts, prefix="chaos"))
                 stack.enter_context(hosts.attached())
             name = f"chaos-{arguments.seed}-{os.getpid()}"
-            job = JobUnderTest(name, self._command, hosts, library, arguments.rack_size, arguments.storage)
+            job = JobUnderTest(
+                name, self._command, hosts, library, arguments.rack_size, arguments.storage, probes=scratch
+            )
             stack.callback(job.close)
             # Emulated hosts run in their own sessions, so signals from the terminal do not reach them.
             for number in (signal.SIGTERM, *((signal.SIGINT, signal.SIGHUP) if hosts else ())):
@@ -247,6 +251,22 @@ class Campaign:
         job.check_leaks()
         if job.exit_code() == 0 and self._outcomes and self._outcomes[-1].fired:
             self._outcomes[-1].survived = True
+        if job.exit_code() == 0 and self._arguments.reference and (gap := self._gap_in_comparison(job)):
+            job.note([gap])
+
+    def _gap_in_comparison(self, job: JobUnderTest) -> str:
+        """Why agreeing with the reference shows nothing about a finished job. Empty if it does."""
+        fired = [outcome.step for outcome in self._outcomes if outcome.fired]
+        if self._arguments.count and not fired:
+            return "the job ended before any fault, so no recovery was compared: train longer, or lower --every"
+        if job.inexact_from is None and (ends := other_end(job.history, self._reference)):
+            return ends
+        if not job.comparison.covers(max(fired, default=0) if job.inexact_from is None else 0):
+            return (
+                "nothing could be compared with the reference: it must be the report of the same command, whose script "
+                "uses protect(), --protect or holdfast.Trainer"
+            )
+        return ""
 
     def _report(self, job: JobUnderTest, code: int | None) -> dict[str, Any]:
         return {
@@ -256,7 +276,9 @@ class Campaign:
             "records": sorted(job.records),
             "spans_ms": span_percentiles(job.events()),
             "under_faults": self._window,
-            "steps_compared": len(job.history.losses.keys() & self._reference.losses.keys()),
+            "steps_compared": len(job.comparison.steps),
+            "tensors_compared": job.comparison.tensors,
+            "inexact_from": job.inexact_from and job.inexact_from[1],
             "faults": [asdict(outcome) for outcome in self._outcomes],
             "history": asdict(job.history),
         }
@@ -292,10 +314,14 @@ def _reference(path: Path | None) -> History:
     text = read_text("--reference", path)
     try:
         found = parse_json(text)["history"]
-        return History(dict(found["losses"]), list(found["ledgers"]))
+        final = {name: [*map(int, checksums)] for name, checksums in found.get("final", {}).items()}
+        history = History(dict(found["losses"]), list(found["ledgers"]), final)
+        for key in (*history.losses, *history.final):
+            position_of(key)
+        return history
     except ConfigError as error:
         raise ConfigError(f"--reference {path} is not a report of holdfast chaos --json: {error}") from None
-    except (ValueError, KeyError, TypeError):
+    except (ValueError, KeyError, TypeError, AttributeError):
         raise ConfigError(f"--reference {path} is not a report of holdfast chaos --json") from None
 
 
@@ -318,7 +344,10 @@ def main(argv: Sequence[str]) -> int:
     if not report["records"]:
         _log("the job has no event record: generations, exactness and checkpoints were not checked")
     if arguments.reference:
-        _log(f"losses of {report['steps_compared']} steps were compared with the reference")
+        compared = f"{report['steps_compared']} steps and {report['tensors_compared']} tensors of the final state"
+        _log(f"losses of {compared} were compared with the reference")
+    if report["inexact_from"]:
+        _log(f"from step {report['inexact_from']} on, a recovery is inexact by design, and nothing was compared")
     fired, survived = (sum(one[what] for one in report["faults"]) for what in ("fired", "survived"))
     code = report["exit_code"]
     ended = "the job was stopped" if code is None else f"exit code of the job: {code}"

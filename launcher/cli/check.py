@@ -87,13 +87,13 @@ def _parser() -> argparse.ArgumentParser:
     return parser
 
 
-def split_command(words: Sequence[str]) -> tuple[list[str], list[str]]:
-    """Split a command into the options of `holdfast run` and the script with its arguments. Raises ConfigError."""
+def split_command(words: Sequence[str], tool: str = "check") -> tuple[list[str], list[str], argparse.Namespace]:
+    """Return the options of `holdfast run`, the script with its arguments, and both parsed. Raises ConfigError."""
     words = list(words)
     for prefix in (["--"], ["holdfast", "run"]):
         words = words[len(prefix) :] if words[: len(prefix)] == prefix else words
     if not words:
-        raise ConfigError("no script given: holdfast check -- --nproc-per-node 2 train.py")
+        raise ConfigError(f"no script given: holdfast {tool} -- --nproc-per-node 2 train.py")
     command = run.resolve_command(words)
     words = command.argv
     try:
@@ -102,13 +102,14 @@ def split_command(words: Sequence[str]) -> tuple[list[str], list[str]]:
     except run.Stopped as stopped:
         raise ConfigError(stopped.message) from None
     if arguments.nnodes not in ("1", "1:1") or arguments.join or arguments.spare:
-        raise ConfigError("holdfast check runs on one host: use --nnodes 1, without --join or --spare")
+        raise ConfigError(f"holdfast {tool} runs on one host: use --nnodes 1, without --join or --spare")
     if arguments.faults:
-        raise ConfigError("holdfast check chooses the faults itself: remove --faults and use --kills")
-    if heuristics_mode(arguments) != "on":
+        instead = "--kills" if tool == "check" else "--kinds"
+        raise ConfigError(f"holdfast {tool} chooses the faults itself: remove --faults and use {instead}")
+    if tool == "check" and heuristics_mode(arguments) != "on":
         raise ConfigError("holdfast check needs the heuristics to find what differs: pass --heuristics on")
     if arguments.drill:
-        raise ConfigError("holdfast check rehearses recoveries itself: remove --drill")
+        raise ConfigError(f"holdfast {tool} rehearses recoveries itself: remove --drill")
     at = len(words) - len(arguments.training_script_args) - 1
     at -= words[at] == "--"  # torchrun's parser drops a "--" that follows the script
     at -= words[at - 1 : at] == ["--"]
@@ -116,7 +117,7 @@ def split_command(words: Sequence[str]) -> tuple[list[str], list[str]]:
     options = [*words[:at], *(["--rdzv-file="] if arguments.rdzv_file else [])]
     with contextlib.redirect_stderr(io.StringIO()):  # warnings would be about the options that the check overrides
         run.parse([*options, *ISOLATED, *words[at:]])
-    return options, words[at:]
+    return options, words[at:], arguments
 
 
 def check(job: TracedJob, kill_count: int, folder: Path) -> CheckVerdict:
@@ -141,7 +142,7 @@ def check(job: TracedJob, kill_count: int, folder: Path) -> CheckVerdict:
     missing = unfired(kills, killed.events)
     reproduction = compare_recovered(reference.trace, killed.trace, determinism)
     if len(missing) == len(kills) and killed.exit_code != 0:
-        raise ConfigError(f"the third run failed before its first kill{_quoted(killed)}")
+        raise ConfigError(f"the third run failed before its first kill{quoted(killed.log_tail)}")
     verdict = CheckVerdict(
         ranks=ranks,
         determinism=determinism,
@@ -151,7 +152,7 @@ def check(job: TracedJob, kill_count: int, folder: Path) -> CheckVerdict:
         failure="" if killed.exit_code == 0 else killed.log_tail or f"exit code {killed.exit_code}",
     )
     if verdict.survives_kills and missing:
-        raise ConfigError(f"rank {missing[0].rank} was not killed in step {missing[0].step}{_quoted(killed)}")
+        raise ConfigError(f"rank {missing[0].rank} was not killed in step {missing[0].step}{quoted(killed.log_tail)}")
     if verdict.survives_kills and not any(reproduction.resumed_from):
         raise ConfigError("every restart began at step 0, so no state was restored: increase --steps")
     if verdict.survives_kills and determinism.is_noisy:
@@ -167,13 +168,13 @@ def _run_drill(job: TracedJob, folder: Path) -> DrillResult:
             return DrillResult(
                 **{field.name: event[field.name] for field in fields(DrillResult) if field.name in event}
             )
-    raise ConfigError(f"the run with a drill ended without a verdict{_quoted(ended)}")
+    raise ConfigError(f"the run with a drill ended without a verdict{quoted(ended.log_tail)}")
 
 
 def _run_uninterrupted(job: TracedJob, folder: Path) -> TracedRun:
     ended = job.run(folder)
     if ended.exit_code:
-        raise ConfigError(f"the job fails without any kill (exit code {ended.exit_code}){_quoted(ended)}")
+        raise ConfigError(f"the job fails without any kill (exit code {ended.exit_code}){quoted(ended.log_tail)}")
     if step_count(ended.trace):
         return ended
     late = f" within {job.start_deadline_s:g} s (see --start-deadline)" if ended.exit_code is None else ""
@@ -187,11 +188,11 @@ def _run_uninterrupted(job: TracedJob, folder: Path) -> TracedRun:
     )
 
 
-def _quoted(ended: TracedRun) -> str:
+def quoted(log_tail: str) -> str:
     """Print the end of a run's log, and return a suffix for the error message that refers to it."""
-    for line in ended.log_tail.splitlines():
+    for line in log_tail.splitlines():
         print(f"  | {printable(line)}", file=sys.stderr)
-    return ": the end of its log is above" if ended.log_tail else ""
+    return ": the end of its log is above" if log_tail else ""
 
 
 @contextlib.contextmanager
@@ -200,18 +201,23 @@ def _folder(keep: Path | None) -> Iterator[Path]:
         with tempfile.TemporaryDirectory(prefix="holdfast-check-", ignore_cleanup_errors=True) as name:
             yield Path(name)
         return
+    yield new_folder("--keep", keep)
+
+
+def new_folder(option: str, folder: Path) -> Path:
+    """Create the folder that an option names, unless it exists and is empty. Raises ConfigError."""
     try:
-        keep.mkdir(parents=True, exist_ok=True)
-        if any(keep.iterdir()):
-            raise ConfigError(f"--keep {keep} is not empty: choose a new folder")
-        tempfile.TemporaryFile(dir=keep).close()
+        folder.mkdir(parents=True, exist_ok=True)
+        if any(folder.iterdir()):
+            raise ConfigError(f"{option} {folder} is not empty: choose a new folder")
+        tempfile.TemporaryFile(dir=folder).close()
     except OSError as error:
-        raise ConfigError(f"--keep {keep} cannot be written: {error.strerror}") from None
-    yield keep.absolute()
+        raise ConfigError(f"{option} {folder} cannot be written: {error.strerror}") from None
+    return folder.absolute()
 
 
 @contextlib.contextmanager
-def _interruptible() -> Iterator[None]:
+def interruptible() -> Iterator[None]:
     """Handle SIGTERM and SIGHUP like Ctrl-C, so that the job exits with this process. Respects nohup."""
     numbers = [signal.SIGINT, signal.SIGTERM]
     numbers += [signal.SIGHUP] if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN else []
@@ -229,8 +235,8 @@ def main(argv: Sequence[str]) -> int:
     if arguments.kills > KILLS_MAX:
         raise ConfigError(f"--kills must be at most {KILLS_MAX}, got {arguments.kills}")
     try:
-        options, program = split_command(arguments.command)
-        with _interruptible(), _folder(arguments.keep) as folder:
+        options, program, _ = split_command(arguments.command)
+        with interruptible(), _folder(arguments.keep) as folder:
             leftovers = Leftovers(program, folder)
             job = TracedJob(options, program, arguments.steps, arguments.start_deadline, leftovers)
             try:

@@ -36,12 +36,9 @@ def report_path(events: Path) -> Path:
 
 def write_report(models: Sequence[RunModel], path: Path, now: float) -> None:
     """Write the report of one or two runs atomically. Raises OSError."""
-    folder = Path(__file__).with_name("page")
-    templates = jinja2.Environment(
-        loader=jinja2.FileSystemLoader(folder), autoescape=True, undefined=jinja2.StrictUndefined, trim_blocks=True
-    )
-    templates.filters |= {"duration": duration, "number": number, "counted": counted, "verdicts": verdicts}
-    page = templates.get_template("report.html").render(
+    write_page(
+        "report",
+        path,
         runs=[_tables(model, now) for model in models],
         figures=[_figures(model) for model in models],
         comparison=compare_losses(*models) if len(models) == 2 else "",
@@ -50,9 +47,21 @@ def write_report(models: Sequence[RunModel], path: Path, now: float) -> None:
         lanes=LANES,
         host_lanes=HOST_LANES,
         marks=MARKS,
+    )
+
+
+def write_page(template: str, path: Path, **values: Any) -> None:
+    """Fill a template in page/, which may embed the files beside it, and write it atomically. Raises OSError."""
+    folder = Path(__file__).with_name("page")
+    templates = jinja2.Environment(
+        loader=jinja2.FileSystemLoader(folder), autoescape=True, undefined=jinja2.StrictUndefined, trim_blocks=True
+    )
+    templates.filters |= {"duration": duration, "number": number, "counted": counted, "verdicts": verdicts}
+    page = templates.get_template(f"{template}.html").render(
         plotly=(folder / "plotly-basic.min.js").read_text("utf-8"),
         script=(folder / "report.js").read_text("utf-8"),
         style=(folder / "report.css").read_text("utf-8"),
+        **values,
     )
     with replacing(path) as file:
         file.write(page)

@@ -160,12 +160,21 @@ class RepeatableSetup(SetupHook):
         self._outputs.resumed()
 
     def _make_saves_atomic(self) -> None:
-        def patch(torch: ModuleType) -> None:
-            replace_everywhere({torch.save: atomic_save.atomic(torch.save, self._folder)})
-
         if not self._saves_atomically and os.environ.get(env.FILE_GUARD) != "off":
             self._saves_atomically = True
-            after_import({"torch": patch})
+            make_saves_atomic(self._folder)
+
+
+def make_saves_atomic(markers: Path) -> None:
+    """Wrap torch.save() once torch is imported, unless that has been done. A FileWatch sees only its files."""
+
+    def patch(torch: ModuleType) -> None:
+        if not hasattr(torch.save, "is_atomic"):
+            wrapper = atomic_save.atomic(torch.save, markers)
+            vars(wrapper)["is_atomic"] = True
+            replace_everywhere({torch.save: wrapper})
+
+    after_import({"torch": patch})
 
 
 class _Leftovers(AgentHook):

@@ -12,13 +12,11 @@ from __future__ import annotations
 
 import itertools
 import logging
-import os
 import time
 from collections.abc import Callable, Collection
 from dataclasses import replace
 from typing import NoReturn
 
-from holdfast.proto import env
 from holdfast.proto.errors import DeviceFault, Fenced, PeerLost
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase, StepValues
@@ -32,7 +30,7 @@ from holdfast.proto.recovery.durability import Holdings
 from .. import registry
 from ..base.device.determinism import is_repeatable
 from ..base.objects.protection import Protection
-from ..base.observer import CommittedStep, ObservedLoop
+from ..base.observer import CommittedStep, ObservedLoop, is_cut_short
 from ..base.rank.step_timing import PaceWindow
 from ..base.recovery.disk import Checkpoints
 from ..base.recovery.memory import Memory
@@ -575,7 +573,7 @@ class Worker:
 
         recovered = self.survive(attempt)
         # `holdfast check` or a `break` may leave only the first steps, in which a loss scale may still be falling.
-        is_complete = not os.environ.get(env.TRACE) and not self.early_end.left_step
+        is_complete = not is_cut_short() and not self.early_end.left_step
         if engine.report is not None and engine.report.skipped_in_a_row == self.step and is_complete:
             session.fail(NEVER_UPDATED)
         session.goodbye(self.step, engine.report.ledger if engine.report is not None else 0)

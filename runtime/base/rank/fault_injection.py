@@ -9,7 +9,7 @@ from __future__ import annotations
 import ctypes
 import os
 import signal
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import torch
 
@@ -25,7 +25,7 @@ class InjectedFault(RuntimeError):
 def fire(kind: FaultKind) -> None:
     """Apply a fault to this process. Returns only if the process survives it (STOP, once continued)."""
     match kind:
-        case FaultKind.KILL:
+        case FaultKind.KILL | FaultKind.LOSE:
             os.kill(os.getpid(), signal.SIGKILL)
         case FaultKind.STOP:
             os.kill(os.getpid(), signal.SIGSTOP)
@@ -69,6 +69,7 @@ class Injector:
 
     def __init__(self, rank: int, faults: Sequence[ScriptedFault], page: LeasePage) -> None:
         self.faults = tuple(faults)
+        self.drop_snapshots: Callable[[], None] = lambda: None
         self._page = page
         self._faults = [(index, fault) for index, fault in enumerate(faults) if fault.rank == rank]
         self._ordered: FaultKind | None = None
@@ -114,4 +115,6 @@ class Injector:
     def _fire(self, kind: FaultKind) -> None:
         if kind is FaultKind.DEVICE:
             self._page.set(Word.DEVICE_BROKEN, 1)
+        if kind is FaultKind.LOSE:
+            self.drop_snapshots()
         fire(kind)

@@ -129,6 +129,7 @@ class Snapshots:
         session.on_fence(self.redundancy.interrupt)
         capture(owner, self._slot)  # reject unsupported state now, not when the first snapshot is due
         if self.enabled:
+            session.injector.drop_snapshots = self._drop_all
             threading.Thread(target=self._copy_loop, name="holdfast-snapshot", daemon=True).start()
 
     @property
@@ -396,6 +397,11 @@ class Snapshots:
             for index, stored in (self._table.main | self._table.spares).items() if self._idle.is_set() else ():
                 if stored == step and index in among:
                     self.arenas.discard(index)
+
+    def _drop_all(self) -> None:
+        self.cancel()
+        self.wait_for_copy()
+        self.arenas.drop(self._slot)
 
     def leave(self) -> None:
         """After training, release everything except the last snapshot, which a late replacement may need."""

@@ -7,14 +7,12 @@ The first training that reaches that step ends the script, so the code after its
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import os
-import sys
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import Any, Final, Literal, NoReturn
+from typing import Any, Final, Literal
 
 import torch
 from torch.nn.modules.module import register_module_forward_pre_hook
@@ -26,7 +24,7 @@ from holdfast.proto.trace import GENERATORS_NAME, MEMORY_NAME, TraceRecord
 
 from ...base.data.anchors.trainer_stream import is_anchored
 from ...base.objects.protection import Protection
-from ...base.observer import CommittedStep, LoopObserver, ObservedLoop
+from ...base.observer import CommittedStep, LoopObserver, ObservedLoop, StepLimit
 from ...base.recovery.restaged import REBUILDS
 from ...base.state.inspection import all_items, instances_in
 from ...base.state.owner import MODEL_STATES, Entry
@@ -75,8 +73,7 @@ class Tracer(LoopObserver):
         schedule = loop.snapshots.schedule
         self._loop = loop
         self._owner = loop.snapshots.owner
-        self._last_step = int(steps)
-        self._ends_early = False
+        self._limit = StepLimit(loop, int(steps))
         self._snapshot_every = schedule.every if loop.snapshots.enabled and not schedule.auto else 1
         self._trainer = loop.session.trainer
         self._rank = int(os.environ.get("RANK", "0"))
@@ -90,8 +87,7 @@ class Tracer(LoopObserver):
         self._files: FileWatch | None = None
 
     def last_step(self, until: int) -> int:
-        self._ends_early = self._last_step < until
-        return min(until, self._last_step)
+        return self._limit.shortened(until)
 
     def joined(self) -> None:
         """Take the first forward pass as the moment of resuming, for a loop that does not announce its start."""
@@ -108,7 +104,7 @@ class Tracer(LoopObserver):
         """Record the variables before the loop's first step. If this is called several times, the last call counts."""
         self._remove_hook()
         if os.environ.get(env.DRILL) != "1":  # A drill undoes its own steps.
-            self._files = _watch_files(str(self._path.parents[1]))
+            self._files = watch_files(str(self._path.parents[1]))
         if not self._has_committed:
             self._start = self._line("resume", tensors=self._restored or entry_digests(self._owner.entries()))
 
@@ -124,20 +120,10 @@ class Tracer(LoopObserver):
         with self._path.open("a", encoding="ascii") as file:
             file.write(self._start + line)
         self._start = ""
-        if self._loop.end is not None and self._owner.step >= self._last_step:
-            self._loop.end()
-            self._exit()
+        self._limit.committed()
 
     def ended(self) -> None:
-        if self._ends_early and self._owner.step == self._last_step:
-            self._exit()
-
-    def _exit(self) -> NoReturn:
-        """End the process without the rest of the script, which would save a barely trained model over a real one."""
-        for stream in filter(None, (sys.stdout, sys.stderr)):
-            with contextlib.suppress(OSError, ValueError):
-                stream.flush()
-        os._exit(0)
+        self._limit.ended()
 
     def _remove_hook(self) -> None:
         if self._hook is not None:
@@ -152,8 +138,8 @@ class Tracer(LoopObserver):
 
 
 @functools.cache
-def _watch_files(folder: str) -> FileWatch:
-    """Record the changes to files in the run's folder, so that the check can undo them before its next run."""
+def watch_files(folder: str) -> FileWatch:
+    """Record the changes to files in the run's folder, so that the tool can undo them before its next run."""
     return FileWatch(RehearsedFiles({env.SETUP_RECORDS: folder}))
 
 

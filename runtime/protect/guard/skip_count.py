@@ -7,15 +7,13 @@ is called anyway. The scale is read only after the scaler has been updated, as t
 from __future__ import annotations
 
 import logging
-import os
 from collections.abc import Iterable
 from typing import Any
 
 from torch.amp import GradScaler
 
-from holdfast.proto import env
-
 from ...base import torch_compat
+from ...base.observer import is_cut_short
 from ...base.rank.session import Session
 from ...base.state.skipped_updates import NEVER_UPDATED, collapse, skip_warning
 from ..state.adapters import Implicit
@@ -66,7 +64,7 @@ class SkipCount(Implicit):
 
     def ends(self) -> None:
         """Fail a loop that has skipped all its updates. Under `holdfast check` it has run only its first steps."""
-        if self._in_a_row and not self._trained and env.TRACE not in os.environ:
+        if self._in_a_row and not self._trained and not is_cut_short():
             self._session.fail(NEVER_UPDATED)
 
     def state_dict(self) -> dict[str, Any]:

@@ -28,12 +28,13 @@ from holdfast.ckpt.saver.shared_page import PAGE_BYTES, SaverPage, published_che
 from holdfast.ckpt.saver.step_selection import COMPRESSIONS, EVERY, KEEP, committed_steps, name_of
 from holdfast.ckpt.saver.store import store_at
 from holdfast.ckpt.universal.errors import CheckpointError
-from holdfast.proto import env, exit_codes
+from holdfast.proto import exit_codes
 from holdfast.proto.errors import ConfigError, refusal_for
 from holdfast.proto.linux import ProcessHandle, memory_file
 from holdfast.proto.log import terminal
 from holdfast.proto.slow_storage import answers
 
+from ...base.observer import is_cut_short
 from ...base.rank.config import Identity
 
 END_S: Final = 600.0
@@ -76,7 +77,7 @@ class CheckpointRequest:
             raise ConfigError(
                 f"checkpoint_compression={self.compression!r} must be 'none' or 'zstd', and needs checkpoint_dir"
             )
-        if self.folder is None or identity.checkpoints or env.TRACE in os.environ:  # the command line has priority
+        if self.folder is None or identity.checkpoints or is_cut_short():  # the command line has priority
             return identity
         if not identity.snapshots:
             raise ConfigError("checkpoint_dir needs snapshots, because checkpoints are written from them: turn them on")

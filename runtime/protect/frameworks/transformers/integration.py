@@ -196,6 +196,7 @@ class _Integration(Integration, TrainerCallback, RestoresHistories):  # type: ig
         self._is_final = False  # Whether train() had ended in the restored state, and has nothing left to do.
         self._is_reopened = False  # Whether it had ended in an earlier launch, and continues.
         self._before_best = False  # Whether the last step is committed before the best model is loaded.
+        self._summed_loss = (0, 0.0)  # A step, and the running sum after it.
         self._scores_at_stop = ""  # From before the evaluation that follows a stop within an epoch.
         self._satisfied = ""  # See Progress.satisfied_callback().
         self._restored: Mapping[str, Any] = {}
@@ -281,7 +282,14 @@ class _Integration(Integration, TrainerCallback, RestoresHistories):  # type: ig
         logged = takewhile(lambda entry: entry.get("step") == step, reversed(self._trainer.state.log_history))
         numbers = {name: float(value) for entry in logged for name, value in entry.items() if isinstance(value, Real)}
         has_other_weights = self._metrics is not None and not self._before_best and self._prefers_earlier_step()
-        return StepResult(numbers.get("loss", math.nan), None if has_other_weights else numbers)
+        unlogged = self._unlogged_loss(step) if env.PROBE in os.environ else math.nan
+        return StepResult(numbers.get("loss", unlogged), None if has_other_weights else numbers)
+
+    def _unlogged_loss(self, step: int) -> float:
+        """This rank's loss, from the Trainer's running sum. It waits for the device, so only a tool asks for it."""
+        before, total = self._summed_loss
+        self._summed_loss = step, float(self._loop.loss)
+        return self._summed_loss[1] - total if before == step - 1 else math.nan
 
     def _prefers_earlier_step(self) -> bool:
         state = self._trainer.state

@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 
 from holdfast.launcher.chaos.inject import FaultOutcome, aimed
-from holdfast.launcher.chaos.invariants import History, broken_in_record, diagnoses, misdiagnosed, span_percentiles
+from holdfast.launcher.chaos.invariants import broken_in_record, diagnoses, misdiagnosed, span_percentiles
 from holdfast.launcher.chaos.job import JobUnderTest
 from holdfast.launcher.chaos.preload import FaultPage, build_library
 from holdfast.launcher.chaos.schedule import KINDS, FaultMix, PlannedFault, plan_faults, read_trace
@@ -92,15 +92,6 @@ def test_each_violation_in_a_record_is_found(event: dict[str, Any], said: str) -
     assert said in line
 
 
-def test_a_loss_or_a_ledger_that_differs_is_found_unless_the_run_says_that_it_is_not_exact() -> None:
-    status = {"state": "running", "trainer": 1, "step": 3, "loss": 0.5, "exactness": {"exact": True}}
-    history = History(ledgers=[7])
-    assert history.saw(status) == history.saw(status | {"loss": 0.6, "exactness": {"exact": False}}) == []
-    assert history.saw(status | {"loss": 0.5000001})
-    assert not list(history.against(History({"1:3": 0.5, "1:4": 0.1}, [7])))
-    assert len(list(history.against(History({"1:3": 0.4}, [8])))) == 2
-
-
 def test_percentiles_are_by_nearest_rank() -> None:
     spans = ("detect_ms", "reform_ms", "restore_ms", "resume_ms", "total_ms")
     events = [RECOVERY | dict.fromkeys(spans, ms) for ms in range(200, 0, -1)]
@@ -157,7 +148,7 @@ def test_inherited_children_and_their_descendants_are_not_part_of_the_job(monkey
     monkeypatch.setattr("holdfast.launcher.chaos.job.become_subreaper", lambda: None)  # it would outlast the test
     forks_later = ["sh", "-c", "read go; (echo forked; exec cat); true"]
     with subprocess.Popen(forks_later, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as sidecar:
-        job = JobUnderTest("j", [], None, None, 1)
+        job = JobUnderTest("j", [], None, None, 1, probes=Path())
         sidecar.stdin.write(b"\n")
         assert sidecar.stdout.readline() == b"forked\n"
         with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as ours:

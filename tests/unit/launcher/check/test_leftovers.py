@@ -30,7 +30,7 @@ def test_unrecorded_files_leave_a_new_checkpoint_and_all_others_stay_and_are_lis
         Path(name).write_text("native")
     os.unlink("out/gone")
     os.rename("out/taken", "out/step-2/taken")
-    leftovers.undo(files)
+    leftovers.undo(tmp_path / "own")
     assert {os.path.relpath(path): how for path, how in leftovers.differences()} == {
         **dict.fromkeys(("out/native", "out/step-2", "../named/native"), "new"),
         **dict.fromkeys(("out/gone", "out/taken"), "removed"),

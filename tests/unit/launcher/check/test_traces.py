@@ -93,7 +93,7 @@ def test_the_command_is_split_where_the_script_is_named(words, options, program)
     def spelled(text):
         return [__file__ if word == "S" else word for word in text.split()]
 
-    assert split_command(spelled(words)) == (spelled(options), spelled(program))
+    assert split_command(spelled(words))[:2] == (spelled(options), spelled(program))
 
 
 # ---- the comparison ------------------------------------------------------------------------------------------

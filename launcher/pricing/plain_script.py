@@ -1,0 +1,29 @@
+"""Runs a script that does not use Holdfast as Python would, and records its updates.
+
+torchrun -m holdfast.launcher.pricing.plain_script [-m] SCRIPT ...
+"""
+
+from __future__ import annotations
+
+import os
+import runpy
+import sys
+
+from holdfast.runtime.probe import record_updates
+
+
+def main() -> None:
+    """Run the script or module in the arguments."""
+    record_updates()
+    is_module = sys.argv[1] == "-m"
+    del sys.argv[: 1 + is_module]
+    if is_module:
+        runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+        return
+    if not sys.flags.safe_path:
+        sys.path[0] = os.path.dirname(os.path.realpath(sys.argv[0]))
+    runpy.run_path(sys.argv[0], run_name="__main__")
+
+
+if __name__ == "__main__":
+    main()
