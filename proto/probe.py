@@ -50,7 +50,7 @@ class ProbeRecord:
     loss: float | None = None
     updated: bool = True
     tensors: dict[str, int] = field(default_factory=dict)
-    """Checksums of all bits of the weights, buffers and optimizer state."""
+    """Checksums of all bits of the weights, buffers, optimizer state and the other objects' tensors."""
 
     def encode(self) -> bytes:
         """One line."""

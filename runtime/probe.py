@@ -23,9 +23,11 @@ from holdfast.proto.probe import HELD, RELEASED, ProbeRecord, ProbeRequest
 
 from . import registry
 from .base.observer import CommittedStep, LoopObserver, ObservedLoop, StepLimit, exit_now
+from .base.snapshot.fingerprints import part_of
+from .base.snapshot.finite import label, metadata_entries
 from .base.snapshot.replica_check import replica_checksum
 from .base.state.dtensor import local_of
-from .base.state.owner import MODEL_STATES, Entry
+from .base.state.owner import Entry
 
 HOLD_S: Final = 30.0
 POLL_S: Final = 0.02
@@ -61,8 +63,7 @@ class _Records:
 
 
 def _name(entry: Entry) -> str:
-    name = entry.name if entry.state in MODEL_STATES else f"{entry.state} of {entry.name}"
-    return name if entry.region is None else f"{name} at {entry.region}"
+    return label(entry) if entry.region is None else f"{label(entry)} at {entry.region}"
 
 
 class Probe(LoopObserver):
@@ -95,7 +96,10 @@ class Probe(LoopObserver):
 
     def ending(self) -> None:
         atexit.unregister(self._at_exit)
-        self._records.write_final(self._owner.entries(), **self._place())
+        # A single number of an object may be a time, which no run repeats.
+        held = [entry for entry in metadata_entries(self._owner.metadata()) if part_of(entry)]
+        tensors = [entry for entry in held if entry.tensor.is_floating_point() and entry.tensor.numel() > 1]
+        self._records.write_final([*self._owner.entries(), *tensors], **self._place())
 
     def ended(self) -> None:
         self._limit.ended()

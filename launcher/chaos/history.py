@@ -2,8 +2,8 @@
 
     the ranks' records (proto/probe.py), the event record ──▶ History ──▶ compare() ──▶ Comparison
 
-Invariant: every difference is a violation, unless a recovery that is inexact by design precedes it. What the job says
-about its own exactness does not count.
+Invariant: every difference is a violation, unless a recovery that is inexact by design precedes it. A job that calls
+itself inexact is compared all the same.
 """
 
 from __future__ import annotations
@@ -91,6 +91,8 @@ def broken_by_recovery(records: Sequence[ProbeRecord], events: Events) -> Iterat
     """Yield the differences that show without a reference. The first computation of a redone step is wrong."""
     until = inexact_from(records, events)
     first: dict[str, float] = {}
+    for found in (event["differs"] for event in events if "differs" in event and until is None):
+        yield f"the job has found that step {found['step']} differs after a recovery, in: {', '.join(found['parts'])}"
     is_redone = any(event["event"] in ("step_redone", "replicas_differ") for event in events)
     for key, loss in () if is_redone else _losses(records):
         if until is not None and position_of(key) >= until:
@@ -98,6 +100,12 @@ def broken_by_recovery(records: Sequence[ProbeRecord], events: Events) -> Iterat
         if first.setdefault(key, loss) != loss:
             yield f"step {position_of(key)[1]} had loss {first[key]!r}, and {loss!r} when it was repeated"
             return
+
+
+def restores_nothing(events: Events) -> bool:
+    """Whether there were recoveries, and each has started the training again."""
+    steps = [event["resume_step"] for event in events if event["event"] == "recovery"]
+    return bool(steps) and not any(steps)
 
 
 @dataclass(frozen=True, slots=True)

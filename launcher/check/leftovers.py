@@ -100,7 +100,8 @@ class Leftovers:
                 if self._has_changed(path, before[path], now[path]):
                     yield path, "changed"
         yield from ((path, "new") for path in self._absent if os.path.lexists(path))
-        for folder in {os.path.dirname(path) for path in self._noted} - self._before.keys():
+        shared = os.path.realpath(tempfile.gettempdir())  # Other programs write there all the time.
+        for folder in {os.path.dirname(path) for path in self._noted} - {*self._before, shared}:
             for path, status in self._listing(folder).items():
                 if path not in self._noted and is_since(path, status.st_mtime, self._began):
                     yield path, "new or changed"

@@ -28,7 +28,7 @@ from ..pricing.figures import STEPS_MIN, Failure, Healthy, Run, forecast, has_sa
 from ..pricing.result import Result
 from ..pricing.runs import PricedJob
 from .check import INTERRUPTED, interruptible, new_folder, quoted, split_command
-from .values import OneLineParser, at_least
+from .values import OneLineParser, at_least, refuse_overwriting
 
 KINDS: Final = ("kill", "lose", "hang", "stop", "exit", "raise", "segv", "loop", "oom", "nan")
 RUNS: Final = Path("holdfast-runs")
@@ -37,6 +37,7 @@ EXAMPLES: Final = """examples:
   holdfast bench script --steps 200 --recovery exact,neighbours --mtbf 6h -- --nproc-per-node 4 stages.py
 
 Holdfast's checkpoints go to a scratch folder, and what the script's steps save is undone after each run.
+What its setup changes is not, so give it an output folder of its own.
 
 exit codes:
   0   the job survived each fault, and no exact recovery changed its result
@@ -168,6 +169,7 @@ def main(argv: Sequence[str]) -> int:
     json_file = Path(arguments.json) if arguments.json not in (None, "-") else None
     if json_file and (json_file.is_dir() or not os.access(json_file.parent, os.W_OK)):
         raise ConfigError(f"--json {json_file}: expected a file in a writable folder")
+    refuse_overwriting({"--json": json_file}, [Path(word) for word in program if os.path.isfile(word)])
     folder = new_folder("--out", arguments.out or _default_folder())
     job = PricedJob(
         options=options,

@@ -28,7 +28,7 @@ from holdfast.proto.inputs.terminal import printable
 from holdfast.proto.inputs.text import parse_json
 from holdfast.proto.inputs.values import parse_path, path_argument
 
-from ..chaos.history import History, other_end, position_of
+from ..chaos.history import History, other_end, position_of, restores_nothing
 from ..chaos.inject import FaultOutcome, aimed, inject, is_healthy
 from ..chaos.invariants import span_percentiles
 from ..chaos.job import END_S, JobUnderTest, with_options
@@ -259,6 +259,8 @@ class Campaign:
         fired = [outcome.step for outcome in self._outcomes if outcome.fired]
         if self._arguments.count and not fired:
             return "the job ended before any fault, so no recovery was compared: train longer, or lower --every"
+        if restores_nothing(job.events()):
+            return "every recovery started from step 0, so no state was restored: inject later, or snapshot more often"
         if job.inexact_from is None and (ends := other_end(job.history, self._reference)):
             return ends
         if not job.comparison.covers(max(fired, default=0) if job.inexact_from is None else 0):

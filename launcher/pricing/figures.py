@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from holdfast.proto.probe import ProbeRecord
 
-from ..chaos.history import History, broken_by_recovery, compare, inexact_from, position_of
+from ..chaos.history import History, broken_by_recovery, compare, inexact_from, position_of, restores_nothing
 from ..chaos.invariants import broken_in_record
 
 STEPS_MIN: Final = 10
@@ -77,6 +77,7 @@ class Healthy:
     save_s: float | None
     """How long the last checkpoint took to write."""
     losses: dict[int, float]
+    trainings: int
 
     @staticmethod
     def of(name: str, run: Run) -> Healthy:
@@ -94,6 +95,7 @@ class Healthy:
             memory_bytes=run.memory_bytes,
             save_s=saves[-1] if saves else None,
             losses=run.losses,
+            trainings=max(record.trainer for record in run.records),
         )
 
 
@@ -157,6 +159,8 @@ def _why_unfinished(run: Run, unbroken: Run) -> str:
         return f"the job ended with exit code {run.exit_code}"
     if not any(event["event"] in ("recovery", "step_redone") for event in run.events):
         return "the fault did not fire, or went unnoticed"
+    if restores_nothing(run.events):
+        return "the job started again from step 0, so no state was restored: raise --steps"
     ends = [one.steps[-1].step if one.steps else 0 for one in (run, unbroken)]
     return "" if ends[0] == ends[1] else f"the job ended after step {ends[0]}, instead of {ends[1]}"
 
@@ -238,12 +242,17 @@ def forecast(
     usual = [failure for failure in failures if failure.kind != "lose"] or failures
     costs = [_cost_s(failure, healthy) for failure in usual]
     known = [cost for cost in costs if cost is not None]
-    overhead = max(0.0, healthy.step_s / plain.step_s - 1)
+    lost = None
+    lost_error = 0.0
+    if known == costs:
+        extra = max(0.0, healthy.step_s / plain.step_s - 1) + max(0.0, fmean(known)) / mtbf_s
+        lost = _share(extra)
+        lost_error = (1 - lost) * math.hypot(*(run.step_error_s / run.step_s for run in (healthy, plain)))
     return Forecast(
         recovery=healthy.name,
         mtbf_s=mtbf_s,
-        lost=_share(overhead + max(0.0, fmean(known)) / mtbf_s) if known == costs else None,
-        lost_error=math.hypot(healthy.step_error_s, plain.step_error_s) / plain.step_s,
+        lost=lost,
+        lost_error=lost_error,
         plain_lost=_share(plain_lost),
         plain_interval_s=interval_s,
     )

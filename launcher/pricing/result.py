@@ -60,14 +60,22 @@ class Result:
     def notes(self) -> list[str]:
         """The sentences that follow the table."""
         notes = [f"FAILED: {one.recovery}, {one.kind}: {text}" for one in self.failures for text in one.violations]
+        if self.healthy[0].trainings > 1:
+            notes.append(
+                "Only the script's first training got faults and was timed. `holdfast chaos` tests the others."
+            )
+        if self.baseline is None:
+            notes.append("The run without protection has failed, so there is no baseline; its log is beside the page.")
         if not any(healthy.losses for healthy in self.healthy):
-            notes.append("The script reports no loss, so only final states were compared; pass it to run.commit(loss).")
+            notes.append("No step has reported a loss, as run.commit(loss) does, so only final states were compared.")
         if lost := next((failure for failure in self.failures if failure.kind == "lose"), None):
             notes.append(f"For lose, there is a checkpoint every {checkpoint_step(lost.step)} steps.")
         training_s = self.healthy[0].step_s * self.steps
-        if self.forecasts and training_s < SETTLED_S:
+        if self.forecasts and self.passed and training_s < SETTLED_S:
             notes.append(f"The steps took {duration(training_s)}, and Holdfast slows the first minute most.")
-        return [*notes, *(_advice(forecast, is_automatic=self.is_automatic) for forecast in self.forecasts)]
+        failed = {failure.recovery for failure in self.failures if failure.violations}
+        forecasts = [forecast for forecast in self.forecasts if forecast.recovery not in failed]
+        return [*notes, *(_advice(forecast, is_automatic=self.is_automatic) for forecast in forecasts)]
 
     def lines(self) -> list[str]:
         """The text for a terminal."""
@@ -123,7 +131,7 @@ def _outcome(failure: Failure) -> str:
 
 def _advice(forecast: Forecast, *, is_automatic: bool) -> str:
     plain = f"plain checkpoints every {duration(forecast.plain_interval_s)} lose {forecast.plain_lost:.2%}"
-    own = "has no known cost, because a run failed or did not catch up"
+    own = "has no known cost, because its loss did not catch up"
     if forecast.lost is not None:
         own = f"loses {forecast.lost:.2%} ±{forecast.lost_error:.2%} of the time"
     settings = f"--recovery {forecast.recovery}"

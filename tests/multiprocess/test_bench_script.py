@@ -45,7 +45,7 @@ def test_chaos_fails_exactly_the_jobs_with_a_mistake(tmp_path, mistake):
     assert [fault["fired"] for fault in report["faults"]] == [True]
     assert ended.code == (0 if mistake == "none" else 3), ended.err
     if mistake == "none":
-        assert (report["steps_compared"], report["tensors_compared"]) == (30, 2)
+        assert (report["steps_compared"], report["tensors_compared"]) == (30, 3)
 
 
 @LONG

@@ -9,7 +9,7 @@ from torch.utils.data import DataLoader
 
 import holdfast
 
-MISTAKES = ("scheduler", "generator", "loader", "counter", "no loss")
+MISTAKES = ("scheduler", "generator", "loader", "counter", "no loss", "average")
 count = 0
 
 
@@ -26,13 +26,15 @@ def main():
     kept = [scheduler] if mistake not in ("scheduler", "no loss") else []
     kept += [noise] if mistake != "generator" else []
     run = holdfast.protect(model, optimizer, *kept)
+    run.memory.setdefault("average", torch.zeros(8))
     for step, x in run.batches(loader, until=30):
-        count = count + 1 if mistake == "counter" else step + 1
-        loss = model(x + torch.randn(4, 8, generator=noise) / count).square().mean()
+        count = count + 1 if mistake in ("counter", "average") else step + 1
+        loss = model(x + torch.randn(4, 8, generator=noise) / (1 if mistake == "average" else count)).square().mean()
         loss.backward()
         optimizer.step()
         scheduler.step()
         optimizer.zero_grad()
+        run.memory["average"] += model.bias.detach() / count
         if step == 4:
             torch.save(model.state_dict(), "own.pt")
         time.sleep(float(sys.argv[2]))

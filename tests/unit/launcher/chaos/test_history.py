@@ -90,6 +90,9 @@ def test_the_lost_time_has_the_pause_the_repeated_steps_and_the_slow_ones():
 def test_a_run_fails_if_its_result_differs_or_proves_nothing():
     assert "final state" in failure(broken(checksum=2)).violations[0]
     assert failure(broken(), run([record(step, 2.0) for step in range(1, 31)])).violations == [UNREPEATABLE]
+    assert "from step 0" in failure(replace(broken(), events=[recovery(resume_step=0)])).violations[0]
+    noticed = recovery() | {"differs": {"step": 9, "parts": ["average"]}}
+    assert "average" in failure(replace(broken(), events=[noticed])).violations[0]
     assert "did not fire" in failure(UNBROKEN).violations[0]
     assert "exit code 1" in failure(replace(broken(), exit_code=1)).violations[0]
 
