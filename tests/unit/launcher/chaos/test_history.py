@@ -104,7 +104,7 @@ def test_an_approximation_is_priced_by_its_loss(until, steps):
 
 
 @pytest.mark.parametrize(
-    ("step_s", "error_s", "verdict"), [(1.0, 0, "holdfast"), (1.2, 0, "plain checkpoints"), (1.2, 0.2, "undecided")]
+    ("step_s", "error_s", "verdict"), [(1.0, 0, "holdfast"), (1.2, 0, "plain checkpoints"), (1.2, 0.3, "undecided")]
 )
 def test_the_forecast_compares_with_checkpoints_at_youngs_interval(step_s, error_s, verdict):
     plain = Healthy.of("torchrun", UNBROKEN)
