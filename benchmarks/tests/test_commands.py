@@ -44,7 +44,7 @@ def test_the_help_lists_at_most_twelve_benchmarks(capsys: pytest.CaptureFixture[
     with pytest.raises(SystemExit, match=r"^0$"):
         bench.main(["--help"])
     listed = capsys.readouterr().out.partition("benchmarks:\n")[2].partition("\n\n")[0].splitlines()
-    assert [line.split()[0] for line in listed] == list(bench.BENCHMARKS)
+    assert [line.split()[0] for line in listed] == ["script", *bench.BENCHMARKS]
     assert len(listed) <= 12
 
 

@@ -61,9 +61,7 @@ class Result:
         """The sentences that follow the table."""
         notes = [f"FAILED: {one.recovery}, {one.kind}: {text}" for one in self.failures for text in one.violations]
         if self.healthy[0].trainings > 1:
-            notes.append(
-                "Only the script's first training got faults and was timed; `holdfast chaos` tests all."
-            )
+            notes.append("Only the script's first training got faults and was timed; `holdfast chaos` tests all.")
         if self.baseline is None:
             notes.append("The run without protection has failed, so there is no baseline; its log is beside the page.")
         if not any(healthy.losses for healthy in self.healthy):

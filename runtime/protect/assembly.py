@@ -50,7 +50,6 @@ from .restorer import Restorer
 from .scope import LoopScope
 from .snapshot.checkpointing import CheckpointRequest
 from .snapshot.deferral import ScriptDeferrer
-from .snapshot.external_launcher import connect, launch_of
 from .snapshot.left_step import LeftStep
 from .snapshot.progress_reporter import Reporter
 from .snapshot.replicas import ReplicaCheck
@@ -134,6 +133,15 @@ def _refuse_later_wrapper(
         )
 
 
+def _launch_of(session: Session) -> str:
+    """The ID under which the savers of this rank's host claim their folder."""
+    if session.managed:
+        return os.environ.get(env.SEED, "")
+    from .snapshot.external_launcher import own_launch
+
+    return own_launch()
+
+
 class _Assembly:
     """The parts that exist so far. start_loop() calls the methods in their order. Each raises ConfigError."""
 
@@ -155,7 +163,11 @@ class _Assembly:
         session.lease.watch(self.device.device)
         self.launcher_resume = session.identity.resume
         self._use_checkpoints(turn.disk)
-        self.external = None if session.managed else connect(session, self.device.device, turn.disk)
+        self.external = None
+        if not session.managed:
+            from .snapshot.external_launcher import connect
+
+            self.external = connect(session, self.device.device, turn.disk)
         session.check_faults()
         self.registered = early or register(objects, session.identity, self.external.near if self.external else None)
         self.state = self.registered.state
@@ -170,7 +182,7 @@ class _Assembly:
 
     def _use_checkpoints(self, disk: CheckpointRequest) -> None:
         session = self.session
-        session.identity = disk.applied_to(session.identity, launch_of(session))
+        session.identity = disk.applied_to(session.identity, _launch_of(session))
         if folder := session.identity.checkpoints:
             setup.checkpoints_to(folder)
             session.notify_agent(checkpoints=[folder, disk.interval, disk.compression])

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from holdfast.ckpt.step_evidence import epoch_conflict
 from holdfast.proto.errors import ConfigError, Fenced, PeerLost, SnapshotError
@@ -39,12 +39,14 @@ from .restart.keeper import RankKeeper
 from .restart.pipelining import hide_shape_inference
 from .resume_check import RateCheck, ResumeCheck
 from .snapshot.comparison import StepComparison
-from .snapshot.external_launcher import ExternalLauncher
 from .snapshot.snapshotter import Snapshotter
 from .stage_rebuild import StageRebuild
 from .state.changes import MODES
 from .state.ddp_buckets import fix_buckets
 from .state.registration import OWN_NAME, Registration
+
+if TYPE_CHECKING:
+    from .snapshot.external_launcher import ExternalLauncher
 
 ALONE: Final = "the state of this process is not protected: start the script with `holdfast run`"
 NOT_DETERMINISTIC: Final = (

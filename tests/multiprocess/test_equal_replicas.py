@@ -7,6 +7,8 @@ import pytest
 import torch
 
 from holdfast.ckpt.tensors import load
+from holdfast.launcher.records.files import RunRecords
+from holdfast.launcher.records.summary import summarize
 
 from support import jobs
 from support.scripts import replicas as script
@@ -64,7 +66,7 @@ def test_a_flipped_bit_is_reported_once_and_neither_a_checkpoint_nor_a_recovery_
     assert steps[-1] == script.STEPS
     assert_final_weights(tmp_path, history)
     assert ended.err.count("warning: the replicas differ") == 1, ended.err
-    assert ended.err.rstrip().endswith("replicas differ)"), ended.err
+    assert summarize(RunRecords([tmp_path / "events.jsonl"]).refresh(), 0).exactness.endswith("replicas differ")
 
 
 @LONG

@@ -38,7 +38,6 @@ from holdfast.ckpt.ipc.launch import SNAPSHOT_MANAGER, NewsPipe, manager_argumen
 from holdfast.ckpt.memory.arena import HEADER_BYTES
 from holdfast.ckpt.memory.budget import PARITY_SLOT
 from holdfast.ckpt.memory.client import ManagerClient
-from holdfast.proto import env
 from holdfast.proto.errors import ConfigError, PeerLost
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import PAGE_BYTES, LeasePage
@@ -294,10 +293,8 @@ def _own_store() -> Any:
     return dist.HashStore()
 
 
-def launch_of(session: Session) -> str:
-    """The ID under which the savers of this rank's host claim their folder."""
-    if session.managed:
-        return os.environ.get(env.SEED, "")
+def own_launch() -> str:
+    """An ID of the launch that this rank belongs to, which is the same on its host."""
     return launcher_of(os.environ, os.getppid())[1] or _job_of(os.getpid(), "")
 
 

@@ -91,7 +91,7 @@ def main():
         mesh = dist.init_device_mesh("cpu", (2, 1), mesh_dim_names=("replicate", "shard"))
         wrapped = fully_shard(model, mesh=mesh)
     else:
-        wrapped = nn.parallel.DistributedDataParallel(model, broadcast_buffers=False)
+        wrapped = nn.parallel.DistributedDataParallel(model)
     optimizer = optimizer_of(model)
     saving = {"checkpoint_dir": arguments.checkpoint_dir, "checkpoint_every": 10} if arguments.checkpoint_dir else {}
     for done in holdfast.protect(wrapped, optimizer, **saving).steps(until=STEPS):

@@ -455,6 +455,7 @@ def test_a_rank_with_shards_cannot_be_restored_from_a_peer() -> None:
     for holders, peers in ((1, (0, 1)), (2, (0,))):
         state = make_state(OPTIMIZERS["adamw"], holders)
         rank: Any = SimpleNamespace(config=replace(config(), zero=holders - 1), state=state, plan=plan, rank=0)
+        rank.replicas_differ = False
         rank.replicates = lambda rank=rank: Engine.replicates(rank)
         rank.replicas = lambda rank=rank: Engine.replicas(rank)
         assert Engine.peers(rank) == Engine.replicas(rank) == peers
