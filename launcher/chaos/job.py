@@ -73,6 +73,8 @@ class JobUnderTest:
         self.inexact_from: Position | None = None
         self._probes = probes
         self.violations: list[str] = []
+        self.differences: set[str] = set()
+        """Those of the violations that concern only the results."""
         self.records: set[str] = set()
         self._command, self._rack_size = command, rack_size
         self._token = os.environ.get(env.TOKEN) or secrets.token_hex(16)
@@ -206,7 +208,9 @@ class JobUnderTest:
         self.history = History.of(steps, events)
         self.inexact_from = inexact_from(steps, events)
         self.comparison = compare(self.history, reference, self.inexact_from)
-        self.note([*broken_in_record(events), *broken_by_recovery(steps, events), *self.comparison.differences])
+        differences = [*broken_by_recovery(steps, events), *self.comparison.differences]
+        self.differences.update(differences)
+        self.note([*broken_in_record(events), *differences])
         alive = {process.pid for process in self.processes()}
         started = {event["pid"]: event for event in events if event["event"] == "rank_started"}
         members = next((event["members"] for event in reversed(events) if event["event"] == "formed"), dict[str, int]())

@@ -240,9 +240,11 @@ class Campaign:
                 return
 
     def _finish(self, job: JobUnderTest) -> None:
-        """Let the job run to completion, unless an invariant has already been violated."""
-        if job.violations:
+        """Let the job run to completion, unless more than its results is wrong."""
+        if not job.differences.issuperset(job.violations):
             return
+        for difference in job.violations if job.running() else ():
+            _log(difference)
         if job.running():
             _log("no more faults; waiting for the job to finish")
         job.watch(math.inf)

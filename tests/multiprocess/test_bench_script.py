@@ -43,7 +43,7 @@ def test_chaos_fails_exactly_the_jobs_with_a_mistake(tmp_path, mistake):
     ended = jobs.execute(tmp_path, [*HOLDFAST, "chaos", *options, *job])
     report = json.loads((tmp_path / "killed.json").read_text())
     assert [fault["fired"] for fault in report["faults"]] == [True]
-    assert ended.code == (0 if mistake == "none" else 3), ended.err
+    assert (ended.code, report["exit_code"]) == (0 if mistake == "none" else 3, 0), ended.err
     if mistake == "none":
         assert (report["steps_compared"], report["tensors_compared"]) == (30, 3)
 
