@@ -15,7 +15,9 @@ class WrongResults(TorchDispatchMode):
 
     def __init__(self, is_hit, *, operators=PRODUCTS, burst=False):
         super().__init__()
-        self.is_hit, self.operators, self.burst = is_hit, operators, burst
+        self.is_hit = is_hit
+        self.operators = operators
+        self.burst = burst
         self.calls = 0
         self.hits = []
 

@@ -73,11 +73,13 @@ class Delays:
         """The rank's slowest phase and its slowdown, except for phases in which it may wait for another suspect."""
         order = list(PHASES)
         last = min(map(order.index, self._suspects.values()), default=len(order))
-        delay_s, phase = 0.0, ""
+        delays = [(0.0, "")]
         for name, seconds in pace.phases.items():
             usual_s = median_low(islice(self._seconds[name].values(), COMPARED))
-            if order.index(name.partition(" ")[0]) <= last:
-                delay_s, phase = max((delay_s, phase), (seconds - usual_s, name.partition(" ")[0]))
+            phase = name.partition(" ")[0]
+            if order.index(phase) <= last:
+                delays.append((seconds - usual_s, phase))
+        delay_s, phase = max(delays)
         if delay_s < DELAY_S:
             return "", 1.0
         return phase, pace.step_s / max(pace.step_s - delay_s, delay_s / 1000)

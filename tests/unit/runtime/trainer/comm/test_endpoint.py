@@ -95,7 +95,8 @@ def test_a_message_of_another_size_is_an_error(network: Network, size: int) -> N
 def test_a_flip_anywhere_in_a_message_ends_the_generation_and_names_the_link(
     network: Network, monkeypatch: pytest.MonkeyPatch, elements: int
 ) -> None:
-    send, sent = endpoint._Connection.send, torch.ones(elements)
+    send = endpoint._Connection.send
+    sent = torch.ones(elements)
     for byte in (0, 8, 12, 19, 20, 28, -1):  # each field of the header, and the data
 
         def flipped(self, box, header, message, byte=byte):
