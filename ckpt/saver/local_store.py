@@ -21,6 +21,7 @@ from ..universal.folder_moves import remove_unfinished
 from ..universal.model import Checkpoint
 from ..universal.open import open_checkpoint
 from ..universal.retention import NAME, POINTER, committed, committed_steps, prune, remove_hidden, write_latest
+from ..universal.write.direct import is_on_block_device
 from ..universal.write.journal import Journal
 from ..universal.write.save import GATHERED_BYTES, Part, put_parts, save_universal
 from ..universal.write.writer import Assembled, Details, WriteOptions, Writer
@@ -89,8 +90,11 @@ class LocalStore:
     def _write(
         self, target: Path, parts: Sequence[Part], reading: Reading, details: Callable[[], Details], part_id: str = ""
     ) -> Checkpoint:
-        jobs = thread_count(usable_cpus(), room().available_bytes)
-        with Writer(target, WriteOptions(id=part_id, archive=self.archive, jobs=jobs), self.disk) as writer:
+        direct = not self.archive and is_on_block_device(self.folder)
+        # A direct write mostly waits for the disk, so it needs no core of its own.
+        jobs = thread_count(THREADS_MAX if direct else usable_cpus(), room().available_bytes)
+        options = WriteOptions(id=part_id, archive=self.archive, jobs=jobs, direct=direct)
+        with Writer(target, options, self.disk) as writer:
             put_parts(writer, parts, reading.advance)
             reading.finish()
             return writer.commit(details())

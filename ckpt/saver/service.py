@@ -193,7 +193,7 @@ class Saver:
         if newest > max(self._saved, 0) and not self._page.write_s and not self._page.failed:
             share = max(buffer.nbytes for buffer in buffers if buffer.slot in self._slots)
             if allowance_s(share * len(self._slots)) > self._options.grace_s / 2:
-                self._due.bring_forward(newest)
+                self._due.bring_forward(newest - 1)  # The snapshot that exists will do.
 
     def _under(self, buffers: Iterable[BufferInfo], partition: int | None = None) -> tuple[BufferInfo, ...]:
         """Return the complete snapshots of a partition (default: the newest), and select its ranks for saving."""

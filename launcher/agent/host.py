@@ -361,7 +361,10 @@ class HostServices:
                 early=self.run.fork_server,
                 on_start_over=supervisor.spawner.stop_waiting,
             )
-            supervisor.spawner.pool.start()
+            if self.run.postpones_standbys:
+                supervisor.spawner.pool.postpone()
+            else:
+                supervisor.spawner.pool.start()
             if options.warm_standbys:
                 supervisor.spawner.warm = WarmStandbys(self._parts.loop, self.session.send)
             return

@@ -79,6 +79,8 @@ class LocalRun:
     """Whether the user has asked torch to let rank 0 open the store of `init_process_group`."""
     fork_server: ForkServer | None = None
     """A fork server that was started before the arguments were parsed."""
+    postpones_standbys: bool = False
+    """See is_postponed() in forkserver/standby_pool.py."""
     handover: str = ""
     """The socket on which a program may ask for ranks that it would otherwise start itself."""
     memory: MemoryFolder | None = None

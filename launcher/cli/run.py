@@ -46,7 +46,7 @@ from holdfast.runtime.base.compat.torch_table import PYTHON, TORCH
 from .. import job_registry, scheduler_env
 from ..agent import memlock, oom_group, torch_compat
 from ..agent.exit_code import JobInterrupted, after_finish, after_interruption, after_stop
-from ..agent.forkserver.standby_pool import begin_early, early_arguments
+from ..agent.forkserver.standby_pool import begin_early, early_arguments, is_postponed
 from ..agent.gpus import check_gpu_names
 from ..agent.host_daemons import parity_address
 from ..agent.rendezvous.bootstrap import Bootstrap, await_name, own_address, place
@@ -518,7 +518,9 @@ def main(argv: Sequence[str] | None = None) -> int:
             check_conflicts(build_parser(), command)
         arguments, run = parse(argv)
         os.environ.pop(env.HANDED_OVER, None)
-        run.fork_server, run.ranks_open_store = fork_server, ranks_open_store
+        run.fork_server = fork_server
+        run.postpones_standbys = is_postponed(early_arguments(argv)[0], len(os.sched_getaffinity(0)))
+        run.ranks_open_store = ranks_open_store
         if ranks_open_store and run.local:
             job_log.warning(f"warning: {UNSHARED_STORE}=1 opens rank 0's store to the network, and is not needed")
         if quiet:

@@ -1,9 +1,9 @@
-"""Writes with O_DIRECT where the file system supports it, because a conversion's output is not read again soon.
+"""Writes with O_DIRECT where the file system supports it, because a checkpoint is rarely read again soon.
 
     |edge|───────── complete pages: aligned memory ──▶ disk ─────────|edge|
       └─ page cache                                                   └─ page cache
 
-Copying into the page cache costs more CPU time than the rest of a conversion, evicts other programs' data, and is
+Copying into the page cache costs more CPU time than the rest of the work, evicts other programs' data, and is
 throttled when many pages are dirty. Direct writes still need an fsync to be durable. Invariants:
 
 * each page is written either through the cache or directly, never both, so the two paths cannot race;
@@ -67,6 +67,14 @@ class DirectFile:
         direct, self._direct = self._direct, -1
         if direct >= 0:
             os.close(direct)
+
+
+def is_on_block_device(path: Path) -> bool:
+    """Whether a local disk stores `path`. On a network file system, each direct write would cost a round trip."""
+    try:
+        return os.major(path.stat().st_dev) != 0
+    except OSError:
+        return False
 
 
 def _open(path: Path) -> int:

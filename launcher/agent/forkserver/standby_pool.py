@@ -3,8 +3,9 @@
     ForkServer() ──▶ imports (2 s) ──▶ refill() ──▶ "ready" ──┬─▶ assign(): replace one rank
                                                           └─▶ claim(): start all ranks at once
 
-The first fork server may be started before the agent has imported torch (`begin_early`). The death of the server or of
-a standby costs only time, because the caller then starts a fresh process.
+The first fork server may be started before the agent has imported torch (`begin_early`), or only when the job is under
+way (`is_postponed`). The death of the server or of a standby costs only time, because the caller then starts a fresh
+process.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from holdfast.ckpt.ipc.daemon import stop_signals_blocked
 from holdfast.proto import env
 from holdfast.proto.linux import memory_file
 from holdfast.proto.log import job_log
+from holdfast.proto.recovery.interval import AUTO
 
 from ...option_table import OPTIONS
 from ...processes import AdoptedProcess, RankHandler, append_logs, can_start_python, is_stopped, kill_group
@@ -42,6 +44,7 @@ FORK_SERVER_STARTS: Final = 3  # this many consecutive starts without a standby 
 FORK_SERVER_RETRY_MAX_S: Final = 60.0
 STOPPED_S: Final = 2.0  # a process that is stopped at two checks this far apart is killed
 ASSIGN_TIMEOUT_S: Final = 2.0
+POSTPONED_S: Final = 40.0  # leaves the fork server the rest of the first minute for its imports
 SET_LATER: Final = {"TORCHELASTIC_SIGNALS_TO_HANDLE", env.SEED, env.HANDED_OVER}
 """These change in the agent's process after it has parsed the arguments."""
 _TORCHRUN_FLAGS: Final = "-h --help -m --module --no-python --run-path --virtual-local-rank --standalone"
@@ -137,9 +140,21 @@ def begin_early(argv: Sequence[str], environment: Mapping[str, str]) -> ForkServ
     guessed = early_environment(argv, environment)
     options, program = early_arguments(argv)
     choose_hash_seed(options.get("--checkpoint-dir", ""))
-    if guessed is None or program in ([], ["-m"]):
+    if guessed is None or program in ([], ["-m"]) or is_postponed(options, len(os.sched_getaffinity(0))):
         return None
     return ForkServer(guessed)
+
+
+def is_postponed(options: Mapping[str, str], cpus: int) -> bool:
+    """Whether the fork server starts only after POSTPONED_S, or at an earlier failure. `options` are early_arguments().
+
+    Without a spare core, its imports delay the ranks, and a job with automatic snapshots does not expect so early a
+    failure. Idle priority would not do, because its forks become ranks and may not raise their priority again.
+    """
+    count = options.get("--nproc-per-node", "1")
+    has_spare_core = not count.isdecimal() or int(count) < cpus
+    is_requested = bool({"--standbys", "--warm-standbys", "--preload", "--drill"} & options.keys())
+    return options.get("--snapshot-every") == AUTO and not has_spare_core and not is_requested
 
 
 def program_at(argv: Sequence[str], is_flag: Callable[[str], bool]) -> int:
@@ -263,6 +278,7 @@ class StandbyPool:
         self._fork_server: ForkServer | None = None
         self._control: socket.socket | None = None
         self._starts = 0
+        self._is_postponed = False
         self._warm = False
         self._pending: list[Standby] = []
         self._ready: deque[Standby] = deque()
@@ -326,6 +342,17 @@ class StandbyPool:
         self.loop.later(STOPPED_S, partial(self._kill_stopped, self._control, set()))
         self.refill(at_least=len(self._ready) + 1)  # even if the pool is full: only a fork shows that it is warm
 
+    def postpone(self) -> None:
+        """Call instead of start(), to start after POSTPONED_S or when a standby is needed."""
+        self._is_postponed = True
+        self.loop.later(POSTPONED_S, self.end_postponement)
+
+    def end_postponement(self) -> None:
+        """Start the fork server now, if it is still postponed."""
+        if self._is_postponed:
+            self._is_postponed = False
+            self._restart()
+
     def refill(self, at_least: int = 0) -> None:
         """Request enough standbys to reach the target, or `at_least` if that is higher."""
         there = [standby for standby in (*self._ready, *self._pending) if standby.lessons == self._lessons]
@@ -372,6 +399,7 @@ class StandbyPool:
 
     def _enter(self, claim: Claim) -> None:
         self._claim = claim
+        self.end_postponement()
         self.refill(at_least=claim.count)
         self._serve_claim()
 

@@ -199,6 +199,7 @@ class Spawner:
             if warm is not None and (handler := warm.promote(slot.local_rank, assignment, **logs)) is not None:
                 return Started(handler, "warm")
             self._teach()
+            self.pool.end_postponement()
             patience_s = import_patience_s(self._started_at, self.first_hello)
             if (self.pool.learning or self.pool.starting) and self._may_wait(slot.local_rank, patience_s):
                 self.pool.refill(at_least=len(self._asked))

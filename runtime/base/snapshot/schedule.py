@@ -2,8 +2,9 @@
 
     commits ──▶ step time, cost of a snapshot ──▶ proposal ──▶ all ranks' Holdings ──▶ the longest ──▶ agree()
 
-A fixed interval is only measured, so that an expensive one can be reported. With "auto", the interval at most doubles
-with each measured snapshot, from one step until it is the best one (proto/recovery/interval.py).
+A fixed interval is only measured, so that an expensive one can be reported. With "auto", the first copy gives the first
+interval, of at most TRIAL_STEPS. Each later measurement at most doubles it, until it is the best one
+(proto/recovery/interval.py).
 """
 
 from __future__ import annotations
@@ -264,7 +265,7 @@ class Schedule:
                 window.seconds += seconds
         if window is not None and (snapshot or (self.auto and reached >= window.first)):
             known = exposure()
-            self._measure(window, known)
+            self._measure(window, known, is_protected=reached >= window.first)
             if known.has_parity and not self.auto:
                 self._parity.snapshot(reached, now_s)
             self._window = None
@@ -277,7 +278,7 @@ class Schedule:
             self._choose(exposure())  # The next snapshot may be far away.
         self._trials = trials
 
-    def _measure(self, window: _Window, exposure: Exposure) -> None:
+    def _measure(self, window: _Window, exposure: Exposure, *, is_protected: bool) -> None:
         if not window.steps:
             return
         if not self.auto:
@@ -288,8 +289,11 @@ class Schedule:
         step_s = median(self._quiet) if self._quiet else window.seconds / window.steps
         self._costs.append(max(self._charged_s, window.seconds - window.search_s - window.steps * step_s))
         self.typical_step_s = step_s
-        every = min(self.every, window.every or self.every)
-        self._proposal = min(self._choose(exposure), 2 * max(1, every))
+        if is_protected and window.every < 2:
+            longest = TRIAL_STEPS
+        else:  # A snapshot that has failed is tried again soon, and one slow window cannot stretch the interval far.
+            longest = 2 * max(1, min(self.every, window.every or self.every))
+        self._proposal = min(self._choose(exposure), longest)
 
     def _choose(self, exposure: Exposure) -> int:
         """Decide whether deferring gains time, and return the best interval."""
