@@ -12,10 +12,7 @@ from typing import Any
 
 HOLDFAST = (sys.executable, "-m", "holdfast.launcher.cli")
 HOLDFAST_RUN = (*HOLDFAST, "run")
-RECOMMENDED = (
-    *("--protect", "--snapshot-every", "auto"),
-    *("--checkpoint-dir", "runs/baseline", "--checkpoint-every", "30m", "--resume", "latest"),
-)
+RECOMMENDED = ("--experiment", "runs/baseline")
 """The options of the README's command."""
 TORCHRUN = (sys.executable, "-m", "torch.distributed.run")
 TORCHRUN_ENVIRONMENT = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}

@@ -19,6 +19,7 @@ import psutil
 
 from holdfast.benchmarks.harness.lockstep import DEADLINE_S, Job, cpu_s
 from holdfast.benchmarks.harness.logged import LoggedJob
+from holdfast.benchmarks.harness.slow_storage import POLL_S, SlowStorage, written_bytes
 
 SLICE_S = 0.1
 """Well below the time after which Holdfast replaces a stopped rank."""
@@ -85,11 +86,15 @@ def _signal(pids: Sequence[int], number: int) -> None:
 class SlicedJob(LoggedJob):
     """A job that runs only in its slices, from its launch to its exit."""
 
-    def __init__(self, command: Sequence[object], env: Mapping[str, str] | None = None) -> None:
+    def __init__(
+        self, command: Sequence[object], env: Mapping[str, str] | None = None, storage: SlowStorage | None = None
+    ) -> None:
         super().__init__()
+        self._storage = storage
         self._command = command
         self._env = env
         self._stopped: list[psutil.Process] = []
+        self._writers: set[int] = set()
         self._slices: list[Slice] = []
 
     def clock_s(self, monotonic_ns: int | None = None) -> float:
@@ -107,11 +112,24 @@ class SlicedJob(LoggedJob):
         """The launcher stops first and continues last, so that it never finds a stopped rank."""
         began_s = time.monotonic()
         launcher = self.launchers[0] if self.launchers else self.start(self._command, self._env)
-        _signal_live(self._stopped[::-1], signal.SIGCONT)
-        time.sleep(JOB_SLICE_S)
+        _signal_live([process for process in self._stopped[::-1] if process.pid not in self._writers], signal.SIGCONT)
+        if self._storage is None:
+            time.sleep(JOB_SLICE_S)
+        else:
+            self._throttle(self._storage, began_s)
         self._stopped = [launcher, *launcher.children(recursive=True)]
         _signal_live(self._stopped, signal.SIGSTOP)
         self._slices.append(Slice(began_s, time.monotonic() - began_s, 0.0))
+
+    def _throttle(self, storage: SlowStorage, began_s: float) -> None:
+        """Until the end of the slice, stop the processes that wait for the storage, and continue the others."""
+        earlier_s = self.clock_s()
+        while (elapsed_s := time.monotonic() - began_s) < JOB_SLICE_S:
+            before = self._writers
+            self._writers = storage.waiting(written_bytes(self._stopped), earlier_s + elapsed_s)
+            for pids, number in ((self._writers - before, signal.SIGSTOP), (before - self._writers, signal.SIGCONT)):
+                _signal_live([process for process in self._stopped if process.pid in pids], number)
+            time.sleep(POLL_S)
 
 
 def _signal_live(processes: Sequence[psutil.Process], number: int) -> None:

@@ -1,6 +1,6 @@
 """Time an entire job, from its launch to the saved model, under the README's command and under torchrun.
 
-    holdfast bench lost_time job       about 90 minutes, 22 GB of memory and 40 GB in TMPDIR
+    holdfast bench lost_time job       about 100 minutes, 22 GB of memory and 40 GB in TMPDIR
 
 An unmodified transformers script fine-tunes SmolLM2-135M on two ranks. Under torchrun it has transformers' own
 checkpoints or asynchronous ones of DCP, each at its best interval for one failure in --mtbf, which a short job measures
@@ -10,31 +10,32 @@ baseline, which take turns of 0.25 s from their launches to their exits:
     dcp_kills            both jobs lose a rank at the same steps, about once in --mtbf
     transformers_kills   the same against transformers' checkpoints
     dcp                  no failure
-    folders              no failure; Holdfast writes checkpoints as often as transformers does, and they are exported
+    folders              no failure; Holdfast writes checkpoints as often as transformers, each with a model folder
+    slow_storage         the same with one rank, which leaves a core free, and all writes limited to --storage
 
 The kills' places between two checkpoints mirror each other, so that a few of them repeat the mean number of steps.
-Lost time compares with the baseline's own steps away from saves and restarts. On CPUs, DCP's first save leaves a heap
-that takes fewer page faults, so its later steps are faster than plain torchrun's. That counts in its ratios, but
-Holdfast's lost time comes only from the contests with transformers. For other failure rates, lost time is computed
-from the measured costs, for a job so long that its start does not count. The intervals are 95% bootstrap intervals
-within this run, without the variation between launches. A wait for the disk continues in the other job's turn.
+Lost time compares with the baseline's own steps away from saves and restarts. By default glibc returns no memory to the
+kernel, like a GPU's caching allocator. Otherwise DCP's first save leaves a heap that takes fewer page faults, and its
+later steps are faster than plain torchrun's. For other failure rates, lost time is computed from the measured costs,
+for a job so long that its start does not count, with 95% bootstrap intervals. A ratio of two jobs has the range of the
+launches. A wait for the real disk continues in the other job's turn, but one for the slow storage does not.
 
-Goals: without failures at most 1.0 of the time with transformers' checkpoints, and 1.02 of that with DCP's; with kills
-at most a third of the better baseline's lost time. The exit code is 1 if a job fails or ends with other weights.
+Goals: at most 1.04 in `folders`, 0.95 in `slow_storage` and 1.02 in `dcp`; with kills at most a third of the better
+baseline's lost time. The exit code is 1 if a job fails or ends with other weights, or a model folder is missing.
 """
 
 from __future__ import annotations
 
 import argparse
 import contextlib
+import functools
 import hashlib
 import math
 import os
 import random
 import signal
-import subprocess
 import sys
-import time
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -42,7 +43,7 @@ from statistics import fmean
 
 from holdfast.benchmarks.harness.environments import model_folder, require
 from holdfast.benchmarks.harness.launch import (
-    HOLDFAST,
+    ALLOCATORS,
     HOLDFAST_RUN,
     RECOMMENDED,
     TORCHRUN,
@@ -51,6 +52,7 @@ from holdfast.benchmarks.harness.launch import (
 )
 from holdfast.benchmarks.harness.logged import DEADLINE_S
 from holdfast.benchmarks.harness.rows import Line, exec_row, option, row
+from holdfast.benchmarks.harness.slow_storage import SlowStorage
 from holdfast.benchmarks.harness.time_slices import SlicedJob
 from holdfast.benchmarks.recovery import job_times
 from holdfast.benchmarks.recovery.job_times import Contest, Samples, Step, Timeline
@@ -62,8 +64,16 @@ from holdfast.proto.inputs.values import parse_duration
 
 SCRIPT = "benchmarks.baselines.finetune"
 BASELINES = ("transformers", "dcp")
-CONTESTS = {"dcp_kills": "dcp", "transformers_kills": "transformers", "dcp": "dcp", "folders": "transformers"}
+SLOW_STORAGE = "slow_storage"
+WITH_FOLDERS = ("folders", SLOW_STORAGE)
+CONTESTS = {
+    "dcp_kills": "dcp",
+    "transformers_kills": "transformers",
+    "dcp": "dcp",
+    **dict.fromkeys(WITH_FOLDERS, "transformers"),
+}
 """The baseline of each contest."""
+EXPORTS = "models"
 TRIAL_EVERY = job_times.SAVE_STEPS + 2
 TRIAL_STEPS = 2 * TRIAL_EVERY + job_times.SAVE_STEPS
 
@@ -72,8 +82,13 @@ TRIAL_STEPS = 2 * TRIAL_EVERY + job_times.SAVE_STEPS
 class Setup:
     system: str
     model: str
-    steps: int
-    every: int = 0
+    steps: int = TRIAL_STEPS
+    every: int = TRIAL_EVERY
+    """The steps between checkpoints. With 0, Holdfast has only the README's options."""
+    ranks: int = RANKS
+    allocator: str = "retained"
+    storage_bytes_per_s: int = 0
+    """0 for the machine's own disk."""
     kills: Sequence[float] = ()
     """The moment of each kill, in steps."""
 
@@ -81,16 +96,18 @@ class Setup:
         script = [SCRIPT, self.model, "--steps", self.steps]
         if self.system in BASELINES:
             saves = ["--saves", self.system, "--save-steps", self.every]
-            return job_command(*script, *saves, ranks=RANKS, launcher=(*TORCHRUN, *RESTARTS))
-        frequent = ["--checkpoint-every", self.every, "--checkpoint-keep", self.steps] if self.every else []
-        return job_command(*script, ranks=RANKS, options=frequent, launcher=(*HOLDFAST_RUN, *RECOMMENDED))
+            return job_command(*script, *saves, ranks=self.ranks, launcher=(*TORCHRUN, *RESTARTS))
+        frequent = ["--checkpoint-every", self.every, "--export-dir", EXPORTS] if self.every else []
+        return job_command(*script, ranks=self.ranks, options=frequent, launcher=(*HOLDFAST_RUN, *RECOMMENDED))
 
 
 class Run(SlicedJob):
     """One side of a contest."""
 
     def __init__(self, setup: Setup) -> None:
-        super().__init__(setup.command(), TORCHRUN_ENVIRONMENT if setup.system in BASELINES else None)
+        env = ALLOCATORS[setup.allocator] | (TORCHRUN_ENVIRONMENT if setup.system in BASELINES else {})
+        storage = SlowStorage(setup.storage_bytes_per_s) if setup.storage_bytes_per_s else None
+        super().__init__(setup.command(), env, storage)
         self.setup = setup
         self._kills_s: list[float] = []
 
@@ -125,7 +142,7 @@ class Run(SlicedJob):
 
     def snapshot_every(self) -> int:
         """The last interval that Holdfast has chosen."""
-        events = [event for path in self.folder.glob("holdfast-runs/*/events.jsonl") for event in lines(path)]
+        events = [event for path in self.folder.glob("runs/*/*/events.jsonl") for event in lines(path)]
         return [1, *(event["every"] for event in events if event["event"] == "snapshot_interval")][-1]
 
 
@@ -152,84 +169,79 @@ def weights_of(folder: Path) -> str:
     return digest.hexdigest()[:16]
 
 
-def export_folders(own: Run, baseline: Run) -> Line:
-    """Export each of Holdfast's checkpoints, and compare it with transformers' checkpoint of that step."""
-    checkpoints = sorted(own.folder.glob("runs/*/step-*"))
-    folders = [f"output/checkpoint-{int(checkpoint.name.removeprefix('step-'))}" for checkpoint in checkpoints]
-    began_s = time.monotonic()
-    for checkpoint, folder in zip(checkpoints, folders, strict=True):
-        subprocess.run([*HOLDFAST, "ckpt", "export", checkpoint, own.folder / folder], check=True, capture_output=True)
-    export_s = time.monotonic() - began_s
-    common = [folder for folder in folders if (baseline.folder / folder).exists()]
+def compare_folders(own: Run, baseline: Run) -> Line:
+    """Compare each of Holdfast's model folders with transformers' checkpoint of that step."""
+    exported = {int(path.name.removeprefix("step-")): path for path in own.folder.glob(f"{EXPORTS}/step-*")}
+    saved = {int(path.name.removeprefix("checkpoint-")): path for path in baseline.folder.glob("output/checkpoint-*")}
+    missing = saved.keys() - exported.keys()
     return {
-        "export_s": round(export_s, 1),
-        "folders": [len(folders), len(list(baseline.folder.glob("output/checkpoint-*")))],
-        "folders_of_the_same_step": len(common),
-        "failed": any(weights_of(own.folder / folder) != weights_of(baseline.folder / folder) for folder in common),
+        "folders": [len(exported), len(saved)],
+        "failed": bool(missing) or any(weights_of(exported[step]) != weights_of(saved[step]) for step in saved),
     }
 
 
-def calibrate(model: str, arguments: argparse.Namespace) -> tuple[dict[str, Setup], dict[str, float]]:
-    """Return each baseline's job at its best interval, and the steps until one of its checkpoints is complete."""
-    trials = [Setup(system=system, model=model, steps=TRIAL_STEPS, every=TRIAL_EVERY) for system in BASELINES]
-    with finished(*trials) as runs:
-        timelines = {run.setup.system: run.timeline() for run in runs}
-    step_s = fmean(seconds for _, seconds in timelines["transformers"].undisturbed())
-    setups = {}
-    for system, timeline in timelines.items():
-        every = job_times.best_interval(cost_of(timeline.save_costs()), arguments.mtbf / step_s)
-        steps = round(arguments.training / step_s)
-        setups[system] = Setup(system=system, model=model, steps=steps, every=max(TRIAL_EVERY, every))
-    return setups, {system: timeline.save_lag() for system, timeline in timelines.items()}
+def calibrate(trial: Setup, arguments: argparse.Namespace) -> tuple[Setup, float]:
+    """Return a baseline's job at its best interval, and the steps until one of its checkpoints is complete."""
+    with finished(trial) as (run,):
+        timeline = run.timeline()
+    step_s = fmean(seconds for _, seconds in timeline.undisturbed())
+    every = job_times.best_interval(cost_of(timeline.save_costs()), arguments.mtbf / step_s)
+    return replace(trial, steps=round(arguments.training / step_s), every=max(TRIAL_EVERY, every)), timeline.save_lag()
 
 
 def play(name: str, baseline: Setup) -> Line:
     """Run one contest."""
-    own = replace(baseline, system="holdfast", every=baseline.every if name == "folders" else 0)
+    own = replace(baseline, system="holdfast", every=baseline.every if name in WITH_FOLDERS else 0)
     with finished(own, baseline) as runs:
         line = {"contest": name, "weights": [weights_of(run.folder / "model") for run in runs]}
         line["snapshot_every"] = runs[0].snapshot_every()
         line["kills"] = baseline.kills
-        if name == "folders":
-            line |= export_folders(*runs)
+        if name in WITH_FOLDERS:
+            line |= compare_folders(*runs)
         return line | {"raw": [vars(run.timeline()) for run in runs]}
 
 
-def contest_row(name: str, contest: Contest) -> Line:
-    own, baseline = contest
-    ratio = own.total_s / baseline.total_s
+def contest_row(name: str, launches: Sequence[Contest]) -> Line:
+    """The means over the launches of a contest, and the ratio of each."""
+    seconds = [fmean(side.total_s for side in sides) for sides in zip(*launches, strict=True)]
+    ratios = [own.total_s / baseline.total_s for own, baseline in launches]
+    baseline = launches[0].baseline
     line = {
         "against": name,
-        "steps": own.steps[-1].number,
+        "steps": baseline.steps[-1].number,
         "every": baseline.every,
-        "seconds": [round(side.total_s) for side in contest],
-        "ratio": "{:.2f} ({:.2f}-{:.2f})".format(ratio, *job_times.with_step_noise(ratio, contest.step_ratios())),
-        "baseline_lost": f"{contest.lost(baseline):.1%}",
+        "seconds": [round(side_s) for side_s in seconds],
+        "ratio": f"{seconds[0] / seconds[1]:.3f} ({min(ratios):.3f}-{max(ratios):.3f})",
+        "baseline_lost": f"{fmean(contest.lost(contest.baseline) for contest in launches):.1%}",
     }
     if CONTESTS[name] == "transformers":
-        line["holdfast_lost"] = f"{contest.lost(own):.1%}"
-        line["start_cost_s"] = round(contest.start_cost_s(), 1)
+        line["holdfast_lost"] = f"{fmean(contest.lost(contest.holdfast) for contest in launches):.1%}"
+        line["start_cost_s"] = round(fmean(contest.start_cost_s() for contest in launches), 1)
     return line
 
 
-def samples_of(contests: Mapping[str, Contest], snapshot_every: int) -> dict[str, Samples]:
-    """Collect each system's costs from all its jobs."""
+def samples_of(contests: Mapping[str, Sequence[Contest]], snapshot_every: int) -> dict[str, Samples]:
+    """Collect the costs of Holdfast and of each baseline that has had kills, from all their jobs on two ranks."""
+    contests = {name: launches for name, launches in contests.items() if name != SLOW_STORAGE}
+    healthy = contests["folders"]
+    own = [contest.holdfast for launches in contests.values() for contest in launches]
     samples = {
         "holdfast": Samples(
-            saves=contests["folders"].holdfast.save_costs(),
-            downtimes=[steps for contest in contests.values() for steps in contest.holdfast.downtimes()],
-            step_ratios=contests["folders"].step_ratios() or [1.0],
-            repeated=job_times.repeated_from_memory(contests["dcp"].holdfast, snapshot_every),
+            saves=[cost for contest in healthy for cost in contest.holdfast.save_costs()],
+            downtimes=[steps for job in own for steps in job.downtimes()],
+            step_ratios=[ratio for contest in healthy for ratio in contest.step_ratios()] or [1.0],
+            repeated=job_times.repeated_from_memory(healthy[0].holdfast, snapshot_every),
             in_memory=True,
         )
     }
     for system in BASELINES:
-        jobs = [contest.baseline for name, contest in contests.items() if CONTESTS[name] == system]
-        samples[system] = Samples(
-            saves=[cost for job in jobs for cost in job.save_costs()],
-            downtimes=[steps for job in jobs for steps in job.downtimes()],
-            repeated=jobs[0].save_lag(),
-        )
+        jobs = [contest.baseline for name in contests if CONTESTS[name] == system for contest in contests[name]]
+        if f"{system}_kills" in contests:
+            samples[system] = Samples(
+                saves=[cost for job in jobs for cost in job.save_costs()],
+                downtimes=[steps for job in jobs for steps in job.downtimes()],
+                repeated=jobs[0].save_lag(),
+            )
     return samples
 
 
@@ -243,39 +255,53 @@ def computed_row(system: str, samples: Samples, step_s: float) -> Line:
     return line
 
 
-def summary(recorded: Mapping[str, Line]) -> Iterator[Line]:
-    """The figures of the recorded contests. Those for other failure rates need all of them."""
-    contests = {name: Contest(*map(Timeline.of, line["raw"])) for name, line in recorded.items()}
-    for name, contest in contests.items():
-        yield contest_row(name, contest)
-    if contests.keys() == CONTESTS.keys():
-        step_s = fmean(seconds for contest in contests.values() for _, seconds in contest.baseline.undisturbed())
-        for system, samples in samples_of(contests, recorded["dcp"]["snapshot_every"]).items():
+def summary(recorded: Sequence[Line]) -> Iterator[Line]:
+    """The figures of the recorded launches. Those for other failure rates need `folders` and a contest with kills."""
+    contests = defaultdict(list)
+    for line in recorded:
+        contests[line["contest"]].append(Contest(*map(Timeline.of, line["raw"])))
+    for name, launches in contests.items():
+        yield contest_row(name, launches)
+    if "folders" in contests and any(name.endswith("_kills") for name in contests):
+        step_s = fmean(seconds for contest in contests["folders"] for _, seconds in contest.baseline.undisturbed())
+        every = next(line["snapshot_every"] for line in recorded if line["contest"] == "folders")
+        for system, samples in samples_of(contests, every).items():
             yield computed_row(system, samples, step_s)
-    equal = len({digest for line in recorded.values() for digest in line["weights"]}) == 1
+    digests = defaultdict(set)  # A contest has the same steps and ranks as its counterpart with kills.
+    for line in recorded:
+        digests[CONTESTS[line["contest"]], line["contest"] == SLOW_STORAGE].update(line["weights"])
+    equal = all(len(found) == 1 for found in digests.values())
     yield {"equal_weights": equal, "failed": not equal}
 
 
 @row(
     option("--only", nargs="+", choices=CONTESTS, default=list(CONTESTS)),
-    option("--training", type=parse_duration, default=480.0, metavar="DURATION", help="of the unbroken job (8m)"),
+    option("--training", type=parse_duration, default=240.0, metavar="DURATION", help="of the unbroken job (4m)"),
     option("--mtbf", type=parse_duration, default=300.0, metavar="DURATION", help="default 5m"),
+    option("--launches", type=int, choices=range(1, 100), metavar="N", default=2, help="of each contest (default 2)"),
+    option("--allocator", choices=ALLOCATORS, default="retained", help="on all sides (default %(default)s)"),
+    option("--storage", type=int, choices=range(1, 10**5), metavar="MB/S", default=250, help="default %(default)s"),
     option("--model", default=MODEL, help="a name or a folder (default %(default)s)"),
     option("--seed", type=int, default=0),
 )
 def main(arguments: argparse.Namespace) -> Iterator[Line]:
     require("transformers", "this benchmark")
-    setups, lags = calibrate(model_folder(arguments.model), arguments)
+    model = model_folder(arguments.model)
+    calibrated = functools.cache(functools.partial(calibrate, arguments=arguments))
     planned = phases(math.ceil(arguments.training / arguments.mtbf), random.Random(arguments.seed))
-    recorded = {}
+    recorded = []
     for name in arguments.only:
-        baseline = setups[CONTESTS[name]]
+        trial = Setup(system=CONTESTS[name], model=model, allocator=arguments.allocator)
+        if name == SLOW_STORAGE:
+            trial = replace(trial, ranks=1, storage_bytes_per_s=arguments.storage * 10**6)
+        baseline, lag = calibrated(trial)
         if name.endswith("_kills"):
-            moments = job_times.kill_moments(baseline.steps, planned, baseline.every, lags[baseline.system])
+            moments = job_times.kill_moments(baseline.steps, planned, baseline.every, lag)
             baseline = replace(baseline, kills=[round(moment, 2) for moment in moments])
-        print(f"{name}: {baseline}", file=sys.stderr, flush=True)
-        recorded[name] = play(name, baseline)
-        yield recorded[name]
+        for _ in range(arguments.launches):
+            print(f"{name}: {baseline}", file=sys.stderr, flush=True)
+            recorded.append(play(name, baseline))
+            yield recorded[-1]
     yield from summary(recorded)
 
 

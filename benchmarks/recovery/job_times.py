@@ -7,7 +7,6 @@ Every contest pairs Holdfast with a baseline. The baseline's steps away from sav
 from __future__ import annotations
 
 import itertools
-import math
 import random
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -22,7 +21,7 @@ SAVE_STEPS = 5
 RESTART_STEPS = 4
 """So may a restart: Holdfast searches for unprotected state after each of a process's first four steps."""
 START_STEPS = 20
-"""Holdfast's start is over by then. It includes the fork server's imports, and snapshots at growing intervals."""
+"""Holdfast's start is over by then. It includes the checksums of the first steps and the first checkpoint."""
 WINDOWS = 8
 CHECKPOINT_EVERY_S = 1800.0
 FAILURES = {"5 min": 300.0, "3 h": 3 * 3600.0, "12 days": 12 * 86400.0}
@@ -192,11 +191,3 @@ def interval(draw: Callable[[random.Random], float]) -> tuple[float, float]:
     chance = random.Random(0)
     cuts = quantiles((draw(chance) for _ in range(400)), n=40)
     return cuts[0], cuts[-1]
-
-
-def with_step_noise(ratio: float, step_ratios: Sequence[float]) -> tuple[float, float]:
-    """The interval of a ratio of two jobs' times, from the variation of their steps' ratio between windows."""
-    if not step_ratios:
-        return math.nan, math.nan
-    scale = ratio / fmean(step_ratios)
-    return interval(lambda chance: scale * fmean(chance.choices(step_ratios, k=len(step_ratios))))

@@ -12,6 +12,7 @@ import pytest
 
 from holdfast.benchmarks.harness.lockstep import Turn
 from holdfast.benchmarks.harness.logged import LoggedJob, log_step
+from holdfast.benchmarks.harness.slow_storage import SlowStorage
 from holdfast.benchmarks.recovery import faults, job, job_times, lost_time, lost_time_model
 from holdfast.benchmarks.throughput import overhead
 
@@ -121,15 +122,27 @@ def test_an_entire_job_has_the_costs_that_it_was_built_with() -> None:
 
 
 def test_the_summary_computes_youngs_loss_for_rare_failures_and_reports_other_weights() -> None:
-    recorded = {}
+    recorded = []
     for name in job.CONTESTS:
         kill = 50 if name.endswith("_kills") else 0
-        raw = [timeline(every=20 * (name == "folders"), killed_after=kill), timeline(every=20, killed_after=kill)]
-        recorded[name] = {"raw": raw, "weights": ["a", name if name == "dcp" else "a"], "snapshot_every": 16}
+        raw = [
+            timeline(every=20 * (name in job.WITH_FOLDERS), killed_after=kill),
+            timeline(every=20, killed_after=kill),
+        ]
+        weights = ["a", name if name == "dcp" else "a"]
+        recorded += 2 * [{"contest": name, "raw": raw, "weights": weights, "snapshot_every": 16}]
     *lines, verdict = job.summary(recorded)
     lost = {line["system"]: line["12 days"].split()[0] for line in lines if "system" in line}
     assert lost == {"holdfast": f"{6 / 1800:.1%}", **dict.fromkeys(job.BASELINES, f"{(2 * 6 / 12 / 86400) ** 0.5:.1%}")}
     assert verdict["failed"]
+
+
+def test_a_writer_waits_until_the_slow_storage_has_carried_its_bytes_and_not_for_its_childs() -> None:
+    storage = SlowStorage(100e6)
+    assert storage.waiting({1: 4096, 2: 50_000_000}, 1.0) == {2}
+    assert storage.waiting({1: 8192, 2: 50_000_000}, 1.4) == {2}
+    assert storage.waiting({1: 8192, 2: 50_000_000}, 1.5) == set()
+    assert storage.waiting({1: 50_008_192}, 1.6) == set()
 
 
 def test_kills_are_spread_over_the_job_and_repeat_half_an_interval_after_the_lag() -> None:
@@ -138,6 +151,6 @@ def test_kills_are_spread_over_the_job_and_repeat_half_an_interval_after_the_lag
 
 
 def test_the_job_runs_under_the_readmes_command() -> None:
-    words = job.Setup(system="holdfast", model="m", steps=1).command()
+    words = job.Setup(system="holdfast", model="m", steps=1, every=0).command()
     options = " ".join(words[words.index("run") : -4])
     assert f"\nholdfast {options} finetune.py\n" in (Path(__file__).parents[2] / "README.md").read_text()

@@ -55,7 +55,7 @@ NOTE = (
     "error."
 )
 CALIBRATION_STEPS = 8
-"""`auto` doubles its interval with each snapshot, so the snapshot of this step is the first with quiet steps around."""
+"""The snapshot of this step is the first with quiet steps around it."""
 MIN_PAIRS = 3
 
 

@@ -16,7 +16,7 @@ With `--allocator retained`, glibc returns no memory to the kernel on either sid
 Goals: at most 1.02 for `short`, and 1.01 for SmolLM2 with retained memory.
 
 `--start` instead measures the time from the launch to the end of the first step, whose goal is 1.2, and to that of the
-tenth, which includes the work that Holdfast postpones. The sides are launched in turn, each alone on the machine.
+tenth, whose goal is 1.15. The sides are launched in turn, each alone on the machine.
 """
 
 from __future__ import annotations
@@ -30,6 +30,8 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
+
+import psutil
 
 from holdfast.benchmarks.harness.environments import model_folder, require
 from holdfast.benchmarks.harness.launch import ALLOCATORS, HF_TRAINER, HOLDFAST_RUN, RECOMMENDED, TORCHRUN, job_command
@@ -118,6 +120,9 @@ def launch(settings: Settings, sides: Sequence[str], chance: random.Random) -> t
             warm = warm_steps if side == "holdfast" else warm_steps // 4
             jobs[side] = stack.enter_context(start_job(settings, side, warm))
             jobs[side].advance(1)
+        if "holdfast" in jobs:
+            jobs["holdfast"].wait(lambda: _has_standby(jobs["holdfast"]))
+            jobs["holdfast"].rest()
         before = {side: _faults(job) for side, job in jobs.items()}
         if settings.workload in LARGE:
             rounds = _sliced_rounds(jobs, steps)
@@ -149,6 +154,13 @@ def blocks(rounds: Sequence[Round]) -> list[Round]:
     bounds = sorted({len(rounds) * number // BLOCKS for number in range(BLOCKS + 1)})
     parts = [rounds[start:stop] for start, stop in itertools.pairwise(bounds)]
     return [{side: sum(times[side] for times in part) for side in rounds[0]} for part in parts]
+
+
+def _has_standby(job: Job) -> bool:
+    """The fork server's imports belong to the start, also where they are postponed."""
+    with contextlib.suppress(psutil.NoSuchProcess):
+        return any("holdfast standby" in " ".join(process.cmdline()) for process in job.processes())
+    return False
 
 
 def _faults(job: Job) -> int:

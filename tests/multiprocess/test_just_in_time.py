@@ -13,7 +13,7 @@ from support import jobs
 from support.protect_jobs import SCRIPTS, different, run
 
 RARE = ("--mtbf", "999d")
-"""The interval then doubles with each snapshot, however fast or busy the machine is."""
+"""The interval is then as long as possible, however fast or busy the machine is."""
 
 
 def convolutions(folder, *options, arguments=()):

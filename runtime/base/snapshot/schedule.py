@@ -3,7 +3,7 @@
     commits ──▶ step time, cost of a snapshot ──▶ proposal ──▶ all ranks' Holdings ──▶ the longest ──▶ agree()
 
 A fixed interval is only measured, so that an expensive one can be reported. With "auto", the first copy gives the first
-interval, of at most TRIAL_STEPS. Each later measurement at most doubles it, until it is the best one
+interval, of at most TRIAL_STEPS. After so many steps, each measurement at most doubles it, until it is the best one
 (proto/recovery/interval.py).
 """
 
@@ -65,28 +65,41 @@ class _Window:
     search_s: float = 0.0
 
 
+@dataclass(slots=True)
+class _Block:
+    """Consecutive measurements of the elapsed time."""
+
+    steps: int = 0
+    seconds: float = 0.0
+    longest_s: tuple[float, ...] = ()
+    """The two longest, in ascending order."""
+
+
 class _Pace:
     """The elapsed time per step. A median would miss that a host waits for its device or loader only in some steps.
 
-    It covers the last two blocks of steps. They double up to PACE_STEPS, so a slow start is soon forgotten.
+    It covers the last two blocks of steps. They double up to PACE_STEPS, so a slow start is soon forgotten. The longest
+    wait counts only as long as the next, or a single pause would make short steps look long enough to be deferred.
     """
 
     def __init__(self) -> None:
-        self._steps = 0
-        self._seconds = 0.0
-        self._before = (0, 0.0)
+        self._current = _Block()
+        self._previous = _Block()
 
     def add(self, steps: int, seconds: float) -> None:
-        self._steps += steps
-        self._seconds += seconds
-        if self._steps >= min(PACE_STEPS, 2 * self._before[0]):
-            self._before = (self._steps, self._seconds)
-            self._steps = 0
-            self._seconds = 0.0
+        block = self._current
+        block.steps += steps
+        block.seconds += seconds
+        block.longest_s = tuple(sorted((*block.longest_s, seconds))[-2:])
+        if block.steps >= min(PACE_STEPS, 2 * self._previous.steps):
+            self._previous = block
+            self._current = _Block()
 
     def step_s(self) -> float:
-        steps, seconds = self._before
-        return (seconds + self._seconds) / max(1, steps + self._steps)
+        longest = sorted(self._previous.longest_s + self._current.longest_s)[-2:]
+        pause_s = longest[-1] - longest[0] if longest else 0.0
+        seconds = self._previous.seconds + self._current.seconds - pause_s
+        return seconds / max(1, self._previous.steps + self._current.steps)
 
 
 class _ParityPace:
@@ -289,8 +302,8 @@ class Schedule:
         step_s = median(self._quiet) if self._quiet else window.seconds / window.steps
         self._costs.append(max(self._charged_s, window.seconds - window.search_s - window.steps * step_s))
         self.typical_step_s = step_s
-        if is_protected and window.every < 2:
-            longest = TRIAL_STEPS
+        if is_protected and window.first < self._resumed + TRIAL_STEPS:
+            longest = max(TRIAL_STEPS, self.every)
         else:  # A snapshot that has failed is tried again soon, and one slow window cannot stretch the interval far.
             longest = 2 * max(1, min(self.every, window.every or self.every))
         self._proposal = min(self._choose(exposure), longest)

@@ -60,7 +60,5 @@ def test_all_hosts_save_the_first_snapshot_after_the_time_is_up(team, runs):
 def test_every_host_measures_one_early_checkpoint_if_the_grace_period_may_be_too_short(team):
     hosts = team(None, None, every=1000, grace_s=1e-9)
     keep(hosts, 0, 1)
-    await_(lambda: hosts[0].page.due == 2)
-    keep(hosts, 1, 2)
     await_(lambda: all(host.page.write_s for host in hosts) and hosts[0].page.due == 1000, hosts[0].news)
-    assert [host.end() for host in hosts] == [["checkpoint_written 2"], []]
+    assert [host.end() for host in hosts] == [["checkpoint_written 1"], []]

@@ -229,6 +229,51 @@ def test_a_restart_waits_for_the_fork_server_while_its_imports_are_ahead(
         slot.page.close()
 
 
+@pytest.mark.parametrize(
+    ("options", "cpus", "is_postponed"),
+    [
+        ("--snapshot-every auto --nproc_per_node=2", 2, True),
+        ("--snapshot-every auto", 1, True),
+        ("--snapshot-every auto --nproc-per-node 2", 3, False),
+        ("--snapshot-every auto --nproc-per-node gpu", 2, False),
+        ("--snapshot-every auto --nproc-per-node 2 --standbys 1", 2, False),
+        ("--snapshot-every auto --warm-standbys --nproc-per-node 2", 2, False),
+        ("--nproc-per-node 2", 2, False),
+    ],
+)
+def test_the_fork_server_is_postponed_only_under_auto_without_a_spare_core(options, cpus, is_postponed) -> None:
+    given, _ = standby.early_arguments([*options.split(), "train.py", "--standbys"])
+    assert standby.is_postponed(given, cpus) == is_postponed
+
+
+@pytest.mark.parametrize("fails_early", [False, True])
+def test_a_postponed_fork_server_starts_once_with_the_ranks_modules(fork_server, monkeypatch, fails_early) -> None:
+    started = []
+    timers = []
+    monkeypatch.setattr(standby, "ForkServer", lambda *given: started.append(given[3]) or fork_server)
+    loop = SimpleNamespace(later=lambda delay_s, call: timers.append(call), watch=lambda *_: None)
+    spawner = Spawner()
+    spawner.pool = StandbyPool(loop, target=1, preload=(), environment={}, on_ready=id, on_change=tuple)
+    spawner.programs[0] = Program(
+        command=(), environment={}, stdout="", stderr="", error_file="", python=(("x",), False)
+    )
+    slot = Slot.vacant(0, 0, 0, 0)
+    try:
+        spawner.pool.postpone()
+        spawner.on_hello()
+        spawner.learn(0, ["transformers"], None, 1)
+        spawner.refill()
+        assert started == []
+        if fails_early:
+            assert spawner.launch(slot) is None, "it waits for the fork"
+            assert len(started) == 1
+        timers[0]()
+        assert [recorded.modules for recorded in started] == [("transformers",)]
+    finally:
+        spawner.close()
+        slot.page.close()
+
+
 def test_a_fork_server_with_another_environment_is_not_used() -> None:
     fake = FakeForkServer()
     assert fake.fits({"A": "b"}, ())

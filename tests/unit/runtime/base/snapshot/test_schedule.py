@@ -23,8 +23,25 @@ def train(schedule, steps, *, step_s=2.0, charged_s=0.3, hidden_s=0.0, mtbf_s=36
     return taken
 
 
-def test_the_interval_doubles_until_it_is_the_best_one():
-    assert train(Schedule("auto"), range(1, 130)) == [1, 3, 4, 8, 16, 32, 64, 96, 128]
+def test_the_first_copy_gives_the_interval():
+    assert train(Schedule("auto"), range(1, 130)) == [1, 3, 16, 32, 64, 96, 128]
+
+
+def test_a_long_interval_is_measured_again_after_the_trial_and_then_doubles():
+    assert train(Schedule("auto"), range(1, 600), mtbf_s=1e9) == [1, 3, 64, 128, 256, 512]
+
+
+def test_a_first_snapshot_that_does_not_become_protected_is_soon_followed_by_others():
+    schedule = Schedule("auto")
+    exposure = Exposure(mtbf_s=1e9, failures=0, age_s=0, replicated=False, several_hosts=False)
+    taken = []
+    for step in range(1, 10):
+        is_due = schedule.is_due(step, Durability(), has_snapshot=False)
+        schedule.committed(step, float(step), NO_STEP, lambda: exposure, snapshot=is_due)
+        schedule.charge(1.0)
+        schedule.agree(schedule.proposal)
+        taken += [step] * is_due
+    assert taken == [1, 2, 4, 8]
 
 
 def test_a_cost_that_shows_only_in_the_step_time_lengthens_the_interval():
@@ -128,3 +145,11 @@ def test_the_step_time_is_the_elapsed_time_although_most_commits_are_fast():
     for step in range(1, 130):
         schedule.committed(step, step * 0.01 + step // 10 * 0.9, 1, lambda: exposure, snapshot=step == 1)
     assert schedule.typical_step_s == pytest.approx(0.1, rel=0.15)
+
+
+def test_a_single_pause_does_not_make_short_steps_look_long():
+    schedule = Schedule("auto")
+    exposure = Exposure(3600.0, 0, 0.0, replicated=False, several_hosts=False)
+    for step in range(1, 130):
+        schedule.committed(step, step * 0.05 + (step > 100) * 70, 1, lambda: exposure, snapshot=step == 1)
+    assert schedule.typical_step_s == pytest.approx(0.05)
