@@ -7,16 +7,12 @@ still fault.
 it. Loading into new memory then takes a third less time (measured with benchmarks/checkpoint).
 
 `allocate` gets all pages of fresh memory in one call, for blocks that are mostly too small for huge pages.
-
-`allocate_huge` backs shared memory with huge pages, which few systems do by default. Allocating, mapping and freeing a
-snapshot buffer then take less than half the CPU time.
 """
 
 from __future__ import annotations
 
 import ctypes
 import mmap
-import os
 from collections.abc import Callable
 from typing import Final
 
@@ -24,9 +20,6 @@ _POPULATE_READ: Final = 22
 """Added in Linux 5.14; Python has no constant for it. For shared memory it also maps pages writable, in batches."""
 _POPULATE_WRITE: Final = 23
 _HUGEPAGE: Final = 14
-_COLLAPSE: Final = 25
-"""Added in Linux 6.1. It needs an aligned mapping, and at least one page in each huge page."""
-_MAP_FIXED: Final = 0x10
 _HUGE: Final = 2 << 20
 
 
@@ -63,21 +56,3 @@ def enlarge(memory: memoryview) -> None:
     low, high = -(-start // _HUGE) * _HUGE, (start + memory.nbytes) // _HUGE * _HUGE
     if low < high:
         _madvise(low, high - low, _HUGEPAGE)
-
-
-def allocate_huge(fd: int, start: int, stop: int) -> int:
-    """Allocate the unused bytes [start, stop) of a memfd in zeroed huge pages, and return how far that succeeded."""
-    if start % _HUGE or stop - start < _HUGE:
-        return start
-    map_at = ctypes.CDLL(None).mmap
-    map_at.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_long]
-    map_at.restype = ctypes.c_void_p
-    with mmap.mmap(-1, 2 * _HUGE, flags=mmap.MAP_PRIVATE) as reserved:
-        address = -(-ctypes.addressof(ctypes.c_char.from_buffer(reserved)) // _HUGE) * _HUGE
-        while start + _HUGE <= stop:
-            os.pwrite(fd, b"\0", start)
-            mapped = map_at(address, _HUGE, mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_SHARED | _MAP_FIXED, fd, start)
-            if mapped != address or _madvise(address, _HUGE, _COLLAPSE):
-                break
-            start += _HUGE
-    return start

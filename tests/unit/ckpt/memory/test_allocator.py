@@ -12,7 +12,7 @@ from holdfast.ckpt.parity.placement.redundancy import HostInfo, Redundancy, Slot
 from holdfast.ckpt.parity.replacement_memory import replacement_buffers
 from holdfast.ckpt.parity.store import parity_room
 from holdfast.proto.errors import SnapshotError
-from holdfast.proto.linux import lacks_seal, memory_file
+from holdfast.proto.linux import lacks_seal
 
 from support.waiting import wait_for
 
@@ -39,16 +39,6 @@ def test_a_request_allocates_only_what_the_prepared_memory_lacks():
     assert (source.awaited_bytes, source.prepared_bytes) == (MIB, 0)
 
 
-@pytest.mark.parametrize("ready_bytes", [0, 4096, 2 * MIB])
-def test_growing_memory_keeps_its_content_and_is_zeroed_and_allocated_to_its_end(ready_bytes):
-    nbytes = 7 * MIB + 4096
-    with open(memory_file("test"), "r+b", buffering=0) as file:
-        file.write(b"x" * ready_bytes)
-        memfd.resize(file.fileno(), ready_bytes, nbytes, node=None)
-        assert os.fstat(file.fileno()).st_blocks * 512 >= nbytes
-        assert os.pread(file.fileno(), 2 * nbytes, 0) == b"x" * ready_bytes + bytes(nbytes - ready_bytes)
-
-
 def test_buffers_that_fit_together_are_allocated_at_the_same_time(monkeypatch):
     together = threading.Barrier(3, timeout=120)
     monkeypatch.setattr(os, "posix_fallocate", lambda *_: together.wait())
@@ -71,7 +61,6 @@ def test_two_requests_are_not_admitted_to_the_same_memory(monkeypatch):
 
     monkeypatch.setattr(allocator, "room", room)
     monkeypatch.setattr(memfd, "room", room)
-    monkeypatch.setattr(memfd, "allocate_huge", lambda fd, start, stop: start)
     monkeypatch.setattr(os, "posix_fallocate", fallocate)
     with ThreadPoolExecutor(2) as pool:
         requests = [pool.submit(allocated, source, 2 * MIB) for _ in range(2)]
