@@ -185,16 +185,18 @@ def _decide_and_form(job: Job, now_ns: int) -> list[Action]:  # noqa: C901
         division = job.partitioner.decide(initial, membership.generation, reachable)
         return _form(job, now_ns, replace(division, decision=Resume(0, fresh=True)), solo=False)
     division = job.parity.limit_rebuilds(division)
-    if membership.policy.coordinated and not job.book.failed_names() and lacks_first_snapshot(division.decision, joins):
+    reached = membership.step
+    has_never_held = job.recoveries.has_never_held
+    may_start_again = membership.policy.coordinated and not job.book.failed_names()
+    if may_start_again and lacks_first_snapshot(division.decision, joins, has_never_held=has_never_held):
         division = replace(division, decision=Resume(0, fresh=True))
+        reached = 0 if has_never_held else reached
     decision = division.decision
     if job.host_wait.wait_for_newer_step(decision.step if isinstance(decision, Resume) else NO_STEP):
         return []
     if isinstance(decision, Impossible):
         return _cannot_resume(job, now_ns, job.parity.why_lost(decision))
-    if refused := why_not(
-        decision, joins, finished, membership.step, policy=membership.policy, last_step=_last_step(job)
-    ):
+    if refused := why_not(decision, joins, finished, reached, policy=membership.policy, last_step=_last_step(job)):
         return _cannot_resume(job, now_ns, refused)
     if not membership.policy.owns_step:
         division = replace(division, decision=job.recoveries.prepare_verification(division, reachable))

@@ -62,6 +62,8 @@ class RecoveryTracker:
         self._ending = 0  # the last generation whose end was announced
         self.held_steps: dict[int, int] = {}
         """For each loop of a `protect()` script, the newest step that all ranks are known to have held."""
+        self.has_never_held = False
+        """Whether this coordinator has started the loop from step 0, and seen no snapshot on all ranks since."""
         self._recovery: Recovery | None = None
         self._resumed: Resumed | None = None  # committed, but not reported yet
         self._verifier = Verifier()
@@ -156,6 +158,7 @@ class RecoveryTracker:
             verifier.invalid_from(chosen.step + 1)  # The recorded steps are not those that will follow.
         verifier.formed(tuple(sorted(joins)), chosen.step, newest.step)
         self.held_steps[self._membership.trainer] = chosen.step
+        self.has_never_held = chosen.step == 0
         return chosen
 
     def _with_equal_replicas(self, chosen: Resume, kept: int, reachable: Callable[[int], Reachable]) -> Resume:
@@ -293,6 +296,7 @@ class RecoveryTracker:
         if keep is None:
             return None
         self.held_steps[membership.trainer] = max(keep.sealed, 0)
+        self.has_never_held &= keep.sealed <= 0
         self._verifier.retained = (keep.sealed, keep.protected)
         self._verifier.safe_step = min(keep.sealed, keep.protected) if keep.placement else keep.sealed
         keep = replace(keep, every=keep.every or self._every, ranks=tuple(sorted(membership.members)))

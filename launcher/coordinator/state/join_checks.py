@@ -65,9 +65,14 @@ def choose(joins: Mapping[int, Join], reachable: Reachable, *, solo: bool) -> Re
     return decide(mode, [joins[rank] for rank in sorted(joins)], reachable, solo=solo)
 
 
-def lacks_first_snapshot(decision: Resume | Impossible, joins: Mapping[int, Join]) -> bool:
-    """Whether a script has lost a rank when only some ranks had their first snapshot, so that it must start again."""
-    return isinstance(decision, Impossible) and 0 < decision.newest <= _unprotected_steps(joins)
+def lacks_first_snapshot(decision: Resume | Impossible, joins: Mapping[int, Join], *, has_never_held: bool) -> bool:
+    """Whether a script has lost a rank when only some ranks had their first snapshot, so that it must start again.
+
+    With `has_never_held`, that snapshot may be of any step, because the first update may follow accumulated gradients.
+    """
+    if not isinstance(decision, Impossible) or decision.newest <= 0:
+        return False
+    return has_never_held or decision.newest <= _unprotected_steps(joins)
 
 
 def can_start_again(decision: Resume | Impossible, joins: Mapping[int, Join], reached: int) -> bool:

@@ -33,6 +33,8 @@ PACE_STEPS: Final = 1024
 COST_SAMPLES: Final = 7
 TRIAL_STEPS: Final = 64
 """Each generation defers this many steps, to measure what that costs once the start-up checks have ended."""
+AGREEMENT_COMMITS: Final = 4
+"""The first snapshot is taken, reported and measured in three commits, and the ranks' interval arrives by the next."""
 EXPENSIVE: Final = 0.05
 WORTH_SAYING_S: Final = 10.0
 """A fixed interval is reported as expensive only once its snapshots have cost this much in total."""
@@ -163,6 +165,7 @@ class Schedule:
         self._resumed = 0
         self._trials = 0  # periods of TRIAL_STEPS since then
         self._commits = (0, 0)  # the two newest steps that could have been snapshotted
+        self._commit_count = 0  # of those in this generation
         self._committed_s: float | None = None
         self._updating_s: float | None = None
         self._window: _Window | None = None
@@ -205,6 +208,7 @@ class Schedule:
         self._decided_at = step
         self._parity = _ParityPace()
         self._commits = (step, step)
+        self._commit_count = 0
         self._committed_s = self._updating_s = self._window = None
 
     def is_due(self, step: int, durability: Durability, *, has_snapshot: bool) -> bool:
@@ -216,7 +220,7 @@ class Schedule:
         if self.every:
             periodic = step // self.every > previous // self.every
         else:  # If the interval does not arrive, no rank has measured a snapshot yet.
-            periodic = not has_snapshot or earlier > self._resumed
+            periodic = not has_snapshot or self._commit_count >= AGREEMENT_COMMITS
         periodic |= self.in_burst and is_due_in_burst(previous - self._resumed, step - self._resumed, self.every)
         # Ranks learn at different times of a checkpoint that is already overdue, so each repeats its snapshot until
         # all have one in common.
@@ -259,6 +263,7 @@ class Schedule:
 
     def _advance(self, step: int, now_s: float) -> None:
         self._commits = (self._commits[1], step)
+        self._commit_count += 1
         self._committed_s = now_s
         self._updating_s = None
 

@@ -8,8 +8,19 @@ from holdfast.launcher.coordinator import dispatch
 from holdfast.launcher.coordinator.events import host_events, rank_events
 from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.state.actions import Action, Record
+from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages.agent import Adopt, RankExited
-from holdfast.proto.messages.rank import CannotStay, CanStay, Form, Hello, Join, RestartPolicy, Restored, ScriptJoin
+from holdfast.proto.messages.rank import (
+    CannotStay,
+    CanStay,
+    Form,
+    Hello,
+    Join,
+    RestartPolicy,
+    Restored,
+    ScriptJoin,
+    SnapshotReport,
+)
 
 from support.coordinator import S, host, of
 
@@ -21,9 +32,9 @@ ALL = [(0, False)]
 class Script:
     """Three ranks on three hosts, which have offered to stay."""
 
-    def __init__(self, *, offer: bool = True) -> None:
+    def __init__(self, *, offer: bool = True, held: tuple[int, ...] = (6,)) -> None:
         self.job, self.offer = Job(3, lease_ns=1000 * S), offer
-        self.held = dict.fromkeys(RANKS, frozenset({6}))
+        self.held = dict.fromkeys(RANKS, frozenset(held))
         for rank in RANKS:
             dispatch.on_agent_hello(self.job, S, host(rank, capacity=2), [(rank, 0, 100 + rank)])
         self.join(*RANKS)
@@ -158,8 +169,20 @@ def test_a_lost_host_restarts_all_ranks() -> None:
     assert started([*host_events.on_agent_gone(job, S, 1), *host_events.on_probe(job, S, 1, refused=True)]) == ALL
 
 
-def test_a_first_snapshot_that_the_lost_rank_lacks_means_starting_again() -> None:
-    script = Script()
-    script.job.membership.step, script.held = 1, {0: frozenset({1}), 1: frozenset(), 2: frozenset({1})}
+@pytest.mark.parametrize("first_update", [1, 8])
+def test_a_first_snapshot_that_the_lost_rank_lacks_means_starting_again(first_update) -> None:
+    script = Script(held=())
+    script.job.membership.step = first_update
+    script.held = {0: frozenset({first_update}), 1: frozenset(), 2: frozenset({first_update})}
     (form,) = of(Form, script.replace(1))
     assert (form.fresh, form.store) == (True, STORE)
+
+
+def test_a_later_snapshot_that_the_lost_rank_lacks_does_not() -> None:
+    script = Script(held=())
+    for rank in range(3):
+        report = SnapshotReport(script.job.membership.generation, 7, frozenset({7}))
+        script.job.recoveries.on_holds(rank, report, 0, NO_STEP)
+    script.job.membership.step = 8
+    script.held = {0: frozenset({7, 8}), 1: frozenset(), 2: frozenset({7, 8})}
+    assert not any(form.fresh for form in of(Form, script.replace(1)))

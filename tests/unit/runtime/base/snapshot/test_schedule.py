@@ -24,11 +24,11 @@ def train(schedule, steps, *, step_s=2.0, charged_s=0.3, hidden_s=0.0, mtbf_s=36
 
 
 def test_the_first_copy_gives_the_interval():
-    assert train(Schedule("auto"), range(1, 130)) == [1, 3, 16, 32, 64, 96, 128]
+    assert train(Schedule("auto"), range(1, 130)) == [1, 16, 32, 64, 96, 128]
 
 
 def test_a_long_interval_is_measured_again_after_the_trial_and_then_doubles():
-    assert train(Schedule("auto"), range(1, 600), mtbf_s=1e9) == [1, 3, 64, 128, 256, 512]
+    assert train(Schedule("auto"), range(1, 600), mtbf_s=1e9) == [1, 64, 128, 256, 512]
 
 
 def test_a_first_snapshot_that_does_not_become_protected_is_soon_followed_by_others():
@@ -71,7 +71,7 @@ def test_a_checkpoint_that_is_already_overdue_is_snapshotted_until_all_ranks_hav
 
 def test_a_restarted_rank_that_learns_no_interval_measures_one():
     (schedule := Schedule("auto")).resumed(500)
-    assert train(schedule, range(501, 520))[0] == 503
+    assert train(schedule, range(501, 520))[0] == 505
 
 
 def test_the_longest_proposal_survives_the_barriers_reduction():
