@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable
 from torch.optim import Optimizer
 
 from ..base.state.optimizer_wrappers import layers_of
+from ..base.state.step_hooks import after_step, before_step
 from .state.script_state import ScriptState
 
 
@@ -19,8 +20,8 @@ class UpdateHooks:
         layers = [layer for value in objects if isinstance(value, Optimizer) for layer in layers_of(value)]
         # An optimizer wrapper may have no hooks, or never call them.
         hookable = [layer for layer in layers if "_optimizer_step_pre_hooks" in vars(layer)]
-        self.handles = [layer.register_step_pre_hook(self._on_step) for layer in hookable]
-        self.post_handles = [layer.register_step_post_hook(lambda *_: self.after_update()) for layer in hookable]
+        self.handles = [before_step(layer, self._on_step) for layer in hookable]
+        self.post_handles = [after_step(layer, lambda *_: self.after_update()) for layer in hookable]
         self.handles += state.hook_updates(self._on_step)
 
     def _on_step(self, *_: object) -> None:

@@ -23,6 +23,7 @@ from torch import nn
 from holdfast.proto.recovery.neighbours import NeighbourOptions
 
 from ..state.optimizer_wrappers import layers_of
+from ..state.step_hooks import after_step, before_step
 
 
 class Boosts:
@@ -45,8 +46,8 @@ class Boosts:
         self._rates: list[tuple[dict[str, Any], list[nn.Parameter], Any, float]] = []
         """During a step, each boosted group with its own parameters, its own rate and the factor."""
         innermost = [layers_of(optimizer)[-1] for optimizer in optimizers]  # A wrapper need not support hooks.
-        self.handles = [optimizer.register_step_pre_hook(self._before) for optimizer in innermost]
-        self.handles += [optimizer.register_step_post_hook(self._after) for optimizer in innermost]
+        self.handles = [before_step(optimizer, self._before) for optimizer in innermost]
+        self.handles += [after_step(optimizer, self._after) for optimizer in innermost]
 
     def exempt(self, tied: Iterable[nn.Parameter]) -> None:
         """Never boost these parameters, because all copies of a tied weight must receive the same update."""

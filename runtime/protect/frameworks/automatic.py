@@ -88,7 +88,7 @@ class AutomaticProtection:
         return protected
 
     def _before_update(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
-        if self._inside or self._warned or _is_protected():
+        if self._inside or self._warned or _is_protected() or torch.compiler.is_compiling():
             return
         os.environ.pop(env.HANDOVER, None)  # Starting the script again would repeat this training.
         if os.getpid() != self._pid:

@@ -20,6 +20,7 @@ from ...base.snapshot.finite import is_faulty, is_watched
 from ...base.state.dtensor import local_of
 from ...base.state.optimizer import is_torchs
 from ...base.state.optimizer_wrappers import layers_of
+from ...base.state.step_hooks import after_step, before_step
 from ..state.adapters import parameters_of
 from ..state.script_state import ScriptState
 
@@ -62,9 +63,9 @@ class Skipper:
             self._hooked = True
             layers = {id(layer): layer for layer in (*self._state.objects.wrappers, *self._state.optimizers)}
             for optimizer in (layer for layer in layers.values() if "_optimizer_step_pre_hooks" in vars(layer)):
-                self._pre_hooks.append(optimizer.register_step_pre_hook(self._before))
-                _move(optimizer.register_step_post_hook(self._undo), last=False)
-                optimizer.register_step_post_hook(self._after)
+                self._pre_hooks.append(before_step(optimizer, self._before))
+                _move(after_step(optimizer, self._undo), last=False)
+                after_step(optimizer, self._after)
 
     @property
     def has_skipped(self) -> bool:

@@ -17,6 +17,7 @@ import torch
 from ...base.state.dtensor import like, local_of
 from ...base.state.inferred import dropped
 from ...base.state.optimizer import MASTER_MARK, OptimizerState
+from ...base.state.step_hooks import after_step
 from ...base.state.subclasses import plain_like
 from .adapters import parameters_of
 
@@ -125,7 +126,7 @@ class WaitingGradients:
         self._serials = itertools.count()
         self._used: dict[int, tuple[list[torch.Tensor], list[tuple[int, ...]]]] = {}
         for optimizer in optimizers:
-            optimizer.register_step_post_hook(self.note_update)
+            after_step(optimizer, self.note_update)
 
     def note_update(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
         """Record that an optimizer has used its gradients."""

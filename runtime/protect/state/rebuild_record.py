@@ -12,6 +12,7 @@ from holdfast.proto.recovery.neighbours import NeighbourOptions
 
 from ...base.recovery.boosts import Boosts
 from ...base.state.dtensor import local_of
+from ...base.state.step_hooks import before_step
 from .adapters import Implicit
 from .script_state import ScriptState
 from .stage_layers import block_of
@@ -29,7 +30,7 @@ class RebuildRecord(Implicit):
         for name, part in self._parts.items():
             assert part.master is not None
             masters.setdefault(paths.index(block_of(name)), []).append(part.master)
-        self.handles = [optimizer.register_step_pre_hook(self._measure) for optimizer in state.optimizers]
+        self.handles = [before_step(optimizer, self._measure) for optimizer in state.optimizers]
         self._boosts = Boosts(state.optimizers, masters, NeighbourOptions(), lambda: state.step)
         self.handles += self._boosts.handles
 

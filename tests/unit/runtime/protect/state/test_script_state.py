@@ -35,6 +35,7 @@ from holdfast.runtime.protect.snapshot.retention import ScriptRetention
 from holdfast.runtime.protect.snapshot.snapshotter import Snapshotter
 from holdfast.runtime.protect.state.module_flags import WaitingGradients
 from holdfast.runtime.protect.state.script_state import ScriptState
+from holdfast.runtime.protect.update_hooks import UpdateHooks
 
 from support.counting import counted
 from support.keeping import Keeper, save
@@ -227,6 +228,20 @@ def test_names_are_the_models_own_however_it_is_wrapped(four: None) -> None:
     wrapped = protect(model=torch.compile(DistributedDataParallel(torch.compile(model))))
     assert [(entry.name, entry.state) for entry in wrapped.entries()] == names
     assert wrapped.metadata()["extra"] == {"counts": {"seen": 0}}
+
+
+def test_a_compiled_optimizer_step_calls_the_hooks_as_plain_python() -> None:
+    model = nn.Linear(2, 2)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+    state = protect(model=model, optimizer=optimizer)
+    hooks = UpdateHooks(state, [optimizer])
+    seen = []
+    hooks.before_update = hooks.after_update = lambda: seen.append((torch.compiler.is_compiling(), model.bias.tolist()))
+    before = model.bias.detach().clone()
+    model(torch.ones(2)).sum().backward()
+    torch.compile(lambda: optimizer.step(), backend="eager")()
+    assert seen == [(False, before.tolist()), (False, (before - 1).tolist())]
+    assert state.gradients.has_uncommitted_update
 
 
 def test_a_hugging_face_models_config_is_kept_if_all_names_are_the_models_own() -> None:
