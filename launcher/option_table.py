@@ -173,6 +173,12 @@ GROUPS: Final = {
             "compress checkpoints without loss; only Holdfast can then read the weights (default %(default)s)",
             "none",
         ),
+        Option(
+            "--export-dir",
+            "DIR",
+            "after each checkpoint, write a model folder for from_pretrained() to DIR/step-NNNNNNNN in the background, "
+            "with the tokenizer; these folders are never pruned",
+        ),
     ),
     "snapshots and recovery": (
         Option("--snapshots", ("on", "off"), "take in-memory snapshots (default on)", "on"),

@@ -18,6 +18,7 @@ MIN_RANKS: Final = "HOLDFAST_MIN_RANKS"  # ranks that the job may shrink to; uns
 MAX_RANKS: Final = "HOLDFAST_MAX_RANKS"  # ranks that the job may grow to; unset: it does not grow
 SAVER: Final = "HOLDFAST_SAVER"  # file of the page that ranks share with the saver; unset: none
 CHECKPOINTS: Final = "HOLDFAST_CHECKPOINTS"  # folder of the job's checkpoints
+EXPORT_DIR: Final = "HOLDFAST_EXPORT_DIR"  # --export-dir
 RESUME: Final = "HOLDFAST_RESUME"  # checkpoint that the job started from
 RESUME_NAMED: Final = "HOLDFAST_RESUME_NAMED"  # "1": --resume has named a path, so its state may be of any training
 RESUME_STEP: Final = "HOLDFAST_RESUME_STEP"  # --resume-step
@@ -80,6 +81,6 @@ OF_RANK: Final = (
     *(SNAPSHOT_EVERY, SNAPSHOTS, PROTECT, HANDOVER, WARM_STANDBYS, KEEP_RANKS, SETUP_RECORDS, SETUP_ALONE),
     *(SEED, TRAINING_SINCE, SECOND_TRY, OWNER, TRACE, PROBE, MTBF, RESUME_NAMED, RESUME_STEP, RESUME_MAP, DRILL),
     *(KEEP_GLOBAL_BATCH, GLOBAL_BATCHES),
-    *(SKIP_BAD_STEPS, SKIP_STEPS, AUDIT_EVERY),
+    *(SKIP_BAD_STEPS, SKIP_STEPS, AUDIT_EVERY, EXPORT_DIR),
 )
 """The variables that describe one rank of one job. A program that the rank starts must not act on them."""

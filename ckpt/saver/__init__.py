@@ -7,6 +7,7 @@
     compose             the ranks' shares combined into the tensors and metadata of one universal checkpoint
     disk_space          early pruning when the disk is full
     store               the folder of checkpoints: local_store or object_store
+    exporter            the model folders that a child process writes from the checkpoints
     service             the main loop
 
 Several hosts write one checkpoint together:

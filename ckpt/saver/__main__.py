@@ -7,11 +7,12 @@
                                   [--host NAME [--run ID]]           this host, in a multi-host job
                                   [--parity-socket NAME]             its parity service
                                   [--launch ID]                      claim the folder for this launch of the job
+                                  [--export-dir FOLDER [--export-missing]]
 
 The agent holds the saver's standard input open. End of file means that the job is over or the agent was killed, and the
 saver then writes the newest state. A line starts that write earlier, while the ranks exit. The exit code is 0 if that
 state is on disk, 1 if it is not, and 2 for bad arguments. Each written or failed checkpoint is reported to the agent,
-or to the user if a rank started the saver.
+or to the user if a rank started the saver. Unless that line is EXPORT_LAST, model folders are left to the next saver.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ from typing import Any
 from holdfast.proto.errors import ConfigError, HoldfastError
 
 from ..ipc import daemon
+from ..ipc.launch import EXPORT_LAST
 from ..memory.client import ManagerClient
 from ..parity.reader import ParityReader
 from .interval import parse_interval
@@ -60,13 +62,19 @@ def _arguments(argv: Sequence[str]) -> argparse.Namespace:
     add("--run", default="", metavar="ID", help="ID shared by all hosts (default: derived from job and token)")
     add("--parity-socket", default="", metavar="NAME", help="abstract socket of the parity service")
     add("--launch", default="", metavar="ID", help="claim the folder for this launch of the job")
+    add("--export-dir", type=Path, metavar="FOLDER", help="write a model folder there for each checkpoint")
+    add("--export-missing", action="store_true", help="complete missing ones without waiting for a checkpoint")
     return parser.parse_args(argv)
 
 
-def _await_end(saver: Saver, is_early: threading.Event) -> None:
-    if os.read(0, 4096):
+def _await_end(saver: Saver, is_early: threading.Event, exports_last: threading.Event) -> None:
+    if line := os.read(0, 4096):
         is_early.set()
+    if line == EXPORT_LAST:
+        exports_last.set()
     saver.stop()
+    if saver.exporter is not None and not exports_last.is_set():
+        saver.exporter.close()  # The final checkpoint needs the storage's bandwidth.
     if saver.claim is not None:
         saver.claim.announce_end()
 
@@ -82,10 +90,19 @@ def _run(saver: Saver, arguments: argparse.Namespace) -> bool:
         saver.claim = claim
         claim.hold()
     is_early = threading.Event()
-    threading.Thread(target=_await_end, args=(saver, is_early), name="saver-agent", daemon=True).start()
+    exports_last = threading.Event()
+    if saver.exporter is not None and arguments.export_missing:
+        saver.exporter.begin()
+    threading.Thread(target=_await_end, args=(saver, is_early, exports_last), name="saver-agent", daemon=True).start()
     try:
-        return saver.run() and not claim.lost
+        is_saved = saver.run() and not claim.lost
+        if exports_last.is_set() and not claim.lost:
+            daemon.report(arguments, {"event": "only_exports_left", "code": 0 if is_saved else 1})
+            saver.finish_exports()
+        return is_saved
     finally:
+        if saver.exporter is not None:
+            saver.exporter.close()
         if arguments.launch:
             claim.release()
         while is_early.is_set() and os.read(0, 4096):  # Until then, the agent would take an exit for a crash.
@@ -138,6 +155,13 @@ def main(argv: Sequence[str]) -> int:
             saver = Saver(connect, page, options, report)
     except HoldfastError as error:
         daemon.fail(2 if isinstance(error, ConfigError) else 1, str(error))
+    if arguments.export_dir:
+        from .exporter import Exporter
+
+        local = Path(arguments.page).parent
+        saver.exporter = Exporter(
+            Path(arguments.dir), arguments.export_dir, trainer=arguments.trainer, local=local, report=report
+        )
     return 0 if _run(saver, arguments) else 1
 
 

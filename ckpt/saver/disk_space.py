@@ -25,10 +25,11 @@ def is_disk_full(error: HoldfastError) -> bool:
     return error.message.startswith("no space left")
 
 
-def may_not_fit(newest: Path) -> bool:
-    """Whether the file system may lack the space for another checkpoint like this one."""
+def may_not_fit(newest: Path, *, copies: int = 1, beside_bytes: int = 0) -> bool:
+    """Whether the file system may lack the space for more checkpoints like this one, beside other data."""
     with contextlib.suppress(OSError):
-        return free_bytes(newest) < HEADROOM * sum(path.stat().st_size for path in newest.rglob("*"))
+        nbytes = sum(path.stat().st_size for path in newest.rglob("*"))
+        return free_bytes(newest) < HEADROOM * copies * nbytes + beside_bytes
     return False
 
 

@@ -6,7 +6,7 @@ import contextlib
 import logging
 import os
 import shutil
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -54,6 +54,8 @@ class LocalStore:
     disk: Disk
     archive: bool
     publish: Callable[[Iterable[int]], None]
+    companions: Callable[[], Mapping[str, bytes]] = dict
+    """Returns the files that a checkpoint carries beside its state, by name."""
     _latest: bytes | None = None
 
     def prepare(self) -> None:
@@ -97,7 +99,12 @@ class LocalStore:
         with Writer(target, options, self.disk) as writer:
             put_parts(writer, parts, reading.advance)
             reading.finish()
-            return writer.commit(details())
+            return writer.commit(details()) if part_id else self._commit(writer, details())
+
+    def _commit(self, writer: Writer, details: Details) -> Checkpoint:
+        for name, data in self.companions().items():
+            writer.put_opaque(name, data)
+        return writer.commit(details)
 
     def commit_parts(self, attempt: Attempt, step: int, work: Work, details: Details) -> Checkpoint:
         staging = self.folder / attempt.folder.name
@@ -113,7 +120,7 @@ class LocalStore:
         facts = {name: parts[host].files[path] for (host, path), name in names.items()}
         with Writer(self.folder / name_of(step), WriteOptions(archive=self.archive), self.disk) as writer:
             writer.take_over(Assembled(folder, attempt.id, layout, facts, self.disk))
-            return writer.commit(details)
+            return self._commit(writer, details)
 
     def remove_attempt(self, name: str) -> None:
         if self._is_folder(name):

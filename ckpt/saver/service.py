@@ -23,7 +23,8 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
 
 from holdfast.proto.errors import HoldfastError, PeerLost, SnapshotError, SnapshotIncomplete
 from holdfast.proto.ids import NO_STEP
@@ -57,6 +58,9 @@ from .step_selection import (
     pick_last,
 )
 from .store import store_at
+
+if TYPE_CHECKING:
+    from .exporter import Exporter
 
 log = logging.getLogger("holdfast.saver")
 
@@ -109,6 +113,7 @@ class Saver:
         disk: Disk | None = None,
     ) -> None:
         self.claim: Claim | None = None
+        self.exporter: Exporter | None = None
         self._connect = connect
         self._page = page
         self._options = options
@@ -122,7 +127,9 @@ class Saver:
         self._divided: dict[int, Collection[int]] = {}
         """Maps a partition number to its ranks, as recorded in their snapshots."""
         publish = partial(page.add_checkpoints, options.trainer)
-        self._store = store_at(options.folder, self._disk, archive=options.archive, publish=publish)
+        self._store = store_at(
+            options.folder, self._disk, archive=options.archive, publish=publish, companions=self._companions
+        )
         self._saved = self._newest_saved()
         self._due = DueStep(options.every, self._saved)
         self._last_reason = ""
@@ -178,6 +185,16 @@ class Saver:
             self._page.due = NO_STEP
             self._ended.set()
             beats.join()
+
+    def finish_exports(self) -> None:
+        """After run(), wait for the model folders, and prune the checkpoints that were retained only for them."""
+        if self.exporter is not None:
+            self.exporter.wait()
+            if self.exporter.has_written and (steps := self._store.steps()):
+                self._tidy(max(steps))
+
+    def _companions(self) -> dict[str, bytes]:
+        return {} if self.exporter is None else self.exporter.companions()
 
     def _paused_turn(self) -> None:
         """Do what a pause still allows, which on a single host is nothing."""
@@ -339,6 +356,8 @@ class Saver:
         }
         event = {"event": "checkpoint_written", "step": step, "path": str(path), "bytes": nbytes, **seconds}
         self._report(event | {"sampled": True} if self._gate.is_sampled else event)
+        if self.exporter is not None and isinstance(path, Path):
+            self.exporter.add(step, path, start=self._options.start, every=self._options.every)
         self._tidy(step)
 
     def _write(self, step: int, taken: list[Taken], reading: Reading, *, last: bool) -> Checkpoint:
@@ -454,7 +473,10 @@ class Saver:
                 self.claim.check()
             # Other hosts may have committed later steps while this one was frozen.
             write_latest(options.folder, name_of(max([step, *self._store.steps()])), self._disk)
-            names = plan_prune(self._candidates(), keep_last=options.keep, keep_best=options.keep_best)
+            needed = () if self.exporter is None else self.exporter.needed()
+            names = plan_prune(
+                self._candidates(), keep_last=options.keep, keep_best=options.keep_best, protected=needed
+            )
             prune(options.folder, names, self._disk)
             self._store.remove_abandoned(step)
         except CheckpointError as error:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, Final
 
 from holdfast.proto.ids import NO_STEP
@@ -68,6 +69,11 @@ def folder_of(folder: Place | str, trainer: int) -> Place:
 def trainer_folders(folder: Place) -> list[Place]:
     """Return the checkpoint folders of the script's trainers after the first."""
     return [folder / name for name in entry_names(folder) if name.startswith("trainer-")]
+
+
+def companions_in(local: Path, trainer: int) -> Path:
+    """Return where, in a host's private folder, a rank saves the tokenizer that a trainer's checkpoints carry."""
+    return local / f"companions-{trainer}"
 
 
 def next_due(last: int, every: int) -> int:

@@ -6,7 +6,7 @@ The two commit differently: by a rename (universal/write/writer.py), or by a con
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Protocol
 
 from ..remote.location import Location, Place
@@ -64,8 +64,9 @@ def store_at(
     *,
     archive: bool = False,
     publish: Callable[[Iterable[int]], None] = lambda steps: None,
+    companions: Callable[[], Mapping[str, bytes]] = dict,
 ) -> CheckpointStore:
-    """The store for a path or URL. `archive` compresses the tensors. See ObjectStore for `publish`."""
+    """The store for a path or URL. `archive` compresses the tensors. See the two stores for the other arguments."""
     if isinstance(folder, Location):
         return ObjectStore(folder, archive, publish)
-    return LocalStore(folder, disk or Disk(), archive, publish)
+    return LocalStore(folder, disk or Disk(), archive, publish, companions)

@@ -196,6 +196,8 @@ class HostServices:
         variables[env.SAVER] = str(daemons.local.saver_page)
         if daemons.saver is not None:
             variables[env.CHECKPOINTS] = str(daemons.saving.folder)
+        if daemons.saving.exports is not None:
+            variables[env.EXPORT_DIR] = str(daemons.saving.exports)
         if daemons.saving.resume is not None:
             variables[env.RESUME] = daemons.saving.encoded_resume()
         if daemons.saving.is_named:

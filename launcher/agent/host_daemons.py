@@ -180,6 +180,7 @@ class HostDaemons:
             host=host,
             parity_socket=self._parity_socket,
             launch=os.environ.get(env.SEED, "") if claims else "",
+            is_first=site.leads,
         )
         saver.on_folder_lost = lambda reason: self.on_folder_lost(reason)
         return saver

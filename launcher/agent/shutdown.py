@@ -229,7 +229,7 @@ class HostShutdown:
             if saver is not None:
                 saver.child.end(0.0)
         elif saver is not None:
-            run.saved = finish(saver, finished=finished)
+            run.saved = finish(saver, finished=finished, exports=self._deadline is None)
             run.disk = saver.on_disk(supervisor.replacer.best_step if supervisor is not None else NO_STEP)
             if finished or self._deadline is not None:
                 trained = max(self._stopped_at, supervisor.replacer.best_step if supervisor and finished else NO_STEP)

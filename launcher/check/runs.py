@@ -27,7 +27,7 @@ ISOLATED: Final = (
     "--checkpoint-dir=none",
     "--redirects=0",
     "--tee=0",
-    *(f"--{name}=" for name in ("resume", "job-id", "metrics", "coordinator-bind", "rdzv-endpoint")),
+    *(f"--{name}=" for name in ("resume", "export-dir", "job-id", "metrics", "coordinator-bind", "rdzv-endpoint")),
     *(f"--preemption-{name}=" for name in ("file", "command")),
 )
 """Overrides that keep the check away from the checkpoints, ports and rendezvous of a real job that may be running."""

@@ -59,7 +59,7 @@ class PricedJob:
         if fault is not None and fault.kind is FaultKind.LOSE:  # An exact recovery has no other source then.
             own.append(f"--checkpoint-every={checkpoint_step(fault.step)}")
         own += [f"--checkpoint-dir={folder / 'checkpoints'}", f"--faults={fault or ''}"]
-        own.append(f"--max-restarts={RESTARTS}")
+        own += [f"--max-restarts={RESTARTS}", "--export-dir="]
         request = ProbeRequest(folder=str(folder / "probe"), steps=self.steps, holds=fault is None)
         return self._run([*RUN_COMMAND, *self.options, *own, *self.program], request, {})
 

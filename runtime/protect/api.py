@@ -12,6 +12,7 @@ from typing import Any, Literal, SupportsFloat
 
 from holdfast.proto.errors import ConfigError
 
+from ..base.state.model_configs import is_tokenizer
 from . import startup
 from .assembly import start_loop
 from .deprecated import DeprecatedMembers
@@ -228,6 +229,7 @@ def protect(
             Python, and tensors that change in place, are accepted too. In checkpoints each is named after its class.
             With each `PipelineStage` or `Stage` in place of its module, a pipeline can resume with other stages.
             If its stages are parts of a transformers model, add that model's `config` for the export.
+            A tokenizer or processor of transformers is not state, but goes into the model folders of `--export-dir`.
         every: Steps between snapshots. A failure repeats the steps since the last one. "auto" chooses the interval with
             the best expected goodput, and lets surviving replicas snapshot the last step after a failure.
             `holdfast run --snapshot-every` overrides it.
@@ -257,12 +259,23 @@ def protect(
         accumulation = None
     if accumulation is not None and (type(accumulation) is not int or accumulation < 1):
         refuse(f"accumulation must be an integer of at least 1, got {accumulation!r}")
+    protected = {**labelled(objects), **named}
+    tokenizers = [value for value in protected.values() if is_tokenizer(value)]
+    protected = {name: one for name, one in protected.items() if not is_tokenizer(one) or hasattr(one, "state_dict")}
     try:
-        protected = with_pipeline({**labelled(objects), **named})
+        protected = with_pipeline(protected)
         if startup.is_running():
             protected = with_found_stages(protected)
     except ConfigError as error:
         refuse(str(error))
     disk = CheckpointRequest(checkpoint_dir, checkpoint_every, checkpoint_compression)
-    loop = start_loop(protected, every=every, by_script=True, disk=disk, skip=skip_nonfinite, accumulation=accumulation)
+    loop = start_loop(
+        protected,
+        every=every,
+        by_script=True,
+        disk=disk,
+        skip=skip_nonfinite,
+        accumulation=accumulation,
+        tokenizers=tokenizers,
+    )
     return handle_for(loop)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from functools import partial
 from typing import Any
@@ -33,6 +33,7 @@ from ..base.repeat import setup
 from ..base.requirements import torch_classes_in
 from ..base.snapshot.commit_decision import SuddenEnds
 from ..base.snapshot.writer import Snapshots
+from ..base.state.model_configs import for_export
 from ..base.state.optimizer_wrappers import layers_of
 from . import global_batch, startup
 from .commit_checks import CommitChecks
@@ -77,6 +78,7 @@ def start_loop(
     skip: bool = False,
     accumulation: int | None = None,
     kept_batch: GlobalBatch | None = None,
+    tokenizers: Iterable[object] = (),
     loop_class: Callable[..., ProtectedLoop] = ProtectedLoop,
 ) -> ProtectedLoop:
     """Join the job and restore the given objects. See holdfast.protect() for the arguments and errors.
@@ -93,6 +95,7 @@ def start_loop(
     turn = Turn(disk or CheckpointRequest())
     try:
         assembly = _Assembly(turn, registered, early, checked_every(every), by_script=by_script)
+        for_export(tokenizers, turn.session.trainer)
         assembly.keep_batch(accumulation, kept_batch)
         assembly.add_snapshots()
         assembly.add_recovery(skip=skip)

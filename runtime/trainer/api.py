@@ -35,6 +35,7 @@ from ..base.compat.framework_tables import TRANSFORMERS
 from ..base.compat.torch_table import TORCH
 from ..base.repeat import setup
 from ..base.requirements import require
+from ..base.state.model_configs import for_export
 from ..base.state.owner import Entry, is_selection
 from .config import TrainerConfig
 from .layers.optimizers import NamedParameters
@@ -237,6 +238,7 @@ class Trainer:
             Modify them only inside layers, the loss or the dataset, not between steps. A DataLoader's workers see only
             copies of them.
         device: "cpu" or "cuda". Defaults to a GPU if the host has one.
+        tokenizer: A tokenizer or processor with `save_pretrained()`, for the model folders of `--export-dir`.
         neighbours: Parameters of `holdfast run --recovery neighbours`. See docs/guides/neighbours.md.
         **unknown: Always an error. It is accepted only to report a misspelt argument as a ConfigError.
 
@@ -292,10 +294,13 @@ class Trainer:
         shuffle: bool = True,
         state: Mapping[str, Any] = {},
         device: str | None = None,
+        tokenizer: Any = None,
         neighbours: NeighbourOptions = NeighbourOptions(),  # noqa: B008 (frozen)
         **unknown: Never,
     ) -> None:
-        self._create({name: value for name, value in locals().items() if name not in ("self", "unknown")} | unknown)
+        arguments = {name: value for name, value in locals().items() if name not in ("self", "tokenizer", "unknown")}
+        self._create(arguments | unknown)
+        for_export([tokenizer], self._session.trainer)
 
     def _create(self, arguments: Mapping[str, Any]) -> None:
         replay = Replay.from_environment()

@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 
 from holdfast.ckpt.remote.location import Place
+from holdfast.ckpt.saver.exporter import Exporter
 from holdfast.ckpt.saver.service import Options, Saver
 from holdfast.ckpt.saver.shared_page import SaverPage
 from holdfast.ckpt.universal.disk import Disk
@@ -64,7 +65,13 @@ class Run:
     """A saver in a thread, which ends before the fixtures release its memory, even if the test fails."""
 
     def __init__(
-        self, fake_manager: FakeManager, page: SaverPage, folder: Place, disk: Disk | None = None, **options: Any
+        self,
+        fake_manager: FakeManager,
+        page: SaverPage,
+        folder: Place,
+        disk: Disk | None = None,
+        exports: Path | None = None,
+        **options: Any,
     ) -> None:
         if isinstance(folder, Path):
             folder.mkdir(exist_ok=True)
@@ -72,6 +79,10 @@ class Run:
         self.news: list[dict[str, Any]] = []
         self.page = page
         self.saver = Saver(fake_manager.connect, page, Options(folder=folder, **chosen), self.news.append, disk)  # type: ignore[arg-type, return-value]
+        if exports is not None:
+            local = exports.parent
+            self.saver.exporter = Exporter(Path(folder), exports, trainer=1, local=local, report=self.news.append)
+            fake_manager.savers.callback(self.saver.exporter.close)
         self.saved: list[bool] = []
         self.thread = threading.Thread(target=lambda: self.saved.append(self.saver.run()))
         self.thread.start()

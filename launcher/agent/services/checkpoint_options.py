@@ -58,6 +58,8 @@ class Saving:
     keep: int = KEEP
     keep_best: int = 0
     compression: str = "none"
+    exports: Path | None = None
+    """The folder of --export-dir."""
     grace_s: float = GRACE_S
     is_grace_given: bool = False
     """Whether the user has set the grace period, which then also ends a write that makes progress."""
@@ -168,6 +170,11 @@ def plan_saving(arguments: argparse.Namespace, hosts: int) -> Saving:
         raise ConfigError(
             "--checkpoint-dir needs snapshots, because checkpoints are written from them: remove --snapshots off"
         )
+    exports = None
+    if arguments.export_dir:
+        from .exports import export_folder
+
+        exports = export_folder(arguments.export_dir, folder)
     with _reaching("--checkpoint-dir"):
         if folder is not None and hosts == 1 and not (arguments.spare or arguments.join):
             await_free(folder, "", "--checkpoint-dir")
@@ -186,6 +193,7 @@ def plan_saving(arguments: argparse.Namespace, hosts: int) -> Saving:
         keep=arguments.checkpoint_keep,
         keep_best=arguments.checkpoint_keep_best,
         compression=arguments.checkpoint_compression,
+        exports=exports,
         grace_s=arguments.checkpoint_grace,
         is_grace_given="--checkpoint-grace" in arguments.given,
         resume=resume,

@@ -20,7 +20,14 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from holdfast.ckpt.ipc.launch import SAVER, SNAPSHOT_MANAGER, manager_arguments, module_command, saver_arguments
+from holdfast.ckpt.ipc.launch import (
+    EXPORT_LAST,
+    SAVER,
+    SNAPSHOT_MANAGER,
+    manager_arguments,
+    module_command,
+    saver_arguments,
+)
 from holdfast.ckpt.memory.budget import NO_ROOM_ADVICE
 from holdfast.ckpt.memory.client import BufferInfo, ManagerClient
 from holdfast.ckpt.parity.client import PARITY_SLOT, ParityServiceClient
@@ -44,6 +51,7 @@ from ...processes import as_typed
 from ..exit_code import OnDisk
 from ..ranks.failure_detector import describe_exit
 from .checkpoint_options import END_S, LATEST, Saving
+from .exports import ExportNews
 from .process import GOODBYE_S, LocalJob, Service
 from .write_limit import StopSignals, WriteLimit, WriteProgress
 
@@ -340,8 +348,12 @@ class SaverProcess(Service):
         host: str = "",
         parity_socket: str = "",
         launch: str = "",
+        is_first: bool = True,
     ) -> None:
-        """`host` is this host's name in a multi-host job. With `launch`, the saver claims the folder."""
+        """`host` is this host's name in a multi-host job. With `launch`, the saver claims the folder.
+
+        Missing model folders are completed by the first host, and by any that has committed a checkpoint.
+        """
         super().__init__(here)
         self.on_folder_lost: Callable[[str], None] = lambda reason: None
         self._is_folder_lost = False
@@ -373,11 +385,17 @@ class SaverProcess(Service):
         self._warned_of_grace = False
         self._announced_wait = False
         self._duty = SaveDuty.NONE
+        self._exports = ExportNews()
+        self._exports_missing = is_first
+        self._saved_code: int | None = None
+        """The process's exit code, if it has only model folders left to write."""
 
     def arguments(self) -> Sequence[str]:
         """See ckpt/saver/__main__.py. The job's starting checkpoint applies only to the script's first trainer."""
         start = self._saving.start if self._running == 1 else NO_STEP
         own = ["--trainer", str(self._running), "--start", str(start), "--compression", self._saving.compression]
+        if self._saving.exports is not None:
+            own += ["--export-dir", str(self._saving.exports), *["--export-missing"] * self._exports_missing]
         return [*self._fixed, "--grace", str(self._saving.grace_s), *own]
 
     def on_start(self, pid: int) -> None:
@@ -392,6 +410,16 @@ class SaverProcess(Service):
             self._events.write(news)
             self.on_folder_lost(news["reason"])
             return
+        if news["event"] == "only_exports_left":
+            self._saved_code = news["code"]
+        elif news["event"].startswith("export_"):
+            self._events.write(news)
+            self._exports.announce(news, is_closing=bool(self._closing_s))
+        else:
+            self._on_checkpoint(news)
+
+    def _on_checkpoint(self, news: dict[str, Any]) -> None:
+        self._exports_missing |= news["event"] == "checkpoint_written"
         first, storage = news.pop("first", True), news.pop("storage", False)
         if news.pop("sampled", False) and not self._finished:
             job_log.info(SAMPLED.format(step=news["step"]))
@@ -472,6 +500,7 @@ class SaverProcess(Service):
         stall_s: float = 0.0,
         signals: StopSignals | None = None,
         finished: bool = False,
+        exports: bool = False,
     ) -> bool:
         """Write the final checkpoint and stop the saver. Returns whether it reached the disk in time.
 
@@ -480,6 +509,7 @@ class SaverProcess(Service):
             stall_s: After that, it continues until it has made no progress for this long.
             signals: The stop signals, of which a second one ends the write.
             finished: The job completed, so no advice on resuming is printed.
+            exports: Then wait for the model folders, within the same time and until any stop signal.
         """
         self._finished = finished
         code = None
@@ -489,28 +519,43 @@ class SaverProcess(Service):
 
         def left_s(started_s: float) -> float:
             now_s = time.monotonic()
-            found_s = limit.left_s(now_s, self._progress(), signals.times_s if signals else ())
+            signals_s = signals.times_s if signals else ()
+            found_s = limit.left_s(now_s, self._progress(), signals_s)
+            if self._saved_code is not None:
+                return 0.0 if signals_s else found_s
             if stall_s and found_s > 0 and now_s - began_s > GRACE_S and not self._announced_wait:
                 self._announced_wait = True
                 job_log.info("the last checkpoint is still being written; a further Ctrl-C abandons it")
             return max(found_s, started_s + 1.0 - now_s)
 
         while self._began:
-            if not self.child.pid:  # a restart was pending
-                self.child.start()
-            self._closing_s = self._closing_s or time.monotonic()
-            code = self.child.end_within(partial(left_s, time.monotonic()))
-            if code is None:
-                job_log.warning(f"the last checkpoint was not written within {time.monotonic() - began_s:.0f} s")
-            elif code < 0:
-                job_log.warning(f"the saver ended ({describe_exit(code)}) before the last checkpoint was written")
+            code = self._end_process(left_s, exports=exports)
+            if code is not None and code < 0:
+                awaited = "checkpoint" if self._saved_code is None else "model folder"
+                job_log.warning(f"the saver ended ({describe_exit(code)}) before the last {awaited} was written")
                 if (kills := kills + 1) < SAVER_KILLS_MAX:
                     continue
+            if self._saved_code is not None:
+                exports = code == self._saved_code
+                code = self._saved_code
+            elif code is None:
+                job_log.warning(f"the last checkpoint was not written within {time.monotonic() - began_s:.0f} s")
             if self._running == self._trainer:
                 break
             self._next_trainer(code)
+        if self._saving.exports is not None and self._exports_missing and not exports:
+            job_log.info(f"the next launch completes any model folder that is missing from {self._saving.exports}")
         self._saved = code == 0
         return self._saved
+
+    def _end_process(self, left_s: Callable[[float], float], *, exports: bool) -> int | None:
+        """Let one process finish. `left_s` gets the time at which this wait began. Returns as Child.end() does."""
+        if not self.child.pid:  # a restart was pending
+            self.child.start()
+        self._closing_s = self._closing_s or time.monotonic()
+        if exports and self._saving.exports is not None and self._running == self._trainer:
+            self.child.write(EXPORT_LAST)
+        return self.child.end_within(partial(left_s, time.monotonic()))
 
     def _progress(self) -> WriteProgress:
         with contextlib.suppress(ConfigError), contextlib.closing(SaverPage(self.page)) as page:

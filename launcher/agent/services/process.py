@@ -199,6 +199,7 @@ class Child:
                 process.send_signal(signal.SIGCONT)  # a stopped saver would never write the last checkpoint
                 with contextlib.suppress(subprocess.TimeoutExpired):
                     process.wait(min(left_s, ASK_S))
+                self._read_news()
             in_time = process.poll() is not None
         finally:
             process.kill()  # no effect if it has exited; a signal may have interrupted the wait

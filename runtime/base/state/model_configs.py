@@ -6,18 +6,23 @@ Invariant: describing a model uses no network, and gives the same text on every 
 from __future__ import annotations
 
 import json
+import os
+from collections.abc import Iterable
 from contextlib import suppress
-from typing import Any
+from typing import Any, Final
 
 from torch import Tensor, nn
 
 from holdfast.ckpt.universal.accounting import MISREAD, SAVED_NAMES
 from holdfast.ckpt.universal.model_names import unwrapped
+from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
 
 from .inspection import declared
 from .saved_names import saved_names
 from .transformers_names import misread, pretrained_in
+
+_PROCESSING: Final = ("PreTrainedTokenizerBase", "ProcessorMixin", "ImageProcessingMixin", "FeatureExtractionMixin")
 
 
 def configs_of(model: nn.Module) -> dict[str, str]:
@@ -54,6 +59,20 @@ def is_config(value: object) -> bool:
     """Whether it is the configuration of a transformers model, or of its generation."""
     classes = {kind.__name__ for kind in type(value).__mro__ if kind.__module__.startswith("transformers.")}
     return not classes.isdisjoint({"PretrainedConfig", "PreTrainedConfig", "GenerationConfig"})
+
+
+def is_tokenizer(value: object) -> bool:
+    """Whether it is a tokenizer or a processor of transformers."""
+    classes = {kind.__name__ for kind in type(value).__mro__ if kind.__module__.startswith("transformers.")}
+    return not classes.isdisjoint(_PROCESSING)
+
+
+def for_export(tokenizers: Iterable[object], trainer: int) -> None:
+    """Under --export-dir, have the checkpoints of the script's trainer carry those that are not None."""
+    if env.EXPORT_DIR in os.environ and (given := [tokenizer for tokenizer in tokenizers if tokenizer is not None]):
+        from .tokenizer import save_tokenizers
+
+        save_tokenizers(given, trainer)
 
 
 def named_tensors(model: nn.Module) -> dict[str, Tensor]:

@@ -103,6 +103,7 @@ class Driver:
             by_script=False,
             skip=self._settings.skip_nonfinite,
             kept_batch=parts.global_batch,
+            tokenizers=[parts.tokenizer],
         )
         run.cover(*self._readers)
         run.configure(parts.loader, parts.settings)

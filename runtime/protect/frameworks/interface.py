@@ -57,6 +57,8 @@ class Parts:
     """Why a step cannot run with other samples in place of a batch that fails; empty if it can."""
     settings: Mapping[str, Any] = field(default_factory=dict)
     """The numbers and strings that tell this experiment from another, apart from those of the optimizer."""
+    tokenizer: Any = None
+    """What the framework saves beside a model for from_pretrained()."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -80,6 +80,13 @@ def _settings_of(trainer: Trainer) -> dict[str, Any]:
     return values
 
 
+def _tokenizer_of(trainer: Trainer) -> Any:
+    """What the Trainer would save beside the model."""
+    if trainer.processing_class is not None:
+        return trainer.processing_class
+    return attributes_of(trainer.data_collator).get("tokenizer")
+
+
 def checked_options(trainer: Trainer, options: dict[str, Any]) -> dict[str, Any]:
     """The arguments of a protected train(), without a checkpoint that is partial or not needed."""
     if options.get("trial") is not None:
@@ -249,6 +256,7 @@ class _Integration(Integration, TrainerCallback, RestoresHistories):  # type: ig
             global_batch=self._kept.batch,
             keeps_batches_because=_REUSES_BATCHES if has_rollouts(trainer) else "",
             settings=_settings_of(trainer),
+            tokenizer=_tokenizer_of(trainer),
         )
 
     def _owners(self) -> dict[str, Any]:

@@ -99,6 +99,11 @@ def test_a_command_that_replaces_a_programs_launcher_does_not_repeat_that_line(t
         (("--checkpoint-keep-best", "-1"), "--checkpoint-keep-best must be 0 or more"),
         (("--checkpoint-grace", "0"), "--checkpoint-grace must be above 0"),
         (("--checkpoint-dir", "{runs}/step-00000010/COMMIT/x"), "cannot be written"),
+        (("--export-dir", "{runs}/models"), "--export-dir needs --checkpoint-dir"),
+        (("--checkpoint-dir", "{runs}", "--export-dir", "{runs}/../runs"), "is where checkpoints go"),
+        (("--checkpoint-dir", "{runs}", "--export-dir", "{runs}/step-00000010"), "is where checkpoints go"),
+        (("--checkpoint-dir", "{runs}/../a", "--export-dir", "{runs}/step-00000010/COMMIT"), "is a file"),
+        (("--checkpoint-dir", "{runs}", "--export-dir", "s3://bucket/models"), "a local path is needed"),
     ],
 )
 def test_invalid_options_are_refused_in_one_line(options: tuple[str, ...], says: str, runs: Path) -> None:
@@ -174,6 +179,22 @@ def test_the_event_log_gets_all_saver_reports_and_the_terminal_only_the_first_fa
     assert events.read_text().count("checkpoint_failed") == 2
     assert '"first"' not in events.read_text()
     process.finish()
+
+
+def test_the_terminal_gets_one_warning_for_failed_exports_and_one_for_skipped_ones(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    saving = ask("--checkpoint-dir", str(tmp_path / "runs"), "--export-dir", str(tmp_path / "runs/models"))
+    events = tmp_path / "events.jsonl"
+    process = SaverProcess(LocalJob("j", "t", tmp_path), saving, manager_socket="s", world_size=1, events=events)  # type: ignore[arg-type]
+    for step, event in enumerate(["export_failed", "export_skipped"] * 2):
+        process.on_news({"event": event, "step": step, "reason": "no space left", "checkpoint": "runs/step"})
+    failed, skipped = capsys.readouterr().err.splitlines()
+    assert "could not export step 0: no space left" in failed
+    assert "holdfast ckpt export runs/step" in failed
+    assert "step 1 gets no model folder" in skipped
+    process.finish()
+    assert events.read_text().count("export_") == 4
 
 
 def test_an_unsaved_final_step_is_reported_even_if_the_reason_was_reported_before(

@@ -1,0 +1,192 @@
+"""The model folders of --export-dir: what the saver queues and retains, and what its child writes and replaces."""
+
+from __future__ import annotations
+
+import errno
+import os
+import shutil
+import threading
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+from safetensors.numpy import load_file
+
+from holdfast.ckpt.cli.export_worker import Worker
+from holdfast.ckpt.saver.exporter import Exporter, passed_over
+from holdfast.ckpt.saver.step_selection import committed_steps, companions_in, name_of
+from holdfast.ckpt.universal.disk import Disk
+from holdfast.ckpt.universal.tools.verify import verify
+from holdfast.ckpt.universal.write.save import Part, save_universal
+from holdfast.proto import env
+from holdfast.runtime.base.state.model_configs import for_export
+
+from support import saver_hosts
+from support.saver import A, B, Run, fill
+
+
+def checkpoint(folder: Path, step: int, value: int = 1) -> Path:
+    folder.mkdir(parents=True, exist_ok=True)
+    shutil.rmtree(folder / name_of(step), ignore_errors=True)
+    save_universal(folder / name_of(step), [Part("w", "weight", "U8", (4,), 0, 4, bytes([value] * 4))])
+    return folder / name_of(step)
+
+
+def value_in(folder: Path) -> int:
+    return int(load_file(folder / "model.safetensors")["w"][0])
+
+
+def save(run, fake_manager, *steps):
+    for step in steps:
+        fill(fake_manager, step // 10 % 2, step)
+        run.await_(lambda step=step: run.page.due > step)
+
+
+def events(news, kind):
+    return [event["step"] for event in news if event["event"] == kind]
+
+
+@pytest.fixture
+def gate(monkeypatch):
+    """Runs the exports in this process, once the event is set."""
+    opened = threading.Event()
+
+    def ask(exporter, source):
+        assert opened.wait(120)
+        return Worker().event_of(source, exporter._exports / source.relative_to(exporter._checkpoints))
+
+    monkeypatch.setattr(Exporter, "_ask", ask)
+    yield opened
+    opened.set()
+
+
+def test_each_checkpoint_gets_a_folder_with_the_tokenizer_even_if_the_child_or_the_files_are_lost(
+    fake_manager, page, tmp_path
+):
+    (files := companions_in(tmp_path, 1) / "templates").mkdir(parents=True)
+    (files / "chat.jinja").write_text("hello")
+    run = Run(fake_manager, page, tmp_path / "run", exports=tmp_path / "models", keep=1)
+    save(run, fake_manager, 10)
+    run.saver.exporter.wait()
+    run.saver.exporter._child.kill()
+    shutil.rmtree(files.parent)
+    save(run, fake_manager, 30)
+    run.end()
+    run.saver.finish_exports()
+    assert (events(run.news, "export_written"), events(run.news, "export_skipped")) == ([10, 30], [20])
+    assert sorted(os.listdir(tmp_path / "models")) == [name_of(10), name_of(30)]
+    for step in (10, 30):
+        folder = tmp_path / "models" / name_of(step)
+        weights = {name: value.tolist() for name, value in load_file(folder / "model.safetensors").items()}
+        assert weights == {"0.w": (A + step).tolist(), "1.w": (B + step).tolist()}
+        assert (folder / "templates/chat.jinja").read_text() == "hello"
+    assert verify(tmp_path / "run" / name_of(30)) == []
+
+
+def test_a_stalled_export_blocks_no_checkpoint_and_pruning_waits_for_a_bounded_backlog(
+    fake_manager, page, tmp_path, gate
+):
+    run = Run(fake_manager, page, tmp_path / "run", exports=tmp_path / "models", keep=1)
+    save(run, fake_manager, 10, 20, 30, 40, 50)
+    run.end()
+    assert list(committed_steps(tmp_path / "run")) == [10, 30, 40, 50]
+    gate.set()
+    run.saver.finish_exports()
+    assert (events(run.news, "export_written"), events(run.news, "export_skipped")) == ([10, 30, 40, 50], [20])
+    assert list(committed_steps(tmp_path / "run")) == [50]
+
+
+def test_only_the_host_that_commits_exports(team, runs, tmp_path, gate):
+    gate.set()
+    hosts = team(None, None)
+    (files := companions_in(tmp_path, 1)).mkdir()
+    (files / "tokenizer.json").write_text("{}")
+    for host in hosts:
+        host.saver.exporter = Exporter(runs, tmp_path / "models", trainer=1, local=tmp_path, report=host.news.append)
+    saver_hosts.keep(hosts, 0, 10)
+    saver_hosts.await_(lambda: events(hosts[0].news, "export_written"), hosts[0].news)
+    assert [host.end() for host in hosts] == [["checkpoint_written 10", "export_written 10"], []]
+    for host in hosts:
+        host.saver.exporter.close()
+    saver_hosts.check(runs / name_of(10), 10, ["0.w", "1.w"])
+    assert (tmp_path / "models" / name_of(10) / "tokenizer.json").read_text() == "{}"
+
+
+def test_a_new_saver_completes_the_folders_of_all_trainers_and_removes_only_its_leftovers(tmp_path, gate):
+    gate.set()
+    run, models, news = tmp_path / "run", tmp_path / "models", []
+    Worker().event_of(checkpoint(run, 10), models / name_of(10))
+    checkpoint(run, 20, 2)
+    checkpoint(run / "trainer-2", 10, 3)
+    others = [".holdfast-export-mine", ".step-00000020.tmp-0123456789ab", "notes"]
+    for name in (*others, ".holdfast-export-0123456789abcdef/new"):
+        (models / name).mkdir(parents=True)
+    exporter = Exporter(run, models, trainer=2, local=tmp_path, report=news.append)
+    exporter.begin()
+    exporter.wait()
+    exporter.close()
+    assert [value_in(Path(event["path"])) for event in news] == [2, 3]
+    assert sorted(os.listdir(models)) == [*others, name_of(10), name_of(20), "trainer-2"]
+
+
+def test_a_step_that_is_trained_again_replaces_its_folder_but_deletes_nothing_of_others(tmp_path):
+    target = tmp_path / "models" / name_of(10)
+    for value in (1, 2):
+        Worker().event_of(checkpoint(tmp_path / "run", 10, value), target)
+        assert (os.listdir(target.parent), value_in(target)) == ([target.name], value)
+    (target / "scores.txt").write_text("0.9")
+    Worker().event_of(checkpoint(tmp_path / "run", 10, 3), target)
+    (kept,) = target.parent.glob("replaced-*")
+    assert (value_in(target), value_in(kept), (kept / "scores.txt").read_text()) == (3, 2, "0.9")
+
+    assert "was not exported from" in Worker().event_of(checkpoint(tmp_path / "other", 10, 4), target)["reason"]
+    shutil.rmtree(target / ".holdfast")
+    assert "was not exported from" in Worker().event_of(checkpoint(tmp_path / "run", 10, 5), target)["reason"]
+    assert value_in(target) == 3
+
+
+def test_a_failed_export_leaves_nothing_and_none_takes_the_space_of_a_checkpoint(tmp_path, monkeypatch):
+    def full(*_):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    source, target = checkpoint(tmp_path / "run", 10), tmp_path / "models" / name_of(10)
+    with monkeypatch.context() as patch:
+        patch.setattr(Disk, "pwrite", full)
+        assert "no space left" in Worker().event_of(source, target)["reason"]
+    nbytes = sum(path.stat().st_size for path in source.rglob("*"))
+    monkeypatch.setattr("holdfast.ckpt.saver.disk_space.free_bytes", lambda _: 1.1 * nbytes + 1)
+    assert "needed for the next checkpoint" in Worker().event_of(source, target)["reason"]
+    assert os.listdir(target.parent) == []
+    monkeypatch.setattr("holdfast.ckpt.saver.disk_space.free_bytes", lambda _: 2 * nbytes)
+    assert Worker().event_of(source, target)["event"] == "export_written"
+
+
+def test_the_due_steps_between_two_checkpoints_are_passed_over():
+    pairs = [(-1, 10), (10, 20), (10, 15), (10, 21), (15, 40)]
+    assert [list(passed_over(*pair, 10)) for pair in pairs] == [[], [], [], [20], [20, 30]]
+    assert not passed_over(10, 90, timedelta(minutes=1))
+
+
+class Tokenizer:
+    def __init__(self, error=None):
+        self.error = error
+        self.saves = 0
+
+    def save_pretrained(self, folder):
+        self.saves += 1
+        Path(folder, "tokenizer.json").write_text("{}")
+        if self.error:
+            raise self.error
+
+
+def test_a_tokenizer_is_saved_only_on_request_as_a_copy_and_its_failure_only_warns(tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("LOCAL_RANK", "0")
+    monkeypatch.setenv(env.SETUP_RECORDS, str(tmp_path))
+    for_export([tokenizer := Tokenizer()], 1)
+    assert os.listdir(tmp_path) == []
+    monkeypatch.setenv(env.EXPORT_DIR, "models")
+    for_export([Tokenizer(TypeError("not serializable"))], 1)
+    assert "not serializable" in capsys.readouterr().err
+    assert not companions_in(tmp_path, 1).exists()
+    for_export([tokenizer], 1)
+    assert (os.listdir(companions_in(tmp_path, 1)), tokenizer.saves) == (["tokenizer.json"], 0)
