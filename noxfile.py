@@ -51,6 +51,7 @@ SMOKE_TESTS = (
     *(f"test_{name}.py" for name in ("recovery", "smoke", "private_names", "leaving", "arriving", "real_folders")),
     *(f"test_{name}.py" for name in ("trackers", "owners", "stream_anchors", "protect_deepspeed", "resume")),
     "test_deepspeed_layouts.py",
+    "test_exports.py",
     "test_global_batch.py",
     "test_healthy_job.py",
     "test_pipelines.py",

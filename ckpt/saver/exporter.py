@@ -133,16 +133,19 @@ class Exporter:
             event = self._ask(source)
             if event is None:
                 event = self._ask(source)
-            if event is None and self._is_closed:
-                return
-            if event is None:
-                event = {"event": "export_failed", "reason": "the process that exports it has died twice"}
-            if event:
-                self.has_written |= event["event"] == "export_written"
-                self._report({**event, "step": int(source.name.removeprefix("step-")), "checkpoint": str(source)})
-            with self._changed:
-                del self._queue[0]
-                self._changed.notify_all()
+            self._finish(source, event)
+
+    def _finish(self, source: Path, event: dict[str, Any] | None) -> None:
+        if event is None and self._is_closed:
+            return
+        if event is None:
+            event = {"event": "export_failed", "reason": "the process that exports it has died twice"}
+        if event:
+            self.has_written |= event["event"] == "export_written"
+            self._report({**event, "step": int(source.name.removeprefix("step-")), "checkpoint": str(source)})
+        with self._changed:
+            del self._queue[0]
+            self._changed.notify_all()
 
     def _ask(self, source: Path) -> dict[str, Any] | None:
         """Return the child's event for one export, or None if the child has died or cannot start."""

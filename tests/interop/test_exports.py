@@ -61,7 +61,7 @@ def files_of(folder):
 def assert_same(exported, own):
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
-    assert files_of(exported) == files_of(own)
+    assert files_of(exported) == files_of(own) | {"generation_config.json"}, "PEFT omits that file"
     for name in files_of(own):
         if name.endswith(".safetensors"):
             torch.testing.assert_close(load_file(exported / name), load_file(own / name), rtol=0, atol=0)
@@ -129,6 +129,27 @@ def test_a_new_launch_without_the_tokenizer_completes_the_folders_of_an_interrup
     assert not list(tmp_path.glob("models/.*"))
     for step, name in zip(STEPS, NAMES, strict=True):
         assert_same(tmp_path / "models" / name, tmp_path / "own" / f"checkpoint-{step}")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("stop", ["kill the saver", "signal"])
+def test_a_finished_job_waits_for_its_last_folder_unless_it_gets_a_signal(stop, tmp_path):
+    (hold := tmp_path / f"hold-{NAMES[-1]}").touch()
+    with launch(tmp_path, "ddp") as process:
+        saver = held_saver(process, tmp_path)
+        wait_for(lambda: not any("coordinator" in " ".join(one.cmdline()) for one in saver.parent().children()), 60)
+        if stop == "signal":
+            process.terminate()
+            assert process.wait(DEADLINE_S) == 0, log(tmp_path)
+            assert "the next launch completes" in log(tmp_path)
+            assert "not written" not in log(tmp_path)
+            assert not (tmp_path / "models" / NAMES[-1]).exists()
+        else:
+            kill([saver, *saver.children()])
+        hold.unlink()
+        process.wait(DEADLINE_S)
+    with launch(tmp_path, "ddp") if stop == "signal" else contextlib.nullcontext(process) as process:
+        finish(process, tmp_path)
 
 
 @pytest.mark.long

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from holdfast.ckpt.cli import main
 from holdfast.ckpt.saver.step_selection import committed_steps
 from holdfast.ckpt.universal.retention import leftovers
 from holdfast.ckpt.universal.tools.verify import verify
@@ -61,7 +62,8 @@ def test_a_checkpoint_of_two_hosts_resumes_on_one_host_in_another_layout(
     """The replicas are on different hosts, so each host snapshots half of each stage's state."""
     folder = tmp_path / "runs"
     layout = ("--stages", "2", "--replicas", "2", "--await-saver")
-    ended = run(2, *saving(folder, 16), "--redundancy", "none", nproc=2, layout=layout).wait(END_S)
+    options = ("--redundancy", "none", "--export-dir", str(tmp_path / "models"))
+    ended = run(2, *saving(folder, 16), *options, nproc=2, layout=layout).wait(END_S)
     assert ended.code == 0, ended.err
     assert compare(ended, unbroken) == []
     assert list(committed_steps(folder)) == [16, 30]
@@ -69,6 +71,8 @@ def test_a_checkpoint_of_two_hosts_resumes_on_one_host_in_another_layout(
     for path in committed_steps(folder).values():
         assert verify(path) == []
         assert len(list((path / "optim").glob("exp_avg-*"))) == 2, "each host wrote what it held"
+        assert main(["diff", str(path), str(tmp_path / "models" / path.name), "--weights-only"]) == 0
+    assert ended.err.count("step 30 exported") == 1, ended.err
     resumed = on_one_host(
         tmp_path / "one", 3, SCRIPT, "--steps", str(STEPS), *WIDTH, "--out", str(tmp_path / "one/out"),
         options=("--resume", str(folder / "step-00000016")),

@@ -50,6 +50,8 @@ def framework(words):
     options = {"per_device_train_batch_size": 2, "learning_rate": 0.01, "save_steps": 2, "max_steps": STEPS}
     options |= {"save_only_model": True, "disable_tqdm": True, "report_to": [], "use_cpu": KIND != "zero3"}
     if KIND == "zero3":
+        import zero_common  # noqa: F401
+
         zero = {"stage": 3, "stage3_gather_16bit_weights_on_model_save": True, "stage3_param_persistence_threshold": 20}
         options["deepspeed"] = {"train_micro_batch_size_per_gpu": 2, "zero_optimization": zero}
         options["optim"] = "adamw_torch"
