@@ -411,6 +411,7 @@ class SaverProcess(Service):
             self.on_folder_lost(news["reason"])
             return
         if news["event"] == "only_exports_left":
+            self._events.write(news)
             self._saved_code = news["code"]
         elif news["event"].startswith("export_"):
             self._events.write(news)
