@@ -159,9 +159,7 @@ def main(argv: Sequence[str]) -> int:
         from .exporter import Exporter
 
         local = Path(arguments.page).parent
-        saver.exporter = Exporter(
-            Path(arguments.dir), arguments.export_dir, trainer=arguments.trainer, local=local, report=report
-        )
+        saver.exporter = Exporter(Path(arguments.dir), arguments.export_dir, arguments.trainer, local, report)
     return 0 if _run(saver, arguments) else 1
 
 

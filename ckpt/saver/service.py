@@ -473,7 +473,7 @@ class Saver:
                 self.claim.check()
             # Other hosts may have committed later steps while this one was frozen.
             write_latest(options.folder, name_of(max([step, *self._store.steps()])), self._disk)
-            needed = () if self.exporter is None else self.exporter.needed()
+            needed = () if self.exporter is None else self.exporter.needed(options.folder)
             names = plan_prune(
                 self._candidates(), keep_last=options.keep, keep_best=options.keep_best, protected=needed
             )

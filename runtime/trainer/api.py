@@ -298,9 +298,7 @@ class Trainer:
         neighbours: NeighbourOptions = NeighbourOptions(),  # noqa: B008 (frozen)
         **unknown: Never,
     ) -> None:
-        arguments = {name: value for name, value in locals().items() if name not in ("self", "tokenizer", "unknown")}
-        self._create(arguments | unknown)
-        for_export([tokenizer], self._session.trainer)
+        self._create({name: value for name, value in locals().items() if name not in ("self", "unknown")} | unknown)
 
     def _create(self, arguments: Mapping[str, Any]) -> None:
         replay = Replay.from_environment()
@@ -314,6 +312,7 @@ class Trainer:
             _check_libraries()
             config = _make_config(arguments)
             self._session.check_faults()
+            for_export([config.tokenizer], self._session.trainer)
             self._worker = Worker(config, self._session) if replay is None else ReplayWorker(config, replay)
             if (split_model := self._worker.engine.model) is not None:
                 split_model.guard.before_takeover = partial(_end_loop, weakref.ref(self._session))

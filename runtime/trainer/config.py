@@ -64,6 +64,7 @@ class TrainerConfig:
     tensor_slices: int | None = None
     tensor_plan: Mapping[str, Any] | None = None
     expert_slices: int | None = None
+    tokenizer: Any = None
     neighbours: NeighbourOptions = field(default_factory=NeighbourOptions)
 
     def __post_init__(self) -> None:  # noqa: C901

@@ -53,7 +53,7 @@ def gate(monkeypatch):
 
     def ask(exporter, source):
         assert opened.wait(120)
-        return Worker().event_of(source, exporter._exports / source.relative_to(exporter._checkpoints))
+        return Worker().event_of(source, exporter.exports / source.relative_to(exporter.checkpoints))
 
     monkeypatch.setattr(Exporter, "_ask", ask)
     yield opened
@@ -68,7 +68,8 @@ def test_each_checkpoint_gets_a_folder_with_the_tokenizer_even_if_the_child_or_t
     run = Run(fake_manager, page, tmp_path / "run", exports=tmp_path / "models", keep=1)
     save(run, fake_manager, 10)
     run.saver.exporter.wait()
-    run.saver.exporter._child.kill()
+    with run.saver.exporter._child as child:
+        child.kill()
     shutil.rmtree(files.parent)
     save(run, fake_manager, 30)
     run.end()
