@@ -87,6 +87,12 @@ def await_checkpoint(process, folder, name):
     wait_for((folder / "run" / name / "COMMIT").exists, DEADLINE_S, lambda: log(folder), process=process)
 
 
+def has_coordinator(launcher):
+    with contextlib.suppress(psutil.NoSuchProcess):
+        return any("coordinator" in " ".join(child.cmdline()) for child in launcher.children())
+    return True
+
+
 def kill(processes):
     for process in processes:
         with contextlib.suppress(psutil.NoSuchProcess):
@@ -137,7 +143,7 @@ def test_a_finished_job_waits_for_its_last_folder_unless_it_gets_a_signal(stop, 
     (hold := tmp_path / f"hold-{NAMES[-1]}").touch()
     with launch(tmp_path, "ddp") as process:
         saver = held_saver(process, tmp_path)
-        wait_for(lambda: not any("coordinator" in " ".join(one.cmdline()) for one in saver.parent().children()), 60)
+        wait_for(lambda: not has_coordinator(saver.parent()), DEADLINE_S, "the job's end")
         if stop == "signal":
             process.terminate()
             assert process.wait(DEADLINE_S) == 0, log(tmp_path)
