@@ -132,9 +132,11 @@ def list_jobs() -> list[JobEntry]:
 
 
 def find(job: str | None) -> JobEntry:
-    """Return the running job with that name, or the only one. Raises a ConfigError that lists the choices."""
+    """Return the running job with that name or folder, or the only one. Raises ConfigError with the choices."""
     jobs = list_jobs()
     chosen = [one for one in jobs if job in (None, one.job)]
+    if job and not chosen:  # An experiment's folder is the parent of the run's.
+        chosen = [one for one in jobs if one.events and Path(job).resolve() in Path(one.events).resolve().parents[:2]]
     if len(chosen) == 1:
         return chosen[0]
     names = ", ".join(one.job for one in jobs)

@@ -88,6 +88,14 @@ def _steps(text: str) -> str:
 GROUPS: Final = {
     COMMON: (
         Option(
+            "--experiment",
+            "DIR",
+            "protect the job, and keep its checkpoints, its logs and one report of all its launches in DIR; the same "
+            "command resumes it. It stands for --protect --snapshot-every auto --checkpoint-dir DIR --checkpoint-every "
+            "30m --resume latest --log-dir DIR/holdfast-logs, each of which yields to an option that you pass",
+            variable=env.EXPERIMENT,
+        ),
+        Option(
             "--rdzv-file",
             "PATH",
             "meet through a file in a shared folder instead of an endpoint; extra hosts become spares",
@@ -181,6 +189,7 @@ GROUPS: Final = {
         ),
     ),
     "snapshots and recovery": (
+        Option("--no-protect", "", "with --experiment: do not add --protect, for a script that protects itself"),
         Option("--snapshots", ("on", "off"), "take in-memory snapshots (default on)", "on"),
         Option(
             "--snapshot-every",

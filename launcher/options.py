@@ -83,6 +83,7 @@ class JobOptions:
     preload: tuple[str, ...] = ()
     resume_step: str = ""
     resume_map: str = ""
+    experiment: str = ""
     protect: bool = False
     drill: bool = False
     heuristics: str = "on"

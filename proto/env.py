@@ -31,6 +31,7 @@ SNAPSHOT_EVERY: Final = "HOLDFAST_SNAPSHOT_EVERY"  # steps between snapshots, or
 MTBF: Final = "HOLDFAST_MTBF"  # --mtbf, in seconds
 MEMORY: Final = "HOLDFAST_MEMORY"  # folder in memory for a script's own checkpoints; unset: there is no room
 PROTECT: Final = "HOLDFAST_PROTECT"  # "1": --protect
+EXPERIMENT: Final = "HOLDFAST_EXPERIMENT"  # --experiment
 DRILL: Final = "HOLDFAST_DRILL"  # "1": --drill
 STARTS_OVER: Final = "over"  # a value of DRILL: the drill is over, and this process begins where the launch began
 HANDOVER: Final = "HOLDFAST_HANDOVER"  # abstract unix socket for a program that would start its own ranks
@@ -80,7 +81,7 @@ OF_RANK: Final = (
     *(INCARNATION, FAULTS, PRELOADED, MIN_RANKS, MAX_RANKS, CHECKPOINTS, RESUME, TRANSPORT, ZERO, RECOVERY, MEMORY),
     *(SNAPSHOT_EVERY, SNAPSHOTS, PROTECT, HANDOVER, WARM_STANDBYS, KEEP_RANKS, SETUP_RECORDS, SETUP_ALONE),
     *(SEED, TRAINING_SINCE, SECOND_TRY, OWNER, TRACE, PROBE, MTBF, RESUME_NAMED, RESUME_STEP, RESUME_MAP, DRILL),
-    *(KEEP_GLOBAL_BATCH, GLOBAL_BATCHES),
+    *(KEEP_GLOBAL_BATCH, GLOBAL_BATCHES, EXPERIMENT),
     *(SKIP_BAD_STEPS, SKIP_STEPS, AUDIT_EVERY, EXPORT_DIR),
 )
 """The variables that describe one rank of one job. A program that the rank starts must not act on them."""

@@ -49,6 +49,8 @@ class ProbeRecord:
     """Of a script. It is 0 for a Trainer, whose ranks have one loss and whose results do not depend on their number."""
     loss: float | None = None
     updated: bool = True
+    is_unmodified: bool = False
+    """Whether --protect has found the loop, so that the script alone would record nothing."""
     tensors: dict[str, int] = field(default_factory=dict)
     """Checksums of all bits of the weights, buffers, optimizer state and the other objects' tensors."""
 

@@ -11,6 +11,7 @@ import math
 import os
 import sys
 import time
+import traceback
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Final
@@ -31,6 +32,7 @@ from .base.state.owner import Entry
 
 HOLD_S: Final = 30.0
 POLL_S: Final = 0.02
+AUTOMATIC: Final = "holdfast.runtime.protect.frameworks.automatic"
 
 
 class _Records:
@@ -74,6 +76,8 @@ class Probe(LoopObserver):
         self._owner = loop.snapshots.owner
         self._trainer = loop.session.trainer
         self._records = _Records()
+        callers = {frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(sys._getframe())}
+        self._is_unmodified = AUTOMATIC in callers
         self._limit = StepLimit(loop, self._records.request.steps or sys.maxsize)
         atexit.register(self._at_exit, os.getpid())
 
@@ -90,7 +94,8 @@ class Probe(LoopObserver):
 
     def committed(self, commit: CommittedStep) -> None:
         loss = float(commit.loss)
-        self._records.write(loss=None if math.isnan(loss) else loss, updated=commit.updated, **self._place())
+        fields = {"updated": commit.updated, "is_unmodified": self._is_unmodified, **self._place()}
+        self._records.write(loss=None if math.isnan(loss) else loss, **fields)
         self._records.watch_files()
         self._limit.committed()
 

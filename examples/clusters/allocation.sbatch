@@ -2,7 +2,6 @@
 # One allocation of several nodes. The node count, node ranks and first node's name come from srun's variables.
 #
 #     sbatch --job-name=baseline --nodes=8 allocation.sbatch train.py
-#     sbatch --job-name=baseline --nodes=8 allocation.sbatch --protect unchanged_framework_script.py
 #
 # Each GPU gets one rank. No GPU is free for the ranks of a lost node, so the other nodes save the last step, and the job
 # is requeued. With --min-ranks they continue instead, unless the lost node is the one that runs this script.
@@ -39,7 +38,7 @@ end=${SLURM_JOB_END_TIME:-$(SLURM_TIME_FORMAT=%s of_job %e)}
 requeue() {
     trap '' TERM # Slurm changes only a pending job, and the requeue signals this shell.
     local bad
-    bad=$(sed -nE 's/.*"host": "([^".]+).*/\1/p' "$run"/bad-devices/*.json 2>/dev/null)
+    bad=$(sed -nE 's/.*"host": "([^".]+).*/\1/p' "$run"/holdfast-logs/bad-devices/*.json 2>/dev/null)
     bad=$(sinfo --noheader --Node --format '%n %N' | awk -v bad="$bad" '
         BEGIN { split(bad, names); for (i in names) is_bad[names[i]] } $1 in is_bad { print $2 }')
     [ -z "$bad" ] || bad=$(scontrol show hostnames "$(echo $(of_job %x) $bad)" | sort -u | paste -sd ,)
@@ -79,13 +78,12 @@ srun "${survive[@]}" --job-name=watch --overlap \
 
 began=$(date +%s)
 srun "${survive[@]}" --job-name=train \
-    holdfast run --require-auth --snapshot-every auto --nproc-per-node "${gpus##*:}" \
-    --log-dir "$run" --checkpoint-dir "$run/checkpoints" --checkpoint-every 30m --resume latest "$@"
+    holdfast run --experiment "$run" --require-auth --nproc-per-node "${gpus##*:}" "$@"
 code=$?
 [ $code != 0 ] || exit 0
 
 # After a lost node, srun's code need not be Holdfast's, so this reads the log. A stop by a signal is left to Slurm.
-log=$run/events.jsonl
+log=$run/holdfast-logs/events.jsonl
 [ -f "$log" ] && [ "$(stat -c %Y "$log")" -gt "$began" ] || log=/dev/null
 if last=$(grep '"event":"exit"' "$log"); then
     tail -n 1 <<<"$last" | grep '"exit_code":75' | grep -qv '"reason":"stopped by' || exit $code

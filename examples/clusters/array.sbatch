@@ -26,8 +26,7 @@ export HOLDFAST_PARITY_SOCKET_IFNAME=${HOLDFAST_PARITY_SOCKET_IFNAME:-fastest}
 
 # Only hosts that can read the private file $run/.rendezvous.secret, which Holdfast creates, can join the job.
 holdfast run --nnodes "${HOSTS:-3}" --rdzv-file "$run/rendezvous" --lost-host wait --host-wait 3600 \
-    --require-auth --snapshot-every auto --nproc-per-node "${SLURM_GPUS_ON_NODE:-1}" \
-    --log-dir "$run" --checkpoint-dir "$run/checkpoints" --checkpoint-every 30m --resume latest "$@" &
+    --experiment "$run" --require-auth --nproc-per-node "${SLURM_GPUS_ON_NODE:-1}" "$@" &
 agent=$!
 
 # With proctrack/cgroup only this shell gets Slurm's SIGTERM. A signal also ends `wait`, so wait again.
@@ -40,7 +39,7 @@ code=$?
 # Exit code 75 asks for a requeue. A cancelled or preempted task is no longer RUNNING, and is left to Slurm.
 if [ $code = 75 ] && [ "$(squeue --noheader --jobs "$task" --format %T)" = RUNNING ]; then
     # The array's pending tasks avoid the nodes on which Holdfast has excluded a device.
-    bad=$(sed -nE 's/.*"host": "([^".]+).*/\1/p' "$run"/bad-devices/*.json 2>/dev/null)
+    bad=$(sed -nE 's/.*"host": "([^".]+).*/\1/p' "$run"/holdfast-logs/bad-devices/*.json 2>/dev/null)
     bad=$(sinfo --noheader --Node --format '%n %N' | awk -v bad="$bad" '
         BEGIN { split(bad, names); for (i in names) is_bad[names[i]] } $1 in is_bad { print $2 }')
     avoided=$(squeue --noheader --jobs "$task" --format %x)

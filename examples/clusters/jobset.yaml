@@ -46,15 +46,11 @@ spec:
                     - --rdzv-file=/shared/$(NAME)/rendezvous
                     - --rdzv-id=$(JOB_UID)
                     - --require-auth # the secret is a private file beside the rendezvous file
-                    - --snapshot-every=auto
                     - --local-addr=$(POD_IP)
                     - --failure-domain=$(ZONE)
                     - --lost-host=wait
-                    - --log-dir=/shared/$(NAME)
-                    - --checkpoint-dir=/shared/$(NAME)/checkpoints
-                    - --checkpoint-every=30m
+                    - --experiment=/shared/$(NAME)
                     - --checkpoint-grace=50
-                    - --resume=latest
                     - --metrics=9400
                   args: [--nnodes=3, --nproc-per-node=8, train.py]
                   resources: # add your cluster's RDMA device, such as rdma/hca: "1"

@@ -43,9 +43,15 @@ Status = dict[str, Any]
 
 def with_options(command: Sequence[str], options: Sequence[str]) -> list[str]:
     """Insert `options` after the `run` in `command`. Raises ConfigError if the command is not `holdfast run`."""
+    at = options_at(command)
+    return [*command[:at], *options, *command[at:]]
+
+
+def options_at(command: Sequence[str]) -> int:
+    """The index after the `run` in `command`. Raises ConfigError if the command is not `holdfast run`."""
     for index, word in enumerate(command):
         if index and word in ("run", "holdfast.launcher.cli.run"):
-            return [*command[: index + 1], *options, *command[index + 1 :]]
+            return index + 1
     raise ConfigError("the command after -- must be `holdfast run ...`")
 
 

@@ -38,13 +38,15 @@ from ..agent.rendezvous.secret import folder_secret, given_secret, home_secret
 from ..agent.services import checkpoint_options
 from ..option_table import STALE_EVERY, checked_fields
 from ..options import MANAGED_BUDGET, JobOptions, Limits, Recovering
+from .experiment import implied_options
 from .values import given_options, naming, unused_options
 
 LEASE_LEAST_S: Final = 3.0
 _JOB_ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,39}")
 _SHORT_SNAPSHOTS: Final = re.compile(r"^--sn(a|ap|aps|apsh|apsho|apshot)?(?==|$)")
 """Released abbreviations of --snapshots, which argparse would also match to --snapshot-every."""
-_PATHS: Final = ("checkpoint_dir", "resume", "events", "log_dir", "rdzv_file", "preemption_file")
+_PLACES: Final = ("experiment", "checkpoint_dir", "resume")
+_PATHS: Final = (*_PLACES, "events", "log_dir", "rdzv_file", "preemption_file")
 _TLS_FILES: Final = {"--tls-cert": env.TLS_CERT, "--tls-key": env.TLS_KEY, "--tls-ca": env.TLS_CA}
 _DOMAIN_COLUMNS: Final = (("hostname", "host", "node", "name"), ("label", "domain", "rack"))
 
@@ -69,9 +71,11 @@ def parse_before_script(parser: argparse.ArgumentParser, argv: Sequence[str]) ->
     arguments.given = given_options(parser, argv[: at + 1])
     for name in _PATHS:
         if text := getattr(arguments, name):
-            parse = locate if name in ("checkpoint_dir", "resume") else parse_path
+            parse = locate if name in _PLACES else parse_path
             path = parse(text, f"--{name.replace('_', '-')}")
             setattr(arguments, name, str(path) if text.startswith("~") else text)  # "./latest" is not "latest"
+    arguments.implied = implied_options(arguments, os.environ)
+    vars(arguments).update(arguments.implied)
     return arguments
 
 
@@ -230,6 +234,8 @@ def _check(arguments: argparse.Namespace) -> None:  # noqa: C901
 
 
 def _check_startup(arguments: argparse.Namespace) -> None:
+    if arguments.protect and arguments.no_protect:
+        raise ConfigError("--protect and --no-protect contradict each other: remove one of them")
     if arguments.warm_standbys and not arguments.standbys:
         raise ConfigError("--warm-standbys needs the fork server: remove --standbys 0")
     if arguments.skip_bad_steps and arguments.snapshots == "off":
@@ -267,6 +273,7 @@ def unused_run_options(arguments: argparse.Namespace, hosts: int) -> list[str]:
         "--standbys": "with --no-python" if arguments.standbys and not standbys else None,
         "--snapshot-every --mtbf": "with --snapshots off" if arguments.snapshots == "off" else None,
         "--mtbf": "with a fixed --snapshot-every" if arguments.snapshot_every.strip().isdigit() else None,
+        "--no-protect": None if arguments.experiment else "without --experiment",
         "--preload": None if standbys else "without standbys",
         "--snapshots": (
             f"with --recovery {arguments.recovery}, which takes snapshots only for --checkpoint-dir"
@@ -274,7 +281,10 @@ def unused_run_options(arguments: argparse.Namespace, hosts: int) -> list[str]:
             else None
         ),
     }
-    return unused_options(arguments.given, rules)
+    unused = unused_options(arguments.given, rules)
+    if arguments.experiment and arguments.snapshots == "off":
+        unused.append("with --snapshots off, --experiment neither saves nor resumes: checkpoints need snapshots")
+    return unused
 
 
 def _domain(given: str) -> str:

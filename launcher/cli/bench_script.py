@@ -33,7 +33,7 @@ from .values import OneLineParser, at_least, refuse_overwriting
 KINDS: Final = ("kill", "lose", "hang", "stop", "exit", "raise", "segv", "loop", "oom", "nan")
 RUNS: Final = Path("holdfast-runs")
 EXAMPLES: Final = """examples:
-  holdfast bench script --steps 100 --kinds kill,hang -- --nproc-per-node 2 --protect finetune.py
+  holdfast bench script --steps 100 --kinds kill,hang -- --experiment runs/a --nproc-per-node 2 finetune.py
   holdfast bench script --steps 200 --recovery exact,neighbours --mtbf 6h -- --nproc-per-node 4 stages.py
 
 Holdfast's checkpoints go to a scratch folder, and what the script's steps save is undone after each run.
@@ -90,7 +90,7 @@ def _run_healthy(job: PricedJob, mode: str) -> Run:
     if any(event["event"] == "recovery" for event in run.events):
         raise ConfigError(f"the job needs a recovery without any fault{quoted(run.log_tail)}")
     if not run.steps:
-        advice = "it must use holdfast.protect() or holdfast.Trainer, or be started with --protect"
+        advice = "it must use holdfast.protect() or holdfast.Trainer, or be started with --experiment or --protect"
         raise ConfigError(f"the script committed no step: {advice}{quoted(run.log_tail)}")
     if (updates := _updates(run)) < STEPS_MIN:
         advice = "raise --steps" if run.steps[-1].step == job.steps else "let the script train longer"
@@ -116,7 +116,8 @@ def _run_fault(job: PricedJob, mode: str, kind: str, rank: int, unbroken: Run) -
 def _run_baseline(job: PricedJob, protected: Run) -> tuple[str, Run | None]:
     is_trainer = not protected.steps[0].world_size
     job_log.info(f"running them {'without protection' if is_trainer else 'under torchrun'}")
-    run = job.unprotected() if is_trainer else job.under_torchrun(_updates(protected))
+    updates = _updates(protected) if protected.steps[0].is_unmodified else 0
+    run = job.unprotected() if is_trainer else job.under_torchrun(updates)
     if run.exit_code == 0 and _updates(run) >= STEPS_MIN:
         return "unprotected" if is_trainer else "torchrun", run
     job_log.warning(f"that run has failed, which leaves no baseline{quoted(run.log_tail)}")
@@ -178,7 +179,6 @@ def main(argv: Sequence[str]) -> int:
         layout_options=[f"--transport={given.transport}", *([f"--zero={given.zero}"] if given.zero else [])],
         is_module=given.module,
         is_automatic=given.snapshot_every == "auto",
-        is_unmodified=given.protect,
         steps=arguments.steps,
         deadline_s=arguments.deadline,
         folder=folder,

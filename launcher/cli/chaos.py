@@ -31,7 +31,7 @@ from holdfast.proto.inputs.values import parse_path, path_argument
 from ..chaos.history import History, other_end, position_of, restores_nothing
 from ..chaos.inject import FaultOutcome, aimed, inject, is_healthy
 from ..chaos.invariants import span_percentiles
-from ..chaos.job import END_S, JobUnderTest, with_options
+from ..chaos.job import END_S, JobUnderTest, options_at, with_options
 from ..chaos.namespaces import EmulatedHosts
 from ..chaos.preload import build_library
 from ..chaos.schedule import (
@@ -49,6 +49,8 @@ from ..chaos.schedule import (
     plan_faults,
     read_trace,
 )
+from ..records.files import RUNS
+from .inner_command import UserCommand, split_options
 from .values import (
     OneLineParser,
     at_least,
@@ -117,7 +119,7 @@ def _parser() -> argparse.ArgumentParser:
 def choose_kinds(text: str, command: Sequence[str], hosts: int) -> list[str]:
     """Parse a --kinds value. Raises ConfigError for a kind that is unknown or does not apply to this job."""
     needs = dict.fromkeys(HOST_LOSSES, "--hosts 2 or more") if hosts < 2 else {}
-    if not any(word.startswith("--checkpoint-dir") for word in command):
+    if not any(word.startswith(("--checkpoint-dir", "--experiment")) for word in command):
         needs |= dict.fromkeys(OF_DISKS, "a job that writes to disk: pass --checkpoint-dir to holdfast run")
     if "--events=none" in command or ("--events", "none") in itertools.pairwise(command):
         needs |= dict.fromkeys(DIAGNOSED, "the job's event record: remove --events none")
@@ -130,6 +132,21 @@ def choose_kinds(text: str, command: Sequence[str], hosts: int) -> list[str]:
         if kind in needs:
             raise ConfigError(f"the fault kind {kind} needs {needs[kind]}")
     return kinds
+
+
+def with_own_experiment(command: Sequence[str], parent: Path) -> list[str]:
+    """Give a command with --experiment a new folder in `parent`. It would otherwise resume and prune the real job's."""
+    start = options_at(command)
+    options, program, is_module = split_options(command[start:])
+    if not any(word.startswith("--expe") for word in options):  # It may be abbreviated.
+        return list(command)
+    parent.mkdir(exist_ok=True)
+    folder = os.path.abspath(tempfile.mkdtemp(prefix="chaos-", dir=parent))
+    _log(f"the job uses {folder} in place of its experiment's folder")
+    own = UserCommand(
+        options=(*options, f"--experiment={folder}"), program=program, is_module=is_module, environment={}
+    )
+    return [*command[:start], *own.argv]
 
 
 class Campaign:
@@ -193,9 +210,8 @@ class Campaign:
                 hosts = stack.enter_context(EmulatedHosts(arguments.hosts, prefix="chaos"))
                 stack.enter_context(hosts.attached())
             name = f"chaos-{arguments.seed}-{os.getpid()}"
-            job = JobUnderTest(
-                name, self._command, hosts, library, arguments.rack_size, arguments.storage, probes=scratch
-            )
+            command = with_own_experiment(self._command, arguments.storage or RUNS)
+            job = JobUnderTest(name, command, hosts, library, arguments.rack_size, arguments.storage, probes=scratch)
             stack.callback(job.close)
             # Emulated hosts run in their own sessions, so signals from the terminal do not reach them.
             for number in (signal.SIGTERM, *((signal.SIGINT, signal.SIGHUP) if hosts else ())):

@@ -30,7 +30,7 @@ def main(argv: Sequence[str]) -> int:
     parser = OneLineParser("holdfast drain", about, EXAMPLES)
     parser.add_argument("target", metavar="RANK|HOST", help="rank number or host name, as shown by `holdfast status`")
     parser.add_argument("--undo", action="store_true", help="use a drained rank or host, or an excluded device, again")
-    parser.add_argument("--job", help="job name; required if several jobs are running")
+    parser.add_argument("--job", help="job name or experiment; required if several jobs are running")
     arguments = parser.parse_args(list(argv))
     job = registry.find(arguments.job)
     with client_of(job) as client:

@@ -16,8 +16,10 @@ from rich.progress import Progress
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.inputs.terminal import printable
 from holdfast.proto.inputs.values import path_argument
+from holdfast.proto.log import job_log
 
 from ..observe.exports import ScalarWriter, write_csv, write_trace
+from ..records.experiment import launches_of
 from ..records.files import PORTION, RUN_HELP, RunRecords, open_run, replacing
 from ..records.steps import Commits
 from ..records.summary import LIVE
@@ -97,6 +99,8 @@ def main(argv: Sequence[str]) -> int:
         raise ConfigError("--follow needs --tensorboard DIR")
     steps, run, path = parse_steps(arguments.steps), open_run(arguments.run), arguments.tensorboard
     refuse_overwriting({"--tensorboard": path, "--trace": arguments.trace, "--csv": arguments.csv}, run.events)
+    if earlier := launches_of(run)[:-1]:
+        job_log.info(f"exporting the newest launch; for an earlier one, pass its log, such as {earlier[-1].events[0]}")
     try:
         if path:
             _scalars(run, steps, path, follow=arguments.follow)

@@ -34,6 +34,8 @@ from holdfast.proto.log import job_log, terminal
 from holdfast.runtime.base.children.sitecustomize import AGAIN, DECLINED, expecting, watching
 
 from ..agent.run_context import LocalRun
+from ..event_log import records_folder
+from ..records.experiment import experiment_of
 from .inner_command import UserCommand, unwrap
 
 MODULE: Final = "holdfast.launcher.cli.handover"
@@ -43,8 +45,8 @@ IDLE_S: Final = 10.0
 REQUEST_S: Final = 30.0
 STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1)
 SECOND_JOB: Final = (
-    "the program starts a second job, which would share the checkpoints of the first: remove --checkpoint-dir and "
-    "--resume, or run each job with its own holdfast run"
+    "the program starts a second job, which would share the checkpoints of the first: pass --checkpoint-dir none "
+    "and no --resume, or run each job with its own holdfast run"
 )
 LAUNCHER_IN_EACH_RANK: Final = (
     "warning: the ranks start {} themselves, and those jobs are NOT protected. If the program starts its own ranks, "
@@ -149,6 +151,9 @@ class LauncherRestart:
             listener.close()
         if self._request is not None and run.default_folder and run.folder is not None:
             shutil.rmtree(run.folder, ignore_errors=True)  # the next run creates its own
+        elif self._request is not None and run.events is not None and experiment_of(run.events):
+            shutil.rmtree(records_folder(run.events), ignore_errors=True)  # this was not a launch of its own
+            run.events.unlink(missing_ok=True)
 
     def _await(self, listener: socket.socket, run: LocalRun, ended: threading.Event) -> None:
         while self._request is None and not ended.is_set():

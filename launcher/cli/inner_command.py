@@ -62,7 +62,7 @@ class UserCommand:
 
 def unwrap(argv: Sequence[str], environment: Mapping[str, str]) -> UserCommand:
     """Resolve the interpreter, console script or launcher in a command line. Raises ConfigError."""
-    options, program, is_module = _split(argv)
+    options, program, is_module = split_options(argv)
     command = UserCommand(options=options, program=program, is_module=is_module, environment=dict(environment))
     if not program or _has(options, "--no-python", "--run-path", "--help", "-h"):
         return command
@@ -74,7 +74,7 @@ def unwrap(argv: Sequence[str], environment: Mapping[str, str]) -> UserCommand:
     variables = command.environment
     if launcher != "torchrun":
         arguments, variables = _probe(launcher, arguments, variables)
-    inner, program, is_module = _split(arguments)
+    inner, program, is_module = split_options(arguments)
     return UserCommand(
         options=options,
         program=program,
@@ -96,7 +96,7 @@ def check_conflicts(parser: argparse.ArgumentParser, command: UserCommand) -> No
             )
 
 
-def _split(argv: Sequence[str]) -> tuple[tuple[str, ...], tuple[str, ...], bool]:
+def split_options(argv: Sequence[str]) -> tuple[tuple[str, ...], tuple[str, ...], bool]:
     """The options other than -m, the program with its arguments, and whether the program is a module."""
     at = program_at(argv, lambda name: _has([name], *FLAGS))
     options = tuple(word for word in argv[:at] if not _has([word], *_MODULE))

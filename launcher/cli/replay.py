@@ -29,6 +29,7 @@ from holdfast.proto.replay import Expected, ReplayRequest, TrainerRecord
 
 from ..agent.forkserver.program_path import source_of
 from ..agent.forkserver.run_script import Assignment, become
+from ..records.experiment import launches_of
 from ..records.files import RUN_HELP, RunRecords, open_run
 from ..records.model import RunModel
 from ..records.replay_record import (
@@ -90,6 +91,12 @@ def _recorded_steps(records: RunRecords) -> dict[int, Steps]:
     for one in read_values(records):
         found.setdefault(one.trainer, {})[one.step] = Expected(one.loss, one.grad_norm, one.ledger)
     return found
+
+
+def _launch_of_step(newest: RunRecords, trainer: int, step: int) -> RunRecords:
+    """Of an experiment's launches, return the last that began before the step."""
+    before = [records for records in launches_of(newest) if records.model.began_after.get(trainer, step) < step]
+    return before[-1] if before else newest
 
 
 def _check_uses_trainer(model: RunModel) -> None:
@@ -248,7 +255,7 @@ def main(argv: Sequence[str]) -> int:
     words = list(argv)
     at = words.index("--") if "--" in words else len(words)
     arguments = _parser().parse_args(words[:at])
-    records = open_run(arguments.run)
+    records = _launch_of_step(open_run(arguments.run), arguments.trainer or 1, arguments.step)
     _check_uses_trainer(records.model)
     command = _command(read_command(records), words[at + 1 :], records.model)
     try:

@@ -14,6 +14,7 @@ from holdfast.proto.inputs.terminal import printable
 from holdfast.proto.inputs.values import path_argument
 
 from ..observe.report import report_path, write_report
+from ..records.experiment import joined
 from ..records.files import RUN_HELP, open_run
 from ..records.summary import summarize
 from .values import OneLineParser, refuse_overwriting
@@ -21,7 +22,7 @@ from .values import OneLineParser, refuse_overwriting
 EXAMPLES: Final = """\
 examples:
   holdfast report                               the running job, or else the newest run
-  holdfast report holdfast-runs/llama -o a.html
+  holdfast report runs/a -o a.html              all launches of an experiment
   holdfast report runs/a runs/b                 compare two runs in comparison.html
   holdfast report runs/a --json | jq .goodput
 
@@ -41,15 +42,20 @@ def main(argv: Sequence[str]) -> int:
     )
     output.add_argument("--json", action="store_true", help="print a JSON summary instead, one line per run")
     arguments = parser.parse_args(list(argv))
-    runs = [open_run(arguments.run), *([open_run(arguments.other)] if arguments.other else [])]
+    names = [arguments.run, *([arguments.other] if arguments.other else [])]
+    runs = [open_run(name) for name in names]
+    models = [
+        run.model if name and Path(name).is_file() else joined(run, time.time())  # An event log is a single launch.
+        for name, run in zip(names, runs, strict=True)
+    ]
     if arguments.json:
-        for run in runs:
-            print(json.dumps(asdict(summarize(run.model, time.time()))))
+        for model in models:
+            print(json.dumps(asdict(summarize(model, time.time()))))
         return 0
-    path = arguments.out or (Path("comparison.html") if arguments.other else report_path(runs[0].events[0]))
+    path = arguments.out or (Path("comparison.html") if arguments.other else report_path(runs[0].events[0], models[0]))
     refuse_overwriting({"--out": path}, [events for run in runs for events in run.events])
     try:
-        write_report([run.model for run in runs], path, time.time())
+        write_report(models, path, time.time())
     except BrokenPipeError:  # --out /dev/stdout | head
         return 0
     except OSError as error:

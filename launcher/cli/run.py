@@ -56,6 +56,7 @@ from ..agent.services.checkpoint_options import check_history, plan_saving
 from ..event_log import EventLog, is_log_of
 from ..option_table import OPTIONS
 from .arguments import job_options, parse_on_cluster, plan_admission, tls_variables, unused_run_options
+from .experiment import in_typed_options
 from .handover import LauncherRestart
 from .inner_command import UserCommand, check_conflicts, unwrap
 from .run_help import arrange_help
@@ -148,7 +149,11 @@ def parse(argv: Sequence[str]) -> tuple[argparse.Namespace, LocalRun]:
     _check_script(arguments)
     if any(one.job == options.job for one in job_registry.list_jobs()):
         raise ConfigError(f"a job {options.job!r} is already running on this machine; choose another --job-id")
-    saving = plan_saving(arguments, most)
+    try:
+        saving = plan_saving(arguments, most)
+    except HoldfastError as error:
+        error.message = in_typed_options(error.message, arguments.implied)
+        raise
     end_time = scheduler_env.end_time(os.environ)
     local = is_local_job(arguments, most)
     admission = plan_admission(arguments, os.environ, several=most > 1 and not local)
@@ -263,9 +268,12 @@ def launch(arguments: argparse.Namespace, run: LocalRun, early: Sequence[int] = 
                 hook.job_succeeded(is_resume_named=run.saving.is_named)
         if run.options.drill and run.local and not (run.host and run.host.protects):
             job_log.warning("warning: the drill did not run, because the script has protected nothing")
+        if arguments.experiment and not arguments.protect and run.local and not (run.host and run.host.protects):
+            job_log.warning("warning: nothing was protected: the program used neither protect() nor holdfast.Trainer")
     except _expected_errors() as error:
         code, reason = _outcome(error, arguments, run)
         is_signalled = isinstance(error, SignalException)
+        reason = in_typed_options(reason, arguments.implied)
     finally:
         folder.tidy()
     if run.host is not None and run.events is not None and run.events.is_file() and is_log_of(run.events, run.host.job):

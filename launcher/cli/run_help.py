@@ -25,15 +25,16 @@ accepted, also with underscores (--nproc_per_node).
 """
 EXAMPLES: Final = """\
 examples:
+  holdfast run --experiment runs/a --nproc-per-node 4 train.py
   holdfast run --nproc-per-node 4 train.py --config llama.toml
   holdfast run --nproc-per-node 4 -m package.train
   holdfast run --nproc-per-node 4 --standbys 2 --log-dir logs --tee 3 train.py
 
   Protect the command that you use today (also deepspeed, torchrun, python):
-  holdfast run --protect accelerate launch --config_file zero2.yaml train.py
+  holdfast run --experiment runs/a accelerate launch --config_file zero2.yaml train.py
 
-  Write checkpoints, and resume from the newest:
-  holdfast run --nproc-per-node 4 --checkpoint-dir runs/a --checkpoint-every 30m --resume latest train.py
+  Write a checkpoint every 500 steps, to a bucket:
+  holdfast run --experiment runs/a --checkpoint-dir s3://bucket/a --checkpoint-every 500 train.py
 
   Test recovery by killing rank 2 in step 5:
   holdfast run --nproc-per-node 4 --faults rank=2,step=5,at=backward:3,kind=kill train.py

@@ -23,12 +23,14 @@ ANSWER_S: Final = 5.0
 def main(argv: Sequence[str]) -> int:
     """Entry point of `holdfast status`; returns the exit code."""
     parser = OneLineParser("holdfast status", "Show the current state of a running job.")
-    parser.add_argument("--job", help="job name; required if several jobs are running")
+    which = parser.add_mutually_exclusive_group()
+    which.add_argument("run", nargs="?", metavar="RUN", help="the job's experiment, run folder or name")
+    which.add_argument("--job", help="the same as RUN; either is required if several jobs are running")
     parser.add_argument(
         "--json", action="store_true", help="print the complete status as JSON (see docs/reference/events.md)"
     )
     arguments = parser.parse_args(list(argv))
-    job = registry.find(arguments.job)
+    job = registry.find(arguments.run or arguments.job)
     with client_of(job) as client:
         try:
             state = client.status(ANSWER_S)

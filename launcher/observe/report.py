@@ -29,8 +29,10 @@ MARKS: Final = 3000
 CURVE: Final = ("position", "loss", "loss_min", "loss_max", "seconds", "seconds_min", "seconds_max")
 
 
-def report_path(events: Path) -> Path:
-    """Return the default path of a run's report."""
+def report_path(events: Path, model: RunModel) -> Path:
+    """Return the default path of the report of a run, or of its experiment."""
+    if model.launches:
+        return events.absolute().parent.with_name("report.html")
     return events.with_name("report.html" if events.name == EVENTS else f"{events.name}.html")
 
 
@@ -57,6 +59,7 @@ def write_page(template: str, path: Path, **values: Any) -> None:
         loader=jinja2.FileSystemLoader(folder), autoescape=True, undefined=jinja2.StrictUndefined, trim_blocks=True
     )
     templates.filters |= {"duration": duration, "number": number, "counted": counted, "verdicts": verdicts}
+    templates.filters["date"] = _date
     page = templates.get_template(f"{template}.html").render(
         plotly=(folder / "plotly-basic.min.js").read_text("utf-8"),
         script=(folder / "report.js").read_text("utf-8"),
@@ -90,11 +93,15 @@ def _losses(model: RunModel) -> dict[int, float]:
     return {int(step): float(loss) if math.isfinite(loss) else math.inf for step, loss in pairs}
 
 
+def _date(time: float) -> str:
+    return datetime.fromtimestamp(time, UTC).strftime("%Y-%m-%d %H:%M UTC")
+
+
 def _tables(model: RunModel, now: float) -> dict[str, Any]:
     return {
         "model": model,
         "summary": summarize(model, now),
-        "began": datetime.fromtimestamp(model.start, UTC).strftime("%Y-%m-%d %H:%M UTC"),
+        "began": _date(model.launches[0].start if model.launches else model.start),
         "has_loss": bool(model.steps.curve()["losses"].any()),
         "outages": list(enumerate(model.outages, 1))[-KEPT:],
         "log": sorted([*model.log, *model.checkpoints], key=lambda line: line.time),
@@ -114,6 +121,9 @@ def _figures(model: RunModel) -> dict[str, Any]:
             for i in shown
         ]
 
+    def last_step(generation: int) -> int:
+        return next((one.last for one in reversed(steps.segments) if one.generation <= generation), 0)
+
     steps, curve = model.steps, model.steps.curve()
     outages = [
         {"number": i, "step": steps.position(one.trainer, one.resume_step), "spans": one.spans}
@@ -128,7 +138,7 @@ def _figures(model: RunModel) -> dict[str, Any]:
         "width": steps.width,
         "curve": {name: [float(f"{v:.10g}") if np.isfinite(v) else None for v in curve[name]] for name in CURVE},
         "outages": outages,
-        "unrecovered": [{"step": steps.segments[-1].last, "kind": one.kind, "cause": one.cause} for one in fatal],
+        "unrecovered": [{"step": last_step(one.generation), "kind": one.kind, "cause": one.cause} for one in fatal],
         "incidents": [
             {"time": since(one.time), "kind": one.kind, "cause": one.cause, "ranks": one.ranks[:LANES]}
             for one in model.incidents[-MARKS:]
@@ -141,4 +151,5 @@ def _figures(model: RunModel) -> dict[str, Any]:
         "checkpoints": [[since(line.time), line.text] for line in model.checkpoints],
         "plans": [[since(line.time), line.text] for line in model.log if line.topic == "plan"],
         "inexact": model.inexact_since,
+        "launches": [[i, one.first_step] for i, one in enumerate(model.launches, 1) if one.first_step][1:][-LANES:],
     }

@@ -45,8 +45,6 @@ class PricedJob:
     is_module: bool
     is_automatic: bool
     """Whether it has --snapshot-every auto."""
-    is_unmodified: bool
-    """Whether the script knows nothing of Holdfast, as under --protect."""
     steps: int
     deadline_s: float
     folder: Path
@@ -64,11 +62,11 @@ class PricedJob:
         return self._run([*RUN_COMMAND, *self.options, *own, *self.program], request, {})
 
     def under_torchrun(self, updates: int) -> Run:
-        """Run the job without protection. An unmodified script ends after that many `updates`."""
+        """Run the job without protection. An unmodified script ends after `updates`, which is 0 for any other."""
         module = ["-m"] if self.is_module else []
-        probe = ["-m", "holdfast.launcher.pricing.plain_script"] if self.is_unmodified else []
+        probe = ["-m", "holdfast.launcher.pricing.plain_script"] if updates else []
         command = [*TORCHRUN, *self.torchrun_options, *probe, *module, *self.program]
-        steps = updates if self.is_unmodified else self.steps
+        steps = updates or self.steps
         request = ProbeRequest(folder=str(self.folder / "torchrun" / "probe"), steps=steps, holds=True)
         return self._run(command, request, {env.HEURISTICS: "off"})
 

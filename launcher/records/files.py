@@ -38,12 +38,14 @@ from .model import HostState, RankState, RunModel
 from .steps import STEP, Commits
 
 EVENTS: Final = "events.jsonl"
+LOGS: Final = "holdfast-logs"
+"""The run folder that all launches of an experiment share, in the experiment's folder."""
 RUNS: Final = Path("holdfast-runs")
 PORTION: Final = 1 << 16
 """Number of commits held in memory at a time."""
 LAST_TIME: Final = 1e11
 """Upper bound on a plausible timestamp, in seconds since the epoch."""
-RUN_HELP: Final = "run folder, event record, or job name (default: the running job, or else the newest run)"
+RUN_HELP: Final = "experiment, run folder, event record or job name (default: the running job, or the newest run)"
 
 
 class RunRecords:
@@ -66,7 +68,7 @@ class RunRecords:
             for commits in _portions(self._steps, there):
                 self.model.add_commits(valid := self._completed(commits))
                 self.model.damaged += len(commits) - len(valid)
-            for event in heapq.merge(*map(self._events, self.events), key=lambda event: event["time"]):
+            for event in self.new_events():
                 self.model.add_event(event)
             for path in self.files("host-*.json"):
                 # A network file system may show it missing while it is replaced; a power cut may leave it empty.
@@ -77,6 +79,10 @@ class RunRecords:
         except OSError as error:
             raise ConfigError(f"cannot read {error.filename}: {error.strerror}") from None
         return self.model
+
+    def new_events(self) -> Iterator[dict[str, Any]]:
+        """Yield the events that have not been read yet, ordered by time. Raises OSError."""
+        yield from heapq.merge(*map(self._events, self.events), key=lambda event: event["time"])
 
     def commits(self, read: dict[Path, int]) -> Iterator[Commits]:
         """Yield the model's commits in batches, and advance `read` (file -> commits read). Pass {} to get all."""
@@ -176,14 +182,14 @@ def _find(name: str | None) -> list[Path]:
     past = [path for path in RUNS.glob(f"*/{EVENTS}") if name in (None, path.parent.name)]
     if not past:
         what = f"no run {name!r}: no such file or running job" if name else "no job is running"
-        raise ConfigError(f"{what}, and {RUNS}/ has no matching run; pass a run folder")
+        raise ConfigError(f"{what}, and {RUNS}/ has no matching run; pass a run folder or an experiment")
     return [max(past, key=lambda path: path.stat().st_mtime)]
 
 
 def _within(path: Path) -> list[Path]:
     if not path.is_dir():
         return [path]
-    found = list(path.glob(EVENTS)) or sorted(path.glob(f"*/{EVENTS}"))
+    found = list(path.glob(f"{LOGS}/{EVENTS}")) or list(path.glob(EVENTS)) or sorted(path.glob(f"*/{EVENTS}"))
     if not found:
         raise ConfigError(f"no {EVENTS} in {path} or its subfolders; pass a run folder or the --events file")
     if len(found) > 1:

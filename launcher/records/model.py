@@ -173,6 +173,21 @@ class LogLine:
     text: str
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Launch:
+    """One launch of an experiment, with its own times. `events` names its event log. The steps are positions."""
+
+    job: str
+    events: str
+    start: float
+    end: float
+    outcome: str
+    reason: str
+    first_step: int | None
+    last_step: int | None
+    recoveries: int
+
+
 @dataclass(slots=True)
 class Life:
     """The lifetime of a rank's process or of a host. `end` is None if it was alive when the record ended."""
@@ -266,6 +281,9 @@ class RunModel:
         self.has_searched = True
         """Whether the ranks have searched for unprotected state."""
         self.stop_reason = ""
+        self.exit_reason = ""
+        self.launches: list[Launch] = []
+        """Empty unless this model joins the launches of an experiment."""
         self.stall = ""
         """The diagnosis of the stall in progress."""
         self.lapse = ""
@@ -275,6 +293,16 @@ class RunModel:
         self.damaged = 0
         """Number of record entries that could not be read."""
         self._stages: object = None
+
+    def begin_launch(self) -> int:
+        """End the launch that has been added, if any. Returns the number of generations so far."""
+        self._incidents = self.incidents
+        for lane in (*self.ranks.values(), *self.hosts.values()):
+            lane.end(self.end, "retired")
+        self._tolerate(self.end, 0)
+        self.states.clear()
+        self.stop_reason = self.exit_reason = self.stall = self.lapse = ""
+        return max([self.generation, self._fenced, *(segment.generation for segment in self.steps.segments[-1:])])
 
     def add_commits(self, commits: Commits) -> None:
         """Add the next commits of the record."""
@@ -311,6 +339,8 @@ class RunModel:
             case "coordinator_restarted" | "coordinator_took_over":
                 words = "restarted" if kind == "coordinator_restarted" else "a follower became the leader"
                 self.log.append(LogLine(time, "coordinator", words))
+            case "exit":
+                self.exit_reason = str(event.get("reason") or self.exit_reason)
             case "host_joined":
                 host = int(event["host"])
                 self.names[host] = str(event["name"])

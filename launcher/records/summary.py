@@ -12,7 +12,7 @@ from typing import Final
 import numpy as np
 
 from .goodput import USEFUL, time_spent
-from .model import SPANS, Outage, RunModel
+from .model import SPANS, Launch, Outage, RunModel
 
 LIVE: Final = ("starting", "running", "stalled", "recovering")
 NONE: Final = "\N{EN DASH}"
@@ -52,6 +52,7 @@ class RunSummary:
     audited: dict[str, int] = field(default_factory=dict)
     """What --audit-every has checked: "steps", "products", "recomputed_steps" and "unchecked_steps"."""
     replicas_differ: bool = False
+    launches: list[Launch] = field(default_factory=list)
 
     @property
     def audit(self) -> str:
@@ -127,6 +128,7 @@ def summarize(model: RunModel, now: float) -> RunSummary:
         requested_skips=model.requested_skips,
         audited=dict(model.audited),
         replicas_differ=model.has_unequal_replicas,
+        launches=model.launches,
         excluded_devices=[
             {"host": one.host, "device": one.device, "reason": one.reason} for one in model.excluded.values()
         ],

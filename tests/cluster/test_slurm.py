@@ -235,7 +235,9 @@ def test_a_requeue_avoids_a_node_with_an_excluded_device(slurm: Slurm, training:
 
 def test_an_allocation_whose_launches_save_nothing_is_not_requeued_for_ever(slurm: Slurm, training: Training) -> None:
     event = '{"event":"exit","exit_code":75,"reason":"the job hung"}'
-    (training.folder / "bin" / "holdfast").write_text(f"#!/bin/sh\nsleep 2; echo '{event}' >$RUN/events.jsonl; exit 75")
+    training.logs.mkdir(parents=True)
+    stub = f"#!/bin/sh\nsleep 2; echo '{event}' >{training.logs}/events.jsonl; exit 75"
+    (training.folder / "bin" / "holdfast").write_text(stub)
     job = slurm.submit("--nodes=2", ALLOCATION, "train.py")
     training.wait(slurm.is_idle, "the end of the job")
     assert (slurm.ends(job), restarts(slurm, job)) == (["FAILED 1"], 2), training.log()

@@ -52,9 +52,9 @@ def test_a_job_that_loses_a_rank_ends_as_under_torchrun(stack: Stack, tmp_path: 
     ids=lambda stack: stack.name,
 )
 def test_a_healthy_job_gets_at_most_five_lines_and_no_warning(stack: Stack, tmp_path: Path) -> None:
-    options = ("--snapshot-every", "auto", "--checkpoint-dir", "runs/first", "--resume", "latest")
+    options = ("--experiment", "runs/first")
     lines = re.findall(r"(?:\[holdfast\]|holdfast:) (.*)", output := stacks.protected(stack, tmp_path, *options).output)
-    expected = r"--resume latest: no checkpoint|protecting |step \d+ saved|report: .*, exact\)|a failure will "
+    expected = r"no checkpoint found|protecting |step \d+ saved|report: .*, exact\)|a failure will "
     assert [line for line in lines if not re.match(expected, line)] == []
     assert 3 <= len(lines) <= 5
     assert "resets after a failure" not in output

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 ROUTINE = (
-    r"--resume latest: no checkpoint found",
+    r"no checkpoint found",
     r"protecting ",
     r".*: starting it again",
     r"no training for \d+ s: waiting for",  # These report a slow start, as on a busy machine.

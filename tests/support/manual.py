@@ -48,5 +48,5 @@ def command_lines(page: str) -> list[list[str]]:
 
 def recommended_command() -> list[str]:
     """The README's command, which ends with `--nproc-per-node 2 finetune.py`."""
-    (command,) = re.findall(r"^holdfast run --protect .*", text_of("README.md"), re.MULTILINE)
+    (command,) = re.findall(r"^holdfast run --experiment .*", text_of("README.md"), re.MULTILINE)
     return shlex.split(command)

@@ -26,6 +26,7 @@ class Training:
 
     def __init__(self, folder: Path, unbroken: Ended) -> None:
         self.folder, self.run, self._unbroken = folder, folder / "run", unbroken
+        self.logs, self.checkpoints = self.run / "holdfast-logs", self.run
         self.while_waiting: Callable[[], None] = lambda: None
         self.program = [
             str(SCRIPT), "--steps", str(STEPS), "--step-seconds", "1", "--hurry", str(folder / "hurry"),
@@ -46,7 +47,7 @@ class Training:
     def events(self, kind: str = "") -> list[dict[str, Any]]:
         """Return the events of the job's most recent start."""
         try:
-            lines = (self.run / "events.jsonl").read_text().split("\n")[:-1]
+            lines = (self.logs / "events.jsonl").read_text().split("\n")[:-1]
         except FileNotFoundError:
             return []
         return [event for event in map(json.loads, lines) if kind in ("", event["event"])]
@@ -57,7 +58,7 @@ class Training:
 
     def saved(self) -> int:
         """Return the newest step on disk, and assert that its checkpoint is intact."""
-        there = committed_steps(self.run / "checkpoints")
+        there = committed_steps(self.checkpoints)
         assert there, self.log()
         assert verify(there[max(there)]) == []
         return max(there)

@@ -139,7 +139,7 @@ def begin_early(argv: Sequence[str], environment: Mapping[str, str]) -> ForkServ
     """
     guessed = early_environment(argv, environment)
     options, program = early_arguments(argv)
-    choose_hash_seed(options.get("--checkpoint-dir", ""))
+    choose_hash_seed(options.get("--checkpoint-dir", options.get("--experiment", "")))
     if guessed is None or program in ([], ["-m"]) or is_postponed(options, len(os.sched_getaffinity(0))):
         return None
     return ForkServer(guessed)
@@ -154,7 +154,8 @@ def is_postponed(options: Mapping[str, str], cpus: int) -> bool:
     count = options.get("--nproc-per-node", "1")
     has_spare_core = not count.isdecimal() or int(count) < cpus
     is_requested = bool({"--standbys", "--warm-standbys", "--preload", "--drill"} & options.keys())
-    return options.get("--snapshot-every") == AUTO and not has_spare_core and not is_requested
+    every = options.get("--snapshot-every", AUTO if "--experiment" in options else "")
+    return every == AUTO and not has_spare_core and not is_requested
 
 
 def program_at(argv: Sequence[str], is_flag: Callable[[str], bool]) -> int:

@@ -68,6 +68,8 @@ class Saving:
     """Step of `resume`."""
     asked: str = ""
     """The value that the user passed to --resume."""
+    is_implied: bool = False
+    """Whether `asked` comes from --experiment instead."""
     rescue: bool = True
     """Without a folder: whether to save the newest state of a stopped or failed job in the run's folder."""
     by_script: bool = False
@@ -199,6 +201,7 @@ def plan_saving(arguments: argparse.Namespace, hosts: int) -> Saving:
         resume=resume,
         start=start,
         asked=arguments.resume,
+        is_implied=bool(arguments.experiment) and "--resume" not in arguments.given,
         rescue=rescue,
     )
 
@@ -224,7 +227,7 @@ def _start(asked: str, there: dict[int, Place], given_step: str = "") -> tuple[P
     if asked == LATEST:
         if not there:
             if env.HANDED_OVER not in os.environ:  # Otherwise the outer command has said so.
-                job_log.info("--resume latest: no checkpoint found; starting from step 0")
+                job_log.info("no checkpoint found; starting from step 0")
             return None, NO_STEP
         path = there[max(there)]
     else:

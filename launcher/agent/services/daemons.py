@@ -440,7 +440,7 @@ class SaverProcess(Service):
         elif self._closing_s:
             again = as_typed(news["path"]) if self._saving.every == NEVER else LATEST
             took_s = time.monotonic() - self._closing_s
-            how = "the same command" if self._saving.by_script else f"--resume {again}"
+            how = "the same command" if self._saving.by_script or self._saving.is_implied else f"--resume {again}"
             advice = "" if self._finished else f"; resume with {how}"
             job_log.info(f"step {news['step']} saved in {took_s:.1f} s: {news['path']}{advice}")
         elif self._duty is SaveDuty.STOPPING:

@@ -28,6 +28,7 @@ from holdfast.proto.log import job_log
 from holdfast.proto.slow_storage import StorageQueue, paused_s
 
 from ...event_log import is_log_of, records_folder
+from ...records.experiment import joined
 from ...records.files import RunRecords, replacing
 from ...records.model import HostState, RankState
 from ...records.replay_record import COMMAND, RecordedCommand, numerics_name
@@ -275,16 +276,19 @@ class Recorder:
         deadline = time.monotonic() + LAST_LOSS_S
         while records.awaited_steps() and time.monotonic() < deadline:  # Another host's file gives no event.
             time.sleep(STEPS_S)
-        model = records.refresh()
+        records.refresh()
+        model = joined(records, time.time())
         if not model.generation and not model.steps.count:
             return  # the job never trained, or is a plain script that ran as under torchrun
         from ...observe.report import report_path, write_report  # imported late to keep start-up fast
 
-        now, path = time.time(), report_path(self._events)
+        now, path = time.time(), report_path(self._events, model)
         write_report([model], path, now)
         summary = summarize(model, now)
         recoveries = counted(summary.recoveries, "recovery")
         figures = f"goodput {number(summary.goodput, '.1%')}, {recoveries}"
+        if len(model.launches) > 1:
+            figures = f"{len(model.launches)} launches, {figures}"
         if self._outcome == "failed":
             figures = f"FAILED, {figures}"
         elif summary.exact and any(one.page.get(Word.UNPROTECTED) for one in self._ranks.values()):

@@ -71,6 +71,10 @@ function drawSteps() {
       const y = hasLoss ? loss.at(near) : seconds.at(near) * scale;
       points.push({x: step, y, kind, cause: `${two ? "AB"[index] + ", " : ""}step ${step}: ${cause}`});
     }
+    for (const [number, x] of two ? [] : run.launches) shapes.push({
+      type: "line", x0: x, x1: x, yref: "paper", y0: 0, y1: 1, line: {color: color("muted"), width: 1, dash: "dot"},
+      label: {text: ` launch ${number}`, textposition: "end", textangle: 0, xanchor: "left", yanchor: "top"},
+    });
     if (run.inexact !== null) shapes.push({
       type: "rect", x0: Math.max(run.inexact, position[0]), x1: position.at(-1), yref: "paper", y0: 0, y1: 1,
       layer: "below", fillcolor: color("bad") + "14", line: {width: 0},

@@ -50,7 +50,7 @@ LAUNCHERS = {
 }
 """Maps the first words of a command, which name a script or module, to the launcher that they start."""
 UNPROTECTED = (
-    "holdfast: --protect: {optimizer}.step() was called in process {pid}, which Holdfast did not start as a rank, so "
+    "holdfast: {optimizer}.step() was called in process {pid}, which Holdfast did not start as a rank, so "
     "this training is NOT protected. Pass the script that trains to holdfast run, with --nproc-per-node"
 )
 

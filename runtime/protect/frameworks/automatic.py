@@ -38,6 +38,8 @@ from .transformers import hooks as transformers_hooks
 
 FRAMEWORKS: Final = "transformers, Lightning or torchtitan (0.4 or later)"
 WAY_OUT: Final = "For a loop of your own, call holdfast.protect(), or holdfast.accelerate.protect() with Accelerate"
+SETUP_UPDATES: Final = 20
+"""Under --experiment, a script may protect its own loop, after a setup that makes a few updates."""
 AFTER_EXCEPTION: Final = (
     "a training cannot be protected after an earlier one has ended with an exception: let the exception end the "
     "script, or stop the earlier one with control.should_training_stop or Lightning's trainer.should_stop"
@@ -53,6 +55,9 @@ class AutomaticProtection:
         self._patience_s = FENCE_S
         self._warned = False
         self._pid = os.getpid()
+        self._option = "--experiment" if env.EXPERIMENT in os.environ else "--protect"
+        self._updates_left = SETUP_UPDATES if env.EXPERIMENT in os.environ else 0
+        self._unprotected = f"the script ran no Trainer of {FRAMEWORKS}, so nothing was protected. {WAY_OUT}"
 
     def install(self) -> None:
         """Wrap the frameworks' trainers, now or when the script imports them."""
@@ -99,20 +104,23 @@ class AutomaticProtection:
                 int(os.environ.get(f"TORCHELASTIC_{name}", 0)) for name in ("MAX_RESTARTS", "RESTART_COUNT")
             )
             callers = {str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_stack(sys._getframe())}
-            self._warn(
+            self._unprotected = (
                 f"{type(optimizer).__name__}.step() was called outside the Trainer of {FRAMEWORKS}, so "
                 f"this training is NOT protected: {after_failure(allowed - used)}. To protect its loop, write "
                 f"(docs/guides/protect.md):{lines_to_add(callers)}"
             )
+            self._updates_left -= 1
+            if self._updates_left < 0:
+                self._warn()
 
     def _at_exit(self) -> None:
         if Session.latest is None and not self._warned and not hasattr(sys, "last_value"):
-            self._warn(f"the script ran no Trainer of {FRAMEWORKS}, so nothing was protected. {WAY_OUT}")
+            self._warn()
 
-    def _warn(self, text: str) -> None:
+    def _warn(self) -> None:
         self._warned = True
         if os.environ.get("RANK", "0") == "0" and os.getpid() == self._pid:
-            terminal.warning(f"--protect: {text}")
+            terminal.warning(f"{self._option}: {self._unprotected}")
 
 
 def _is_protected() -> bool:

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import functools
 import importlib.metadata
+import os
 from collections.abc import Collection
 from types import ModuleType
 from typing import Final
+
+from holdfast.proto import env
 
 from ...base.compat.features import FRAMEWORK_TRAINER
 from ...base.compat.framework_tables import ACCELERATE
@@ -37,8 +40,10 @@ def _check(candidates: Collection[str], module: ModuleType) -> None:
     for library in _LIBRARIES[module.__name__]:
         if not library.warning() or not (missing := library.missing(FRAMEWORK_TRAINER)):
             continue
-        # A script may import one framework for a helper, and train with another.
-        if not any(_is_usable(name) for name in candidates if name != module.__name__):
+        # A script may import one framework for a helper, and train with another, or in an experiment with none.
+        if env.EXPERIMENT not in os.environ and not any(
+            _is_usable(name) for name in candidates if name != module.__name__
+        ):
             refuse(missing)
         warn_at_start(f"this job will be refused if it trains with {module.__name__}, because {missing}")
 

@@ -1,0 +1,51 @@
+"""The options that `--experiment DIR` stands for. No I/O.
+
+Invariant: a part yields to the user's option for it, and to any option that it would conflict with, so no message is
+about an option that the user has not typed.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+from collections.abc import Mapping
+from typing import Final
+
+from holdfast.ckpt.saver.interval import parse_interval
+from holdfast.proto import env
+from holdfast.proto.errors import ConfigError
+from holdfast.proto.recovery.interval import AUTO
+
+from ..agent.services.checkpoint_options import LATEST, NONE
+from ..records.files import LOGS
+
+CHECKPOINT_EVERY: Final = "30m"
+
+
+def implied_options(arguments: argparse.Namespace, environment: Mapping[str, str]) -> dict[str, object]:
+    """The values that --experiment gives to other options, by their names in `arguments`. Raises ConfigError."""
+    folder = arguments.experiment
+    if "--experiment" in arguments.given and folder in ("", NONE):
+        raise ConfigError(f"--experiment needs a folder, got {folder!r}")
+    if not folder:
+        return {}
+    parts: dict[str, object] = {}
+    has_snapshots = arguments.snapshots == "on"
+    if not (arguments.no_protect or arguments.no_python or arguments.run_path):
+        parts["protect"] = True
+    if has_snapshots and arguments.recovery in ("exact", "auto") and env.SNAPSHOT_EVERY not in environment:
+        parts["snapshot_every"] = AUTO
+    checkpoints = arguments.checkpoint_dir if "--checkpoint-dir" in arguments.given else folder
+    if has_snapshots and checkpoints not in ("", NONE):
+        parts |= {"checkpoint_dir": folder, "checkpoint_every": parse_interval(CHECKPOINT_EVERY), "resume": LATEST}
+    if not arguments.log_dir and "://" not in folder:  # An object store cannot append to a log.
+        parts["log_dir"] = os.path.join(folder, LOGS)
+    return {name: value for name, value in parts.items() if f"--{name.replace('_', '-')}" not in arguments.given}
+
+
+def in_typed_options(message: str, implied: Mapping[str, object]) -> str:
+    """Make an error name --experiment in place of its parts."""
+    for name, part in (("checkpoint_dir", "--checkpoint-dir"), ("resume", f"--resume {LATEST}")):
+        if name in implied:
+            message = message.replace(part, "--experiment")
+    return message

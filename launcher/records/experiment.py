@@ -1,0 +1,81 @@
+"""Joins the launches of an experiment into the model of one run.
+
+    DIR/holdfast-logs/events.jsonl.1, events.jsonl.2, ..., events.jsonl      oldest first (event_log.claim)
+
+Generations are numbered through, so the steps that a later launch repeats count as rolled back. Earlier launches are
+moved in time to close the gaps, so a wait in a queue is not wall time, and the newest launch keeps its clock.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+from pathlib import Path
+
+from .files import EVENTS, LOGS, RunRecords
+from .model import Launch, RunModel
+
+
+def experiment_of(events: Path) -> Path | None:
+    """The experiment's folder, if this is the event log of its newest launch."""
+    logs = events.absolute().parent
+    return logs.parent if events.name == EVENTS and logs.name == LOGS else None
+
+
+def launches_of(newest: RunRecords) -> list[RunRecords]:
+    """Read the launches of a run's experiment, oldest first. Any other run is its only launch. Raises ConfigError."""
+    if experiment_of(newest.events[0]) is None:
+        return [newest]
+    paths = [path for path in newest.events[0].parent.glob(f"{EVENTS}.*") if path.suffix[1:].isdecimal()]
+    earlier = [RunRecords([path]) for path in paths]
+    recorded = [records for records in earlier if records.refresh().wall_s]
+    return [*sorted(recorded, key=lambda records: records.model.start), newest]
+
+
+def joined(newest: RunRecords, now: float) -> RunModel:
+    """The model of all launches of a run's experiment, or else the run's own. Raises ConfigError."""
+    if (folder := experiment_of(newest.events[0])) is None:
+        return newest.model
+    launches = launches_of(newest)
+    whole = RunModel()
+    start = newest.model.start - sum(records.model.wall_s for records in launches[:-1])
+    for records in launches:
+        _append(whole, records, shift_s=start - records.model.start)
+        whole.launches.append(_described(records, whole, now if records is newest else math.inf))
+        start += records.model.wall_s
+    whole.job = folder.resolve().name
+    whole.damaged = sum(records.model.damaged for records in launches)
+    return whole
+
+
+def _append(whole: RunModel, records: RunRecords, *, shift_s: float) -> None:
+    generations = whole.begin_launch()
+    for commits in records.commits({}):
+        commits["generation"] += generations
+        commits["time"] += shift_s
+        whole.add_commits(commits)
+    for event in RunRecords(records.events).new_events():
+        event["time"] += shift_s
+        if isinstance(event.get("generation"), int):
+            event["generation"] += generations
+        whole.add_event(event)
+    for state in records.model.states.values():
+        stop_time = state.stop_time and state.stop_time + shift_s
+        whole.add_state(replace(state, time=state.time + shift_s, stop_time=stop_time))
+
+
+def _described(records: RunRecords, whole: RunModel, now: float) -> Launch:
+    """`whole` ends with this launch. Only it has the positions of a later trainer's steps."""
+    model = records.model
+    segments = whole.steps.segments[len(whole.steps.segments) - len(model.steps.segments) :]
+    return Launch(
+        job=model.job,
+        events=records.events[0].name,
+        start=model.start,
+        end=model.end,
+        outcome=model.outcome(now),
+        reason=model.stop_reason or model.exit_reason,
+        first_step=min((segment.first for segment in segments), default=None),
+        last_step=segments[-1].last if segments else None,
+        recoveries=len(model.recoveries),
+    )
