@@ -36,6 +36,7 @@ def cluster() -> Iterator[Cluster]:
 
 @contextlib.contextmanager
 def driver(cluster: Cluster, training: Training) -> Iterator[subprocess.Popen[bytes]]:
+    training.logs, training.checkpoints = training.run, training.run / "checkpoints"
     command = [sys.executable, "-u", str(RECIPES / "on_ray.py"), str(training.run), *training.program]
     env = {**os.environ, "RAY_ADDRESS": cluster.address, "RAY_DEDUP_LOGS": "0", "GPUS": "0", "MEMORY_GB": "0"}
     with (

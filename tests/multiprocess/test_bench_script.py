@@ -25,7 +25,8 @@ def bench(folder, options, *job):
 )
 def test_a_mistake_fails_the_benchmark(tmp_path, mistake):
     (tmp_path / "own.pt").write_text("the real job's")
-    ended, result = bench(tmp_path, "--steps 20", planted.__file__, mistake, "0")
+    ended, result = bench(tmp_path, "--steps 20", "--experiment", "real", planted.__file__, mistake, "0")
+    assert not (tmp_path / "real").exists()
     assert (ended.code, result["passed"], result["steps"]) == (1, False, 20), ended.out
     assert "FAILED: exact, kill: " in ended.out
     assert result["has_baseline_bits"] == {"exact": mistake != "loader"}
@@ -37,12 +38,13 @@ def test_a_mistake_fails_the_benchmark(tmp_path, mistake):
 @LONG
 @pytest.mark.parametrize("mistake", ["none", *planted.MISTAKES])
 def test_chaos_fails_exactly_the_jobs_with_a_mistake(tmp_path, mistake):
-    job = ["--", *HOLDFAST, "run", planted.__file__, mistake, "0.2"]
+    job = ["--", *HOLDFAST, "run", "--experiment", "real", planted.__file__, mistake, "0.2"]
     assert jobs.execute(tmp_path, [*HOLDFAST, "chaos", "--count", "0", "--json", "clean.json", *job]).code == 0
     options = ["--every", "2s", "--count", "1", "--reference", "clean.json", "--json", "killed.json"]
     ended = jobs.execute(tmp_path, [*HOLDFAST, "chaos", *options, *job])
     report = json.loads((tmp_path / "killed.json").read_text())
     assert [fault["fired"] for fault in report["faults"]] == [True]
+    assert not (tmp_path / "real").exists()
     assert (ended.code, report["exit_code"]) == (0 if mistake == "none" else 3, 0), ended.err
     if mistake == "none":
         assert (report["steps_compared"], report["tensors_compared"]) == (30, 3)

@@ -132,7 +132,7 @@ def test_a_loop_that_only_commits_has_its_lost_variable_named_in_the_report(chec
 
 
 def test_times_and_logging_raise_no_alarm_and_the_real_run_is_left_alone(check, tmp_path):
-    real = ("--checkpoint-dir", "real", "--resume", "latest", "--events", "real.jsonl", "--log-dir", "logs")
+    real = ("--experiment", "real", "--checkpoint-dir", "ck", "--resume", "latest", "--events", "real.jsonl")
     script = (FORGETFUL, "--kind", "clock", "--checkpoint-dir", "scripts")
     checked = check("--json", *SHORT, "--", "--nproc-per-node", 2, "--max-restarts", 0, *real, *script)
     result = checked.result

@@ -14,16 +14,6 @@ import holdfast.runtime
 from support import manual, stacks, warm
 from support.jobs import DEADLINE_S
 
-SAVING = {
-    "finetune.py": "torch.save(model.state_dict(), 'weights.pt') if arguments.process_index == 0 else None",
-    "train.py": "torch.save(model.state_dict(), 'weights.pt') if os.environ['RANK'] == '0' else None",
-    "pipeline.py": "torch.save(weights, 'weights.pt') if (weights := trainer.state_dict()) else None",
-}
-PLAIN_LOOP = """\
-batches = (batch for epoch in range(2) for batch in (loader.sampler.set_epoch(epoch), loader)[1])
-for step, (x, y) in zip(range(30), batches):
-"""
-
 
 @pytest.fixture(scope="module")
 def core(tmp_path_factory):
@@ -40,7 +30,7 @@ def core(tmp_path_factory):
 
 def launch(folder, name, source, launcher, *, first_on_path=None, code=0):
     folder.mkdir(exist_ok=True)
-    (folder / name).write_text(f"import os\n{source}{SAVING[name]}\n")
+    (folder / name).write_text(f"import os\n{source}{manual.SAVING[name]}\n")
     variables = stacks.environment(stacks.TRANSFORMERS) if name == "finetune.py" else {**os.environ}
     if first_on_path:
         variables["PYTHONPATH"] = os.pathsep.join([str(first_on_path), os.environ.get("PYTHONPATH", "")])
@@ -56,17 +46,15 @@ def launch(folder, name, source, launcher, *, first_on_path=None, code=0):
 
 
 @pytest.mark.slow("imports torch and transformers for another package")
-@pytest.mark.parametrize("name", SAVING)
+@pytest.mark.parametrize("name", manual.SAVING)
 def test_a_script_keeps_its_bits_through_kills_without_the_folder_and_after_a_requeue_with_it_off(name, core, tmp_path):
     source = manual.scripts(manual.QUICKSTART)[name]
     holdfast_run = ["holdfast.launcher.cli", "run"]
-    plain = source.replace("run = holdfast.protect(model, optimizer)\n", "")
-    plain = plain.replace("for step, (x, y) in run.batches(loader, until=30):\n", PLAIN_LOOP)
+    plain = manual.unprotected(name)
     launch(tmp_path / "plain", name, plain, holdfast_run if name == "pipeline.py" else ["torch.distributed.run"])
 
     folder = tmp_path / "protected"
-    command = [*holdfast_run, "--checkpoint-dir", "saved", "--resume", "latest"]
-    command += ["--protect"] if name == "finetune.py" else []
+    command = [*holdfast_run, "--experiment", "saved"]
     faults = ["--max-restarts", "1", "--faults", "rank=1,step=6;rank=0,step=18"]
     first = launch(folder, name, source, [*command, *faults], first_on_path=core, code=1)
     second = launch(folder, name, source, [*command, "--heuristics", "off", "--faults", "rank=1,step=20"])
@@ -75,7 +63,8 @@ def test_a_script_keeps_its_bits_through_kills_without_the_folder_and_after_a_re
     torch.testing.assert_close(torch.load(folder / "weights.pt"), expected, rtol=0, atol=0)
     assert [output.count("heuristics are off") for output in (first, second)] == [1, 1], first + second
     assert [output.count("(other state was not searched for)") for output in (first, second)] == [1, 1], first + second
-    logs = folder.glob("holdfast-runs/*/events.jsonl")
+    assert "--experiment:" not in first + second, "no script is reported as unprotected"
+    logs = folder.glob("saved/holdfast-logs/events.jsonl*")
     events = [json.loads(line) for log in logs for line in log.read_text().splitlines()]
     recoveries = [event for event in events if event["event"] == "recovery"]
     assert [(event["exact"], event["searched"]) for event in recoveries] == [(True, False)] * 2

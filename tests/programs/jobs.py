@@ -36,7 +36,7 @@ class JobFailed(Exception):
 
 def events(folder: Path, kind: str) -> list[dict[str, Any]]:
     """The events of this kind from all launches in the folder, in their order."""
-    files = folder.glob("holdfast-runs/*/events.jsonl")
+    files = folder.glob("runs/*/holdfast-logs/events.jsonl*")
     lines = {line for file in files for line in file.read_text().split("\n")[:-1] if f'"{kind}"' in line}
     return sorted((event for event in map(json.loads, lines) if event["event"] == kind), key=lambda e: e["time"])
 
@@ -92,8 +92,6 @@ class Jobs:
 
     def _command(self, *options: str) -> list[str]:
         readme = manual.recommended_command()[1:-3]
-        if self.program.edits:
-            readme.remove("--protect")
         own = self.program.command[self.program.command[0] == "torchrun" :]
         return ["python", "-m", "holdfast.launcher.cli", *readme, *options, *own]
 

@@ -17,6 +17,15 @@ PAGES = [
     *sorted(str(page.relative_to(ROOT)) for page in ROOT.glob("docs/**/*.md")),
 ]
 QUICKSTART = "docs/quickstart.md"
+SAVING = {
+    "finetune.py": "torch.save(model.state_dict(), 'weights.pt') if arguments.process_index == 0 else None",
+    "train.py": "torch.save(model.state_dict(), 'weights.pt') if os.environ['RANK'] == '0' else None",
+    "pipeline.py": "torch.save(weights, 'weights.pt') if (weights := trainer.state_dict()) else None",
+}
+PLAIN_LOOP = """\
+batches = (batch for epoch in range(2) for batch in (loader.sampler.set_epoch(epoch), loader)[1])
+for step, (x, y) in zip(range(30), batches):
+"""
 
 
 def text_of(page: str) -> str:
@@ -32,6 +41,12 @@ def scripts(page: str) -> dict[str, str]:
     """The complete scripts and other files of a page, and those of the quickstart."""
     text = text_of(QUICKSTART) + text_of(page)
     return dict(re.findall(r'^```\w+ title="(.+?)"\n(.*?)^```', text, re.MULTILINE | re.DOTALL))
+
+
+def unprotected(name: str) -> str:
+    """A script of the quickstart without protect()."""
+    plain = scripts(QUICKSTART)[name].replace("run = holdfast.protect(model, optimizer)\n", "")
+    return plain.replace("for step, (x, y) in run.batches(loader, until=30):\n", PLAIN_LOOP)
 
 
 def session(page: str) -> list[tuple[str, str]]:

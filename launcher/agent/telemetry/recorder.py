@@ -276,13 +276,14 @@ class Recorder:
         deadline = time.monotonic() + LAST_LOSS_S
         while records.awaited_steps() and time.monotonic() < deadline:  # Another host's file gives no event.
             time.sleep(STEPS_S)
-        records.refresh()
-        model = joined(records, time.time())
+        model = records.refresh()
         if not model.generation and not model.steps.count:
             return  # the job never trained, or is a plain script that ran as under torchrun
         from ...observe.report import report_path, write_report  # imported late to keep start-up fast
 
-        now, path = time.time(), report_path(self._events, model)
+        now = time.time()
+        model = joined(records, now)
+        path = report_path(self._events, model)
         write_report([model], path, now)
         summary = summarize(model, now)
         recoveries = counted(summary.recoveries, "recovery")

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import os
 import re
+from pathlib import Path
 
 import pytest
 from torch.distributed.run import get_args_parser
 
 from holdfast.launcher.agent.forkserver.standby_pool import FLAGS, early_arguments
 from holdfast.launcher.cli import COMMANDS, main
-from holdfast.launcher.cli.arguments import job_options, parse_before_script
-from holdfast.launcher.cli.run import Stopped, build_parser
+from holdfast.launcher.cli.arguments import job_options, parse_before_script, unused_run_options
+from holdfast.launcher.cli.chaos import with_own_experiment
+from holdfast.launcher.cli.run import Stopped, build_parser, parse
 from holdfast.launcher.cli.run_help import TORCHRUN_GROUP
 from holdfast.launcher.cli.status import describe
 from holdfast.launcher.options import JobOptions
@@ -155,3 +157,53 @@ def test_the_heuristics_option_overrides_its_variable_and_is_needed_by_the_drill
     monkeypatch.setenv("HOLDFAST_HEURISTICS", "0")
     with pytest.raises(ConfigError, match="HOLDFAST_HEURISTICS must be one of on, off, drop, got '0'"):
         mode()
+
+
+PARTS = "--protect --snapshot-every auto --checkpoint-dir runs/a --checkpoint-every 30m --resume latest"
+LOGS = "--log-dir runs/a/holdfast-logs"
+
+
+@pytest.mark.parametrize(
+    ("typed", "spelled_out"),
+    [
+        ("", f"{PARTS} {LOGS}"),
+        ("--snapshot-every 5 --checkpoint-every 7", f"{PARTS} {LOGS}"),
+        ("--snapshot-every= --resume= --log-dir mine", PARTS),
+        ("--checkpoint-d s3://bucket/a --resume old", f"{PARTS} {LOGS}"),
+        ("--checkpoint-dir none", f"--protect --snapshot-every auto {LOGS}"),
+        ("--recovery neighbours", f"{PARTS} {LOGS} --snapshot-every="),
+        ("--recovery stale", f"{PARTS} {LOGS} --snapshot-every="),
+        ("--no-python", f"{PARTS.removeprefix('--protect')} {LOGS}"),
+        ("--no-protect", f"{PARTS.removeprefix('--protect')} {LOGS}"),
+        ("--snapshots off", f"--protect {LOGS}"),
+        ("--experiment gs://bucket/a", f"{PARTS} --checkpoint-dir gs://bucket/a"),
+    ],
+    ids=lambda words: words[:40],
+)
+def test_an_experiment_stands_for_the_parts_that_fit_what_was_typed(typed: str, spelled_out: str) -> None:
+    short = parse_before_script(build_parser(), f"--experiment runs/a {typed} train.py".split())
+    others = "" if "--experiment" in typed else typed.replace("--no-protect", "")
+    long = parse_before_script(build_parser(), f"{spelled_out} {others} train.py".split())
+    names = ("protect", "snapshot_every", "checkpoint_dir", "checkpoint_every", "resume", "log_dir")
+    assert [getattr(short, name) for name in names] == [getattr(long, name) for name in names]
+    assert job_options(short).recovering == job_options(long).recovering
+    assert len(unused_run_options(short, 1)) == (typed == "--snapshots off")
+
+
+def test_an_experiments_error_names_the_option_that_was_typed(tmp_path: Path) -> None:
+    (script := tmp_path / "train.py").touch()
+    with pytest.raises(ConfigError, match="--experiment") as raised:
+        parse(["--experiment", str(script / "below"), str(script)])
+    assert "--checkpoint-dir" not in str(raised.value)
+    with pytest.raises(ConfigError, match="--experiment needs a folder"):
+        parse(["--experiment", "", str(script)])
+
+
+@pytest.mark.parametrize("words", ["--experiment real x.py", "--exper=real -- x.py", "-m --experiment real x"])
+def test_chaos_gives_an_experiment_another_folder(words: str, tmp_path: Path) -> None:
+    command = with_own_experiment(["holdfast", "run", *words.split(), "--experiment", "the script's"], tmp_path)
+    arguments = parse_before_script(build_parser(), command[2:])
+    assert [Path(arguments.checkpoint_dir)] == [Path(arguments.log_dir).parent] == list(tmp_path.iterdir())
+    assert (arguments.module, arguments.training_script_args) == ("-m" in words, ["--experiment", "the script's"])
+    plain = ["holdfast", "run", "x.py", "--experiment", "the script's"]
+    assert with_own_experiment(plain, tmp_path) == plain

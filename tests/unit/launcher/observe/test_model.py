@@ -16,12 +16,14 @@ import pytest
 from rich.console import Console
 
 from holdfast.launcher.cli import main
+from holdfast.launcher.cli.replay import _launch_of_step
 from holdfast.launcher.cli.status import as_json
 from holdfast.launcher.cli.top import Selection
 from holdfast.launcher.event_log import claim
 from holdfast.launcher.observe.report import compare_losses, write_report
 from holdfast.launcher.observe.screen import dashboard, ranks_now
-from holdfast.launcher.records.files import RunRecords, open_run
+from holdfast.launcher.records.experiment import joined
+from holdfast.launcher.records.files import LOGS, RunRecords, open_run
 from holdfast.launcher.records.model import LIVES, HostState, RankState, RunModel, kind_of
 from holdfast.launcher.records.steps import BUCKETS, STEP, StepHistory
 from holdfast.launcher.records.summary import RunSummary, summarize
@@ -302,3 +304,56 @@ def test_redone_steps_and_excluded_devices_appear_in_every_view(run: SyntheticRu
     assert main(["export", str(run.events), "--trace", str(trace)]) == 0
     names = [event["name"] for event in json.loads(trace.read_text())["traceEvents"]]
     assert [names.count(name) for name in ("step redone", "device excluded", "device cleared")] == [2, 2, 1]
+
+
+@pytest.fixture
+def experiment(tmp_path: Path) -> Path:
+    """Steps 1 to 10 until the host dies; an hour later steps 7 to 12 with a recovery and a stop; then 13 to 20."""
+    logs = tmp_path / "baseline" / LOGS
+    for number, (resumed, until) in enumerate([(0, 10), (6, 12), (12, 20)]):
+        claim(logs / "events.jsonl", f"job{number}", fresh=True)
+        made = SyntheticRun(logs, job=f"job{number}")
+        made.step = resumed
+        made.events.write_text(made.events.read_text().replace('"resume_step": 0', f'"resume_step": {resumed}'))
+        if number == 1:
+            made.train(2)
+            made.fail(2)
+        made.train(until - made.step)
+        if number == 1:
+            made.event("exit", reason="stopped by SIGTERM")
+        for rank in made.members if number == 2 else ():
+            made.event("rank_finished", rank=rank)
+        events = [json.loads(line) for line in made.events.read_text().splitlines()]
+        made.events.write_text("".join(json.dumps(e | {"time": e["time"] + 3600 * number}) + "\n" for e in events))
+        commits = np.fromfile(made.steps, STEP)
+        commits["time"] += 3600 * number
+        commits.tofile(made.steps)
+    return logs.parent
+
+
+def test_an_experiments_report_covers_its_launches_but_not_the_time_between_them(
+    experiment: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main(["report", str(experiment), "--json"]) == 0
+    summary = json.loads(capsys.readouterr().out)
+    rows = [(one["job"], one["first_step"], one["last_step"], one["recoveries"]) for one in summary["launches"]]
+    assert rows == [("job0", 1, 10, 0), ("job1", 7, 12, 1), ("job2", 13, 20, 0)]
+    assert [one["start"] - 1.7e9 for one in summary["launches"]] == [0, 3600, 7200]
+    assert [one["reason"] for one in summary["launches"]] == ["", "stopped by SIGTERM", ""]
+    assert (summary["job"], summary["outcome"], summary["exact"], summary["gaps"]) == ("baseline", "finished", True, [])
+    wall_s = 3 * 5 + 24 + 3.75
+    assert (summary["wall_s"], summary["goodput"]) == pytest.approx((wall_s, 20 / wall_s))
+    assert (summary["spent_s"]["rolled back"], summary["spent_s"]["start-up"]) == pytest.approx((4, 15))
+    assert joined(open_run(str(experiment)), 0).steps.curve()["position"].tolist() == list(range(1, 21))
+    assert main(["report", str(experiment)]) == 0
+    assert "stopped by SIGTERM" in (experiment / "report.html").read_text()
+
+
+def test_an_event_log_of_an_experiment_is_one_launch_and_a_replay_finds_that_of_its_step(
+    experiment: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main(["report", str(experiment / LOGS / "events.jsonl"), "--json"]) == 0
+    summary = json.loads(capsys.readouterr().out)
+    assert (summary["job"], summary["launches"], summary["wall_s"]) == ("job2", [], 13)
+    found = [_launch_of_step(open_run(str(experiment)), 1, step).model.job for step in (6, 7, 12, 13)]
+    assert found == ["job0", "job1", "job1", "job2"]
