@@ -122,12 +122,6 @@ GROUPS: Final = {
             "checkpoint or URL in any format that `holdfast ckpt` reads; the parallel layout may differ",
         ),
         Option(
-            "--protect",
-            "",
-            "protect an unmodified script that trains with the Trainer of transformers, Lightning or torchtitan",
-            variable=env.PROTECT,
-        ),
-        Option(
             "--redundancy",
             "CODE",
             "how snapshots survive the loss of hosts: rs:K+M (any M of K+M hosts), xor, mirror, none, or auto (the "
@@ -189,6 +183,12 @@ GROUPS: Final = {
         ),
     ),
     "snapshots and recovery": (
+        Option(
+            "--protect",
+            "",
+            "protect an unmodified script that trains with the Trainer of transformers, Lightning or torchtitan",
+            variable=env.PROTECT,
+        ),
         Option("--no-protect", "", "with --experiment: do not add --protect, for a script that protects itself"),
         Option("--snapshots", ("on", "off"), "take in-memory snapshots (default on)", "on"),
         Option(

@@ -7,10 +7,11 @@ about an option that the user has not typed.
 from __future__ import annotations
 
 import argparse
-import os
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Final
 
+from holdfast.ckpt.remote.location import locate
 from holdfast.ckpt.saver.interval import parse_interval
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
@@ -38,8 +39,8 @@ def implied_options(arguments: argparse.Namespace, environment: Mapping[str, str
     checkpoints = arguments.checkpoint_dir if "--checkpoint-dir" in arguments.given else folder
     if has_snapshots and checkpoints not in ("", NONE):
         parts |= {"checkpoint_dir": folder, "checkpoint_every": parse_interval(CHECKPOINT_EVERY), "resume": LATEST}
-    if not arguments.log_dir and "://" not in folder:  # An object store cannot append to a log.
-        parts["log_dir"] = os.path.join(folder, LOGS)
+    if not arguments.log_dir and isinstance(place := locate(folder), Path):  # An object store cannot append to a log.
+        parts["log_dir"] = str(place / LOGS)
     return {name: value for name, value in parts.items() if f"--{name.replace('_', '-')}" not in arguments.given}
 
 

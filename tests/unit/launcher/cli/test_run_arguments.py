@@ -176,7 +176,7 @@ LOGS = "--log-dir runs/a/holdfast-logs"
         ("--no-python", f"{PARTS.removeprefix('--protect')} {LOGS}"),
         ("--no-protect", f"{PARTS.removeprefix('--protect')} {LOGS}"),
         ("--snapshots off", f"--protect {LOGS}"),
-        ("--experiment gs://bucket/a", f"{PARTS} --checkpoint-dir gs://bucket/a"),
+        ("--experiment s3://bucket/a", f"{PARTS} --checkpoint-dir s3://bucket/a"),
     ],
     ids=lambda words: words[:40],
 )
