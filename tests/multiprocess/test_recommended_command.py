@@ -123,7 +123,8 @@ def through_a_kill_and_two_requeues(folder, program, steps):
     command = manual.recommended_command()[:-3]
     experiment = folder / command[-1]
     records = [experiment / "holdfast-logs" / "events.jsonl"]
-    for options, step in ((["--faults", "rank=1,step=3"], steps // 4), ([], steps // 2)):
+    for options in (["--faults", "rank=1,step=3"], []):
+        step = newest_step(records) + 5
         log = folder / f"until-{step}.log"
         streams = {"cwd": folder, "env": environment(folder, PAUSE_S="0.7"), "stderr": subprocess.STDOUT}
         with log.open("w") as file, subprocess.Popen([*command, *options, *program], stdout=file, **streams) as job:

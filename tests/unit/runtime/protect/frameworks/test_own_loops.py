@@ -22,3 +22,20 @@ def test_the_warning_fits_the_loop_and_the_remaining_restarts(monkeypatch, capsy
     exec("step(None); step(None)", {"__name__": caller, "step": automatic.AutomaticProtection()._before_update})
     warning = capsys.readouterr().err
     assert [warning.count(text) for text in expected] == [1] * len(expected)
+
+
+@pytest.mark.parametrize("updates", [0, 3, automatic.SETUP_UPDATES + 1])
+@pytest.mark.parametrize("protects_later", [True, False])
+def test_an_experiment_reports_a_training_but_not_the_updates_of_a_setup(monkeypatch, capsys, updates, protects_later):
+    monkeypatch.setenv("RANK", "0")
+    monkeypatch.setenv("HOLDFAST_EXPERIMENT", "runs/a")
+    monkeypatch.setattr(automatic.Session, "latest", None)
+    monkeypatch.delattr("sys.last_value", raising=False)
+    protection = automatic.AutomaticProtection()
+    for _ in range(updates):
+        protection._before_update(None)
+    is_training = updates > automatic.SETUP_UPDATES
+    assert capsys.readouterr().err.count("--experiment: NoneType.step()") == is_training
+    monkeypatch.setattr(automatic.Session, "latest", object() if protects_later else None)
+    protection._at_exit()
+    assert capsys.readouterr().err.count("--experiment: ") == (not is_training and not protects_later)
