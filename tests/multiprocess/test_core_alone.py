@@ -54,7 +54,7 @@ def test_a_script_keeps_its_bits_through_kills_without_the_folder_and_after_a_re
     launch(tmp_path / "plain", name, plain, holdfast_run if name == "pipeline.py" else ["torch.distributed.run"])
 
     folder = tmp_path / "protected"
-    command = [*holdfast_run, "--experiment", "saved"]
+    command = [*holdfast_run, "--experiment", "saved", "--snapshot-every", "1"]
     faults = ["--max-restarts", "1", "--faults", "rank=1,step=6;rank=0,step=18"]
     first = launch(folder, name, source, [*command, *faults], first_on_path=core, code=1)
     second = launch(folder, name, source, [*command, "--heuristics", "off", "--faults", "rank=1,step=20"])
