@@ -234,8 +234,6 @@ def _check(arguments: argparse.Namespace) -> None:  # noqa: C901
 
 
 def _check_startup(arguments: argparse.Namespace) -> None:
-    if arguments.protect and arguments.no_protect:
-        raise ConfigError("--protect and --no-protect contradict each other: remove one of them")
     if arguments.warm_standbys and not arguments.standbys:
         raise ConfigError("--warm-standbys needs the fork server: remove --standbys 0")
     if arguments.skip_bad_steps and arguments.snapshots == "off":
@@ -273,7 +271,7 @@ def unused_run_options(arguments: argparse.Namespace, hosts: int) -> list[str]:
         "--standbys": "with --no-python" if arguments.standbys and not standbys else None,
         "--snapshot-every --mtbf": "with --snapshots off" if arguments.snapshots == "off" else None,
         "--mtbf": "with a fixed --snapshot-every" if arguments.snapshot_every.strip().isdigit() else None,
-        "--no-protect": None if arguments.experiment else "without --experiment",
+        "--no-protect": None if arguments.experiment and not arguments.protect else "except on --experiment's default",
         "--preload": None if standbys else "without standbys",
         "--snapshots": (
             f"with --recovery {arguments.recovery}, which takes snapshots only for --checkpoint-dir"

@@ -28,6 +28,7 @@ from holdfast.proto.inputs.terminal import printable
 from holdfast.proto.inputs.text import parse_json
 from holdfast.proto.inputs.values import parse_path, path_argument
 
+from ..agent.forkserver.standby_pool import early_arguments
 from ..chaos.history import History, other_end, position_of, restores_nothing
 from ..chaos.inject import FaultOutcome, aimed, inject, is_healthy
 from ..chaos.invariants import span_percentiles
@@ -66,6 +67,7 @@ from .values import (
 
 FAILED: Final = 3
 HOSTS_MOST: Final = 200
+FOLDERS: Final = ("--checkpoint-dir", "--log-dir", "--export-dir")
 EXAMPLES: Final = """examples:
   holdfast chaos --every 5s -- holdfast run --nproc-per-node 4 train.py
   holdfast chaos --seed 7 --mtbf 20s --kinds kill,hang,slow,oom --burst 2 -- holdfast run --nproc-per-node 4 train.py
@@ -142,11 +144,11 @@ def with_own_experiment(command: Sequence[str], parent: Path) -> list[str]:
         return list(command)
     parent.mkdir(exist_ok=True)
     folder = os.path.abspath(tempfile.mkdtemp(prefix="chaos-", dir=parent))
-    _log(f"the job uses {folder} in place of its experiment's folder")
-    own = UserCommand(
-        options=(*options, f"--experiment={folder}"), program=program, is_module=is_module, environment={}
-    )
-    return [*command[:start], *own.argv]
+    _log(f"the job uses {folder} in place of its experiment's folders")
+    given = early_arguments(options)[0]
+    moved = [f"{name}={folder}/{name[2:]}" for name in FOLDERS if given.get(name, "") not in ("", "none")]
+    options += (f"--experiment={folder}", *moved)
+    return [*command[:start], *UserCommand(options=options, program=program, is_module=is_module, environment={}).argv]
 
 
 class Campaign:

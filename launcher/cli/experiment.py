@@ -1,7 +1,6 @@
 """The options that `--experiment DIR` stands for. No I/O.
 
-Invariant: a part yields to the user's option for it, and to any option that it would conflict with, so no message is
-about an option that the user has not typed.
+Invariant: a part yields to the user's option for it, and to any option that it would conflict with.
 """
 
 from __future__ import annotations
@@ -9,7 +8,6 @@ from __future__ import annotations
 import argparse
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Final
 
 from holdfast.ckpt.remote.location import locate
 from holdfast.ckpt.saver.interval import parse_interval
@@ -19,8 +17,6 @@ from holdfast.proto.recovery.interval import AUTO
 
 from ..agent.services.checkpoint_options import LATEST, NONE
 from ..records.files import LOGS
-
-CHECKPOINT_EVERY: Final = "30m"
 
 
 def implied_options(arguments: argparse.Namespace, environment: Mapping[str, str]) -> dict[str, object]:
@@ -38,7 +34,7 @@ def implied_options(arguments: argparse.Namespace, environment: Mapping[str, str
         parts["snapshot_every"] = AUTO
     checkpoints = arguments.checkpoint_dir if "--checkpoint-dir" in arguments.given else folder
     if has_snapshots and checkpoints not in ("", NONE):
-        parts |= {"checkpoint_dir": folder, "checkpoint_every": parse_interval(CHECKPOINT_EVERY), "resume": LATEST}
+        parts |= {"checkpoint_dir": folder, "checkpoint_every": parse_interval("30m"), "resume": LATEST}
     if not arguments.log_dir and isinstance(place := locate(folder), Path):  # An object store cannot append to a log.
         parts["log_dir"] = str(place / LOGS)
     return {name: value for name, value in parts.items() if f"--{name.replace('_', '-')}" not in arguments.given}

@@ -25,8 +25,7 @@ accepted, also with underscores (--nproc_per_node).
 """
 EXAMPLES: Final = """\
 examples:
-  holdfast run --experiment runs/a --nproc-per-node 4 train.py
-  holdfast run --nproc-per-node 4 train.py --config llama.toml
+  holdfast run --experiment runs/a --nproc-per-node 4 train.py --config llama.toml
   holdfast run --nproc-per-node 4 -m package.train
   holdfast run --nproc-per-node 4 --standbys 2 --log-dir logs --tee 3 train.py
 

@@ -1,6 +1,4 @@
-"""Joins the launches of an experiment into the model of one run.
-
-    DIR/holdfast-logs/events.jsonl.1, events.jsonl.2, ..., events.jsonl      oldest first (event_log.claim)
+"""Joins an experiment's launches, whose logs event_log.claim() has numbered, into the model of one run.
 
 Generations are numbered through, so the steps that a later launch repeats count as rolled back. Earlier launches are
 moved in time to close the gaps, so a wait in a queue is not wall time, and the newest launch keeps its clock.

@@ -205,5 +205,8 @@ def test_chaos_gives_an_experiment_another_folder(words: str, tmp_path: Path) ->
     arguments = parse_before_script(build_parser(), command[2:])
     assert [Path(arguments.checkpoint_dir)] == [Path(arguments.log_dir).parent] == list(tmp_path.iterdir())
     assert (arguments.module, arguments.training_script_args) == ("-m" in words, ["--experiment", "the script's"])
+    others = ["holdfast", "run", "--checkpoint-dir", "real", "--export-dir=real/models", *words.split()]
+    moved = parse_before_script(build_parser(), with_own_experiment(others, tmp_path)[2:])
+    assert Path(moved.checkpoint_dir).parents[1] == Path(moved.export_dir).parents[1] == tmp_path
     plain = ["holdfast", "run", "x.py", "--experiment", "the script's"]
     assert with_own_experiment(plain, tmp_path) == plain
