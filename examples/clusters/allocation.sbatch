@@ -19,6 +19,7 @@
 #SBATCH --signal=USR1@120
 gpus=${SLURM_GPUS_PER_NODE:-1} # N or TYPE:N
 run=${RUN:-$SLURM_SUBMIT_DIR/runs/$SLURM_JOB_NAME}
+[ -d "$run/checkpoints" ] && set -- --checkpoint-dir "$run/checkpoints" "$@" # a job that an earlier recipe began
 mkdir -p "$run" || exit 1
 
 # Only processes with this secret can join the job. srun passes the variable to every node.

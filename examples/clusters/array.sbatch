@@ -15,6 +15,7 @@
 #SBATCH --open-mode=append
 set -u
 run=${RUN:-$SLURM_SUBMIT_DIR/runs/$SLURM_JOB_NAME} # on a file system that all nodes share; a later array resumes from it
+[ -d "$run/checkpoints" ] && set -- --checkpoint-dir "$run/checkpoints" "$@" # a job that an earlier recipe began
 task=${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID
 
 # Holdfast stops in time to save before this time. Slurm 22.05 does not set the variable.

@@ -43,8 +43,8 @@ from .values import given_options, naming, unused_options
 
 LEASE_LEAST_S: Final = 3.0
 _JOB_ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,39}")
-_SHORT_SNAPSHOTS: Final = re.compile(r"^--sn(a|ap|aps|apsh|apsho|apshot)?(?==|$)")
-"""Released abbreviations of --snapshots, which argparse would also match to --snapshot-every."""
+_SHORTEST: Final = {"--snapshots": "--sn", "--no-python": "--no-"}
+"""Released abbreviations, which argparse would also match to a newer option."""
 _PLACES: Final = ("experiment", "checkpoint_dir", "resume")
 _PATHS: Final = (*_PLACES, "events", "log_dir", "rdzv_file", "preemption_file")
 _TLS_FILES: Final = {"--tls-cert": env.TLS_CERT, "--tls-key": env.TLS_KEY, "--tls-ca": env.TLS_CA}
@@ -52,6 +52,14 @@ _DOMAIN_COLUMNS: Final = (("hostname", "host", "node", "name"), ("label", "domai
 
 
 # ---- the parser --------------------------------------------------------------------------------------------
+
+
+def _unabbreviated(word: str) -> str:
+    name, equals, value = word.partition("=")
+    for option, shortest in _SHORTEST.items():
+        if name.startswith(shortest) and option.startswith(name):
+            return f"{option}{equals}{value}"
+    return word
 
 
 def parse_before_script(parser: argparse.ArgumentParser, argv: Sequence[str]) -> argparse.Namespace:
@@ -63,7 +71,7 @@ def parse_before_script(parser: argparse.ArgumentParser, argv: Sequence[str]) ->
         return flags.get(name, all(flag for option, flag in flags.items() if option.startswith(name)))
 
     at = program_at(argv, is_flag)
-    argv = [*(_SHORT_SNAPSHOTS.sub("--snapshots", word) for word in argv[:at]), *argv[at:]]
+    argv = [*map(_unabbreviated, argv[:at]), *argv[at:]]
     # torchrun's parser decides whether the script gets it
     separator = ["--"] if argv[at + 1 : at + 2] == ["--"] else []
     arguments = parser.parse_args([*argv[: at + 1], *separator])

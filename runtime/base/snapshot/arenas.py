@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
+import time
 from collections.abc import Iterator
 from functools import partial
 
@@ -33,6 +35,7 @@ log = logging.getLogger(__name__)
 
 _TIMEOUT_S = 10.0
 _PARALLEL_BYTES = 16 << 20
+_POSTPONED_S = 30.0
 
 
 def connect_manager(session: Session, store: int) -> ManagerClient:
@@ -73,6 +76,7 @@ class Arenas:
         self._awaits_admission = False
         self.pending_bytes = 0
         """The size of each main buffer, while they are known to fit but have not been mapped."""
+        self._second_at_s = math.inf
         self._image_bytes: int | None = None
 
     def steps(self) -> list[int]:
@@ -161,8 +165,8 @@ class Arenas:
             with contextlib.suppress(PeerLost):  # reported when the memory is allocated
                 self.connect().expect(self._slot, self._sizes()[1])
 
-    def _allocate(self, nbytes: int) -> None:
-        missing = self._missing(nbytes)
+    def _allocate(self, nbytes: int, most: int | None = None) -> None:
+        missing = self._missing(nbytes)[:most]
         self._request_all(missing[1:], nbytes)
         for buffer in missing:
             self.buffer(buffer, nbytes)
@@ -200,12 +204,21 @@ class Arenas:
         if self._has_spare_core:
             self._request_all(self._missing(nbytes), nbytes)
 
-    def finish_allocation(self) -> None:
-        """Call before the first snapshot if there are `pending_bytes`. Raises ConfigError."""
+    def finish_allocation(self, *, needs_both: bool) -> None:
+        """Call at each commit while there are `pending_bytes`. Raises ConfigError.
+
+        Without a spare core, the second buffer waits for _POSTPONED_S. A failure or a stop allocates it earlier.
+        """
+        now_s = time.monotonic()
+        self._second_at_s = min(self._second_at_s, now_s + _POSTPONED_S)
+        postpones = not needs_both and not self._has_spare_core and now_s < self._second_at_s
+        if postpones and self._buffers:
+            return
         self._session.lease.renew(Phase.WAITING)  # the manager's deadlines bound it
         with _refusing():
-            self._allocate(self.pending_bytes)
-        self.pending_bytes = 0
+            self._allocate(self.pending_bytes, most=1 if postpones else None)
+        if not postpones:
+            self.pending_bytes = 0
         self._session.lease.renew(Phase.SCRIPT)
 
     def prepare(self, step: int, *, parity: bool, trains_first: bool = False) -> None:

@@ -143,7 +143,8 @@ class Snapshotter:
         snapshots = self._snapshots
         schedule = self._schedule
         if snapshots.arenas.pending_bytes:
-            snapshots.arenas.finish_allocation()
+            copies_again = action in COPIES and max(snapshots.arenas.steps()) > 0
+            snapshots.arenas.finish_allocation(needs_both=copies_again or not schedule.auto)
         if action is Action.DEFER_FOR_STOP:
             self._reporter.forget()  # The next fingerprint must not include this step's batch.
             snapshots.defer_paused(self._capture(step), self._retention.decision)

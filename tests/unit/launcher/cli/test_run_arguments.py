@@ -145,6 +145,10 @@ def test_abbreviations_of_snapshots_are_not_ambiguous(words: str) -> None:
     assert _recovering(*words.split())["HOLDFAST_SNAPSHOTS"] == "off"
 
 
+def test_abbreviations_of_no_python_are_not_ambiguous() -> None:
+    assert parse_before_script(build_parser(), ["--no-p", "true"]).no_python
+
+
 def test_the_heuristics_option_overrides_its_variable_and_is_needed_by_the_drill(monkeypatch):
     def mode(*words):
         return job_options(parse_before_script(build_parser(), [*words, "train.py"])).heuristics
