@@ -25,7 +25,7 @@ PAGES = [Path(__file__).parent / "reference" / name for name in ("api.md", "cli.
 GENERATED = re.compile(r"<!-- generated: (\S+) -->\n.*?<!-- end -->", re.DOTALL)
 SECTION = re.compile(r"^([A-Z]\w+):\n((?:    .*\n|\n)+)", re.MULTILINE)
 """A section of a Google-style docstring: its title and its indented body."""
-INTERNAL = {"Effect", "StaleGeneration", "SnapshotLost", "again", "CUT_SHORT"}
+INTERNAL = {"Effect", "StaleGeneration", "SnapshotLost", "again", "CUT_SHORT", "refusal_for", "ignoring_faults"}
 RENAMED = {"holdfast.dcp.Writer": "holdfast.dcp.MemoryWriter", "holdfast.dcp.Reader": "holdfast.dcp.MemoryReader"}
 WITHOUT_MEMBERS = {"holdfast.dcp", *RENAMED}
 WIDTH = 100
@@ -126,8 +126,8 @@ def api_reference(name: str, item: griffe.Object, level: int = 3) -> Iterator[st
         has_default = item.value is not None and "class-attribute" in item.labels
         yield f"`{item.annotation} = {item.value}`" if has_default else f"`{item.annotation}`"
     elif item.is_class:
-        if item.bases:
-            yield f"A subclass of {' and '.join(f'`{base}`' for base in item.bases)}."
+        if bases := [f"`{base}`" for base in item.bases if str(base) != "DeprecatedMembers"]:
+            yield f"A subclass of {' and '.join(bases)}."
         if "__init__" in item.members:
             yield signature(item.name, item["__init__"])
     for part in (item, item.members.get("__init__")):

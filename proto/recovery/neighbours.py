@@ -4,7 +4,7 @@
     stages        S1    S2    S3            S2 lost, even:   3 = (w1*1 + w3*5)/(w1+w3),  4 = (w1*2 + w3*6)/(w1+w3)
                                             S1 lost:         1 = copy of 3,  2 = copy of 4
                                             uneven, or a neighbour is lost too: by depth, between nearest live layers
-    swapped stages (CheckFree+)             S1 and S2, and the last two, are copied from each other (pipeline/swap.py)
+    swapped stages (CheckFree+)             S1 and S2, and the last two, are copied from each other (swapped_plan.py)
 
     plan_rebuild(layout, rank, live, norms) ──▶ Copy | Average per layer, carried out by the runtime
 

@@ -123,7 +123,7 @@ class HostBook:
         return self.same(self.present(now_ns, part))
 
     def present(self, now_ns: int, part: int = 2) -> set[int]:
-        """Like `heard`, but only the current numbers."""
+        """Like reachable(), but only the current numbers."""
         return {i for i, h in self.live().items() if h.connected and now_ns - h.heard_ns <= self.lease_ns // part}
 
     def dead(self) -> set[int]:
