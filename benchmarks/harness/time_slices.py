@@ -122,13 +122,20 @@ class SlicedJob(LoggedJob):
         self._slices.append(Slice(began_s, time.monotonic() - began_s, 0.0))
 
     def _throttle(self, storage: SlowStorage, began_s: float) -> None:
-        """Until the end of the slice, stop the processes that wait for the storage, and continue the others."""
+        """Until the end of the slice, stop the processes that wait for the storage, and continue the others.
+
+        The launcher waits with them, because it would replace a process that it keeps finding stopped.
+        """
         earlier_s = self.clock_s()
         while (elapsed_s := time.monotonic() - began_s) < JOB_SLICE_S:
             before = self._writers
             self._writers = storage.waiting(written_bytes(self._stopped), earlier_s + elapsed_s)
-            for pids, number in ((self._writers - before, signal.SIGSTOP), (before - self._writers, signal.SIGCONT)):
-                _signal_live([process for process in self._stopped if process.pid in pids], number)
+            if self._writers:
+                self._writers.add(self.launchers[0].pid)
+            stopping = [process for process in self._stopped if process.pid in self._writers - before]
+            continuing = [process for process in self._stopped if process.pid in before - self._writers]
+            _signal_live(stopping, signal.SIGSTOP)
+            _signal_live(continuing[::-1], signal.SIGCONT)
             time.sleep(POLL_S)
 
 

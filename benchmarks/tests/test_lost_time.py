@@ -126,7 +126,7 @@ def test_the_summary_computes_youngs_loss_for_rare_failures_and_reports_other_we
     for name in job.CONTESTS:
         kill = 50 if name.endswith("_kills") else 0
         raw = [
-            timeline(every=20 * (name in job.WITH_FOLDERS), killed_after=kill),
+            timeline(every=20 * (name in job.EQUAL_SAVES), killed_after=kill),
             timeline(every=20, killed_after=kill),
         ]
         weights = ["a", name if name == "dcp" else "a"]

@@ -32,6 +32,10 @@ from . import app
 
 RECORD: Final = ".holdfast/export.json"
 """In each model folder: its checkpoint and its files. The checkpoint tools do not copy that subfolder."""
+NO_CONFIG: Final = (
+    "it has only weights: from_pretrained() also needs the configuration, which a job records only if a model of "
+    "transformers or PEFT is its only protected module"
+)
 _HIDDEN: Final = ".holdfast-export-"
 
 
@@ -100,7 +104,10 @@ class Worker:
         publish(model, target, self._disk)
         self._disk.fsync_directory(target.parent)
         facts = {"bytes": result["bytes_written"], "seconds": round(time.monotonic() - started, 3)}
-        return {"event": "export_written", "path": str(target), **facts, "notes": result["notes"]}
+        notes = [f"`holdfast ckpt export` notes: {note}" for note in result["notes"]]
+        if not any((target / name).exists() for name in ("config.json", "adapter_config.json")):
+            notes.insert(0, NO_CONFIG)
+        return {"event": "export_written", "path": str(target), **facts, "notes": notes}
 
 
 def _hidden_in(folder: Path) -> Path:

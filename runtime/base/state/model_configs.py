@@ -55,6 +55,18 @@ def configs_of(model: nn.Module) -> dict[str, str]:
     return found | ({"model_topics": json.dumps(topics, default=_json_value)} if topics else {})
 
 
+def with_problem_type(configs: dict[str, str], model: nn.Module) -> dict[str, str]:
+    """Add what a classifier of transformers has set in its first forward pass. Pipelines choose their output by it.
+
+    Other changes are not followed, because only some ranks may make them.
+    """
+    problem_type = declared(vars(model).get("config"), "problem_type")
+    text = configs["config"]
+    if not isinstance(problem_type, str) or '"architectures"' not in text or f'"{problem_type}"' in text:
+        return configs
+    return configs | {"config": json.dumps(json.loads(text) | {"problem_type": problem_type})}
+
+
 def is_config(value: object) -> bool:
     """Whether it is the configuration of a transformers model, or of its generation."""
     classes = {kind.__name__ for kind in type(value).__mro__ if kind.__module__.startswith("transformers.")}

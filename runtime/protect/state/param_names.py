@@ -22,7 +22,7 @@ from holdfast.ckpt.universal.model_names import WRAPPED
 from holdfast.proto.errors import ConfigError
 
 from ...base import torch_compat
-from ...base.state.model_configs import configs_of
+from ...base.state.model_configs import configs_of, with_problem_type
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +57,12 @@ class Named:
     """The FSDP1 wrappers whose parameters are flat tensors or shards of them."""
     configs: dict[str, str] = field(default_factory=lambda: {"config": ""})
     """The configuration of a Hugging Face model that is the only module, so that an export is such a model too."""
+
+    def current_configs(self) -> dict[str, str]:
+        """Bring `configs` up to date, and return it."""
+        if self.configs["config"]:
+            self.configs = with_problem_type(self.configs, self.modules[self.paths.index("")])
+        return self.configs
 
 
 def named(modules: Mapping[str, nn.Module], stages: Mapping[str, Mapping[str, str]] | None = None) -> Named:

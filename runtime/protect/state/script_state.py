@@ -409,7 +409,7 @@ class ScriptState:
 
     def metadata(self) -> SnapshotMetadata:
         """Return all state that is not an entry."""
-        configs = self._configs or self._named.configs
+        configs = self._configs or self._named.current_configs()
         metadata: dict[str, Any] = {
             "signature": self.plan_digest.hex(),
             "origin": self._origin(generation=self.born, resized=bool(self.partition)),

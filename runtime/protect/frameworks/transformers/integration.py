@@ -28,6 +28,7 @@ from transformers.trainer_utils import get_last_checkpoint
 
 from holdfast.ckpt.memory.history import RestoresHistories
 from holdfast.proto import env
+from holdfast.proto.log import terminal
 
 from ....base.compat import features
 from ....base.compat.framework_tables import ACCELERATE
@@ -476,7 +477,17 @@ class _Integration(Integration, TrainerCallback, RestoresHistories):  # type: ig
         self._driver.resume()
         if self._is_final:
             self._progress.restore(self._restored)
+        elif env.EXPORT_DIR in os.environ and self._trainer.is_world_process_zero():
+            self._warn_of_best_weights()
         self._driver.end()
+
+    def _warn_of_best_weights(self) -> None:
+        state = self._trainer.state
+        if self._prefers_earlier_step() and not self._before_best and state.best_global_step:
+            terminal.warning(
+                f"the last model folder gets the weights of step {state.best_global_step}, which "
+                f"load_best_model_at_end has loaded, and not those of step {state.global_step}"
+            )
 
     # ---- the LoopEvents interface ---------------------------------------------------------------------
 

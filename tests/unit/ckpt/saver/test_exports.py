@@ -82,6 +82,7 @@ def test_each_checkpoint_gets_a_folder_with_the_tokenizer_even_if_the_child_or_t
         assert weights == {"0.w": (A + step).tolist(), "1.w": (B + step).tolist()}
         assert (folder / "templates/chat.jinja").read_text() == "hello"
     assert verify(tmp_path / "run" / name_of(30)) == []
+    assert all("it has only weights" in news["notes"][0] for news in run.news if news["event"] == "export_written")
 
 
 def test_a_stalled_export_blocks_no_checkpoint_and_pruning_waits_for_a_bounded_backlog(

@@ -256,6 +256,15 @@ def test_a_hugging_face_models_config_is_kept_if_all_names_are_the_models_own() 
     assert protect(model=model, other=nn.Linear(2, 2)).metadata()["config"] == ""
 
 
+def test_the_config_gets_the_problem_type_that_the_first_forward_pass_sets() -> None:
+    model = nn.Linear(2, 2)
+    model.config = SimpleNamespace(to_json_string=lambda: '{"model_type": "bert"}', problem_type=None)
+    state = protect(model=torch.compile(model))
+    before = json.loads(state.metadata()["config"])
+    model.config.problem_type = "multi_label_classification"
+    assert json.loads(state.metadata()["config"]) == before | {"problem_type": "multi_label_classification"}
+
+
 def test_several_modules_begin_with_their_own_name() -> None:
     state = protect(actor=nn.Linear(2, 2, bias=False), critic=nn.Linear(2, 1, bias=False))
     assert [entry.name for entry in state.entries()] == ["actor.weight", "critic.weight"]
