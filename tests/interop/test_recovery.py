@@ -88,11 +88,13 @@ def test_so_does_a_job_with_automatic_snapshots(stack: Stack, tmp_path: Path) ->
 def test_a_subclass_gets_its_attributes_back_after_kills_in_evaluation(
     stack: Stack, every: str, tmp_path: Path
 ) -> None:
-    killed = stacks.protected(stack, tmp_path / "killed", "--snapshot-every", every)
+    # So short a job's only other automatic snapshot precedes the changes of the attributes.
+    saving = ("--checkpoint-dir", str(tmp_path / "saved"), "--checkpoint-every", "8")
+    killed = stacks.protected(stack, tmp_path / "killed", "--snapshot-every", every, *saving)
 
     assert killed.files == stacks.original(stack, tmp_path / "original").files != {}, killed.output
     assert [event["exact"] for event in killed.of("recovery")] == [True, True], killed.output
-    assert all(event["resume_step"] > 0 for event in killed.of("recovery")), killed.output
+    assert all(event["resume_step"] >= 8 for event in killed.of("recovery")), killed.output
     left = {"transformers": "EndNoise.ended, trainer.hooked", "lightning": "module.hooked"}[stack.name]
     assert killed.output.count(f"can run again: {left}\n") == 2, killed.output
 

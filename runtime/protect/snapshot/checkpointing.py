@@ -23,7 +23,6 @@ from holdfast.ckpt.ipc.sockets import readable
 from holdfast.ckpt.memory.deadlines import allowance_s
 from holdfast.ckpt.remote.location import locate
 from holdfast.ckpt.saver.interval import Interval, interval_text, parse_interval
-from holdfast.ckpt.saver.ownership import await_free
 from holdfast.ckpt.saver.shared_page import PAGE_BYTES, SaverPage, published_checkpoints
 from holdfast.ckpt.saver.step_selection import COMPRESSIONS, EVERY, KEEP, committed_steps, name_of
 from holdfast.ckpt.saver.store import store_at
@@ -90,6 +89,8 @@ class CheckpointRequest:
         store = store_at(folder)
         try:
             if not identity.incarnation:
+                from holdfast.ckpt.saver.ownership import await_free  # Most ranks never need it.
+
                 await_free(folder, launch, "checkpoint_dir", announces=not identity.rank)
                 store.prepare()
             store.create(check_as="" if identity.incarnation or identity.local_rank else "checkpoint_dir")

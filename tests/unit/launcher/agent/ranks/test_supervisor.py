@@ -164,7 +164,12 @@ def test_ranks_that_arrive_together_wait_for_forks_while_forks_keep_arriving(mon
     spawner = starter_module.Spawner()
     spawner.settings = {}
     spawner.pool = SimpleNamespace(
-        warm=True, learning=False, starting=False, assign=lambda *_, **__: forks.pop() if forks else None, refill=dict
+        warm=True,
+        learning=False,
+        starting=False,
+        assign=lambda *_, **__: forks.pop() if forks else None,
+        refill=dict,
+        end_postponement=dict,
     )
     program = starter_module.Program(
         command=("python",), environment={}, stdout="", stderr="", error_file="", python=((), False)
