@@ -88,9 +88,11 @@ def await_checkpoint(process, folder, name):
 
 
 def has_coordinator(launcher):
-    with contextlib.suppress(psutil.NoSuchProcess):
-        return any("coordinator" in " ".join(child.cmdline()) for child in launcher.children())
-    return True
+    for child in launcher.children():
+        with contextlib.suppress(psutil.NoSuchProcess):  # Exited standbys may stay zombies until the launcher ends.
+            if "coordinator" in " ".join(child.cmdline()):
+                return True
+    return False
 
 
 def kill(processes):
