@@ -201,7 +201,7 @@ class Manager:
         marked = self._store(call).corrupt(slot, buffer, step)
         role = call.caller["role"]
         log.warning(
-            "a %s reported a corrupt snapshot: slot=%d half=%d step=%d marked=%s", role, slot, buffer, step, marked
+            "a %s reported a corrupt snapshot: slot=%d buffer=%d step=%d marked=%s", role, slot, buffer, step, marked
         )
         return {"marked": marked}
 

@@ -288,7 +288,7 @@ def parse_inventory(answer: Mapping[str, Any]) -> Inventory:
         raise ProtocolViolation("malformed inventory")
     for row, length in [(row, 4) for row in slots] + [(row, 3) for row in parity]:
         if not isinstance(row, list) or len(row) != length or any(type(value) is not int for value in row):
-            raise ProtocolViolation("malformed row in an inventory")
+            raise ProtocolViolation("malformed row in a host's list of snapshots")
     return Inventory(
         answer["version"],
         {(slot, step): (token, placement) for slot, step, token, placement in slots},

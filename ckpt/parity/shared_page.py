@@ -34,7 +34,7 @@ class ProtectedPage:
     def __init__(self, fd: int) -> None:
         try:
             if os.fstat(fd).st_size < PAGE_BYTES:
-                raise SnapshotCorrupt("not a protector's page", nbytes=os.fstat(fd).st_size)
+                raise SnapshotCorrupt("not a page of the parity service", nbytes=os.fstat(fd).st_size)
             self._map = mmap.mmap(fd, PAGE_BYTES, access=mmap.ACCESS_READ)
         finally:
             os.close(fd)

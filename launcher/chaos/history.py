@@ -130,7 +130,7 @@ def compare(history: History, reference: History, until: Position | None = None)
         losses = f"loss {history.losses[wrong]!r}, the reference {reference.losses[wrong]!r}"
         differences.append(f"step {position_of(wrong)[1]} has {losses}")
     if any(ours != theirs for ours, theirs in zip(history.ledgers, reference.ledgers, strict=False)):
-        differences.append("the data ledger differs from the reference's: a sample was skipped or trained twice")
+        differences.append("the hash of the data differs from the reference's: a sample was skipped or trained twice")
     names = [name for name in history.final if name in reference.final and until is None]
     if unequal := [name for name in names if not _are_alike({*history.final[name]}, {*reference.final[name]})]:
         which = f"{len(unequal)} of {len(names)} tensors, such as {unequal[0].split(':', 2)[2]}"

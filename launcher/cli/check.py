@@ -168,7 +168,7 @@ def _run_drill(job: TracedJob, folder: Path) -> DrillResult:
             return DrillResult(
                 **{field.name: event[field.name] for field in fields(DrillResult) if field.name in event}
             )
-    raise ConfigError(f"the run with a drill ended without a verdict{quoted(ended.log_tail)}")
+    raise ConfigError(f"the run with a drill ended without a result{quoted(ended.log_tail)}")
 
 
 def _run_uninterrupted(job: TracedJob, folder: Path) -> TracedRun:

@@ -529,7 +529,7 @@ class RunModel:
     def _replicas_differ(self, time: float, event: Fields) -> None:
         is_redone = event["action"] == "redone"
         self.has_unequal_replicas |= not is_redone
-        outcome = "; a redo has made them equal" if is_redone else ""
+        outcome = "; a retry has made them equal" if is_redone else ""
         self.log.append(LogLine(time, "replicas differ", f"after step {event['step']:,}{outcome}"))
 
     def _count_audit(self, event: Fields) -> None:

@@ -15,11 +15,11 @@ _TRIGGERS: Final = {
     "audit": "other bits when its audit repeated a computation",
 }
 _CAUSES: Final = {
-    "transient": "a redo gave another result, so the fault was transient",
+    "transient": "a retry gave another result, so the fault was transient",
     "device": "another device gave a good result, so the device is at fault",
-    "data": "a redo gave the same result, so the cause is the data or the model",
+    "data": "a retry gave the same result, so the cause is the data or the model",
     "undecided": "two replicas each repeat their own result, so one of their devices may be at fault",
-    "unknown": "there is no snapshot from which to redo it",
+    "unknown": "there is no snapshot from which to retry it",
 }
 _ACTIONS: Final = {
     "continued": "training continues",

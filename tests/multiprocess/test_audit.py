@@ -84,4 +84,4 @@ def test_a_job_without_snapshots_stops_at_the_first_mismatch(tmp_path: Path) -> 
     options = (*AUDIT, "--snapshots", "off")
     ended = jobs.job(tmp_path, 2, SCRIPT, "ddp", "--out", "out", "--once", "1:4:2:bit", options=options)
     assert ended.code == 1, ended.err
-    assert "(rank 1, operator aten.addmm): there is no snapshot from which to redo it" in ended.errors[0]
+    assert "(rank 1, operator aten.addmm): there is no snapshot from which to retry it" in ended.errors[0]

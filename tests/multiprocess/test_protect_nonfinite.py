@@ -75,7 +75,7 @@ def test_a_bad_batch_stops_the_job_with_the_last_finite_state_on_disk(tmp_path: 
         process.terminate()
 
     assert process.returncode == 1, output
-    assert f"step {bad} (epoch 0, batch {bad - 1}, rank 1) made 0.weight non-finite; a redo did the same" in output
+    assert f"step {bad} (epoch 0, batch {bad - 1}, rank 1) made 0.weight non-finite; a retry did the same" in output
     assert "Traceback" not in output
     (redone,) = (one for one in map(json.loads, events.read_text().splitlines()) if one["event"] == "step_redone")
     assert (redone["step"], redone["cause"], redone["action"]) == (bad, "data", "stopped")

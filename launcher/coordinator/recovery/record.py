@@ -90,7 +90,7 @@ class Recovery:
         if new := [name for name in own if name not in self.named_before]:
             return f"a restart loses {listed(new)}"
         if own:
-            return "a restart loses the values that were named before"
+            return "a restart loses the values of the earlier warning"
         return "a library's own values start over (see the report)" if self.lost else ""
 
     def _verdict(self) -> str:

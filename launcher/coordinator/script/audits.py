@@ -57,7 +57,7 @@ class Audits:
         if (host, rank) not in self._suspects:
             self._suspects.add((host, rank))
             self._redoing[rank] = redone
-            return [Announce(f"{report.describe(rank)}; the step is redone")]
+            return [Announce(f"{report.describe(rank)}; the step is retried")]
         self._suspects.remove((host, rank))
         self._faulty.add(rank)
         self._redoing[rank] = blamed = replace(redone, cause="device")

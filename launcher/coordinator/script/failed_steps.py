@@ -96,9 +96,9 @@ class FailedSteps:
         used = {*report.used, *(earlier.since for earlier in self.skips if not earlier.is_requested), skip.since}
         if len(used) > report.limit:
             advice = "Fix the cause, or resume with a higher limit"
-            return _stop(finding, f"a redo did the same, and --skip-bad-steps {report.limit} is used up. {advice}")
+            return _stop(finding, f"a retry did the same, and --skip-bad-steps {report.limit} is used up. {advice}")
         self.skips += (skip,)
-        line = f"{finding}; a redo did the same, so the step is skipped ({len(used)} of {report.limit})"
+        line = f"{finding}; a retry did the same, so the step is skipped ({len(used)} of {report.limit})"
         return [finding.record("skipped"), Announce(line)]
 
 

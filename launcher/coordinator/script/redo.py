@@ -122,7 +122,7 @@ class ScriptRedo:
             passed = self.on_sealed(report.since - 1)
             self._suspect = finding
             return Decision(finding, tuple(passed), restarts=True)
-        self._suspect, why = None, "a redo did the same, so the cause is the data or the model"
+        self._suspect, why = None, "a retry did the same, so the cause is the data or the model"
         if not report.may_skip and report.failure is not None:
             blamed = {rank: reports[rank].failure for rank in finding.found_on if finding.rank in (rank, -1)}
             repeated = {rank: replace(failure, is_repeated=True) for rank, failure in blamed.items() if failure}
@@ -142,7 +142,7 @@ class ScriptRedo:
         if finding is None or step < finding.report.step:
             return []
         self._suspect = None
-        line = f"{finding}; a redo did not, so the fault was transient; training continues"
+        line = f"{finding}; a retry did not, so the fault was transient; training continues"
         return [finding.record("transient", "continued"), Announce(line)]
 
 

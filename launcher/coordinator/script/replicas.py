@@ -82,7 +82,7 @@ class Replicas:
             return []
         self.suspect = None
         self._reports.clear()
-        line = f"{suspect}; after a redo they do not, so the fault was transient; training continues"
+        line = f"{suspect}; after a retry they do not, so the fault was transient; training continues"
         return [suspect.record("redone"), Announce(line)]
 
     def goes_back(self, generation: int, mismatch: Mismatch) -> bool:

@@ -98,7 +98,7 @@ class GpuDevice:
             with contextlib.suppress(RuntimeError):
                 torch.ones(1, device=self.device)
         log.warning(
-            "a snapshot arena of %d bytes is not page-locked, so copies will be slower: CUDA error %d",
+            "a snapshot buffer of %d bytes is not page-locked, so copies will be slower: CUDA error %d",
             memory.nbytes,
             error,
         )

@@ -71,8 +71,8 @@ QUIET_STEPS = 32
 QUIET_S = 2.0
 """So many steps after an automatic snapshot, reports are this far apart, because each wakes several threads."""
 MIXED = (
-    "one script cannot use both holdfast.Trainer and protect(), because they recover in different ways: run the two "
-    "trainings as separate jobs"
+    "one script cannot use both holdfast.Trainer and protect(), because they recover in different ways: run them as "
+    "separate jobs"
 )
 NEW_RUNS = (
     "these trackers have started new runs, because protect() names the checkpoint folder only after their start: {}. "

@@ -81,5 +81,5 @@ def open_distant(
         try:
             found.append(DistantSnapshot(reader.open(survivors, slot, step, partition), waiting))
         except (PeerLost, SnapshotError) as error:
-            log.info("slot %d after step %d must be rebuilt: %s", slot, step, error)
+            log.info("the snapshot of rank %d after step %d must be rebuilt: %s", slot, step, error)
     return found

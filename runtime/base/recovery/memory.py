@@ -165,7 +165,7 @@ class Memory:
                 continue
             self._session.lease.renew(Phase.WAITING)  # waits for other hosts; a fence interrupts it
             rebuilt = self._snapshots.redundancy.rebuild(peer, step, before.number, self._snapshots.arenas.host_bytes)
-            log.info("slot %d after step %d rebuilt in %.3f s: %s", peer, step, rebuilt.seconds, rebuilt.source)
+            log.info("rank %d after step %d rebuilt in %.3f s: %s", peer, step, rebuilt.seconds, rebuilt.source)
             kind = "parity" if rebuilt.source == "parity" else kind
             if peer == self._slot:
                 self._snapshots.arenas.table.record(rebuilt.index, step, before.number)

@@ -25,8 +25,8 @@ from .fingerprint import Fingerprint, argument_digests, listed, other_inputs, ot
 log = logging.getLogger(__name__)
 
 SKIPPED: Final = (
-    "training {number} gets the state of one that differs in {differences}. Trainings are matched by order, so do not "
-    "skip a finished one: it trains no step"
+    "training run {number} of this script gets the state of one that differs in {differences}. Runs are matched by "
+    "order, so do not skip a finished one: it trains no step"
 )
 
 

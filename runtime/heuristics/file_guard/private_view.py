@@ -40,8 +40,8 @@ class PrivateView:
         if self.outputs is not None and self.outputs.hidden and os.environ.get("LOCAL_RANK", "0") == "0":
             names = listed(sorted(self.outputs.hidden))
             terminal.warning(
-                f"the setup's second try has passed without the paths that are new since its first: {names}. In case "
-                f"the script replaces them, copies are in {self.outputs.aside.replaced}"
+                f"the setup has passed at its second try, for which Holdfast hid what training had created: {names}. "
+                f"In case the script replaces them, copies are in {self.outputs.aside.replaced}"
             )
         self.outputs = None
 

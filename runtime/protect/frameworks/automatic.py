@@ -41,8 +41,8 @@ WAY_OUT: Final = "For a loop of your own, call holdfast.protect(), or holdfast.a
 SETUP_UPDATES: Final = 20
 """Under --experiment, a script may protect its own loop, after a setup that makes a few updates."""
 AFTER_EXCEPTION: Final = (
-    "a training cannot be protected after an earlier one has ended with an exception: let the exception end the "
-    "script, or stop the earlier one with control.should_training_stop or Lightning's trainer.should_stop"
+    "train() or fit() cannot be protected after an earlier call has ended with an exception: let the exception end "
+    "the script, or stop that call with control.should_training_stop or Lightning's trainer.should_stop"
 )
 
 

@@ -128,7 +128,7 @@ def test_a_skipped_fold_is_named_and_ends_a_recovery(start):
 
     saved = train([0], ending="fails").origin
     assert not train([0], saved, ending="fails").warnings
-    assert "differs in fold (0 to 1). Trainings are matched by order" in train([1], saved).warnings[0]
+    assert "differs in fold (0 to 1). Runs are matched by order" in train([1], saved).warnings[0]
     with pytest.raises(ConfigError, match=r"fold \(0 to 1\).*do not skip"):
         train([1], saved, recovers=True)
 

@@ -189,7 +189,7 @@ def test_a_variable_is_named_by_one_recovery_and_is_lost_until_another_step_show
     assert recover_without(job, 5, "it", **OTHER) == "restored"
     assert job.line.endswith("a restart loses it")
     assert recover_without(job, 5, "it", **SAME) == "restored"
-    assert job.line.endswith("a restart loses the values that were named before")
+    assert job.line.endswith("a restart loses the values of the earlier warning")
     job.train(7, 8)
     assert recover_without(job, 7, "it", **SAME) == "verified"
 
