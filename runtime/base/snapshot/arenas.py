@@ -219,6 +219,9 @@ class Arenas:
             self._allocate(self.pending_bytes, most=1 if postpones else None)
         if not postpones:
             self.pending_bytes = 0
+        if not postpones and not needs_both:  # The second snapshot may be minutes away.
+            for buffer in self._buffers.values():
+                buffer.map_in_background()
         self._session.lease.renew(Phase.SCRIPT)
 
     def prepare(self, step: int, *, parity: bool, trains_first: bool = False) -> None:

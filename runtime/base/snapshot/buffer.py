@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import takewhile
 from typing import Any, Final
 
@@ -22,6 +23,7 @@ from holdfast.ckpt.util.madvise import populate
 from holdfast.proto.errors import SnapshotError
 from holdfast.proto.ids import NO_STEP
 
+from ..background import in_background
 from ..device.backend import Device
 from ..device.write_tracking import WriteTracker
 from ..state.owner import Entry
@@ -109,6 +111,12 @@ class SnapshotBuffer:
         if self._locked:
             self._device.unlock(self.mapped.buffer.memory)
         self.mapped.close()
+
+    def map_in_background(self) -> None:
+        """Map the pages of a buffer that has not been written, so that a copy after a failure does not have to."""
+        if self._fill < 0:
+            memory = self.mapped.buffer.memory[:]  # This view keeps the mapping open.
+            in_background(partial(populate, memory, 0, memory.nbytes), "holdfast-map")
 
     def write(self, job: CopyJob, incarnation: int, tracker: WriteTracker, midway: Callable[[], None]) -> None:
         """Copy the job's state: FILLING, bytes, COPIED. `midway` is a point for fault injection."""

@@ -18,6 +18,7 @@ import torch
 from safetensors.torch import load_file, save_file
 from torch import nn
 
+from holdfast.ckpt.memory import memfd
 from holdfast.ckpt.memory.budget import PARITY_SLOT
 from holdfast.ckpt.memory.client import ManagerClient
 from holdfast.ckpt.memory.deadlines import SLOWEST_BYTES_PER_S
@@ -28,7 +29,9 @@ from holdfast.proto.errors import ConfigError, PeerLost, SnapshotCorrupt, Snapsh
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages.rank import Form
 from holdfast.proto.recovery.durability import STALL_S, Durability, Holdings
+from holdfast.runtime.base.device.backend import CpuDevice
 from holdfast.runtime.base.snapshot import parity_client
+from holdfast.runtime.base.snapshot.buffer import SnapshotBuffer
 from holdfast.runtime.base.state.optimizer import OptimizerState
 from holdfast.runtime.base.state.owner import Entry
 from holdfast.runtime.protect.state.script_state import ScriptState
@@ -389,3 +392,21 @@ def test_the_cpu_quota_of_a_container_limits_the_threads(tmp_path: Path, monkeyp
     for quota, cpus in (("max", 8), ("250000", 3)):
         (tmp_path / "cpu.max").write_text(f"{quota} 100000\n")
         assert parallel.usable_cpus(tmp_path) == cpus
+
+
+def test_an_unwritten_buffer_can_be_mapped_in_advance():
+    nbytes = 8 << 20
+    buffer = SnapshotBuffer(memfd.MappedBuffer(memfd.create(nbytes), "job", slot=0, index=0), CpuDevice())
+    address = ctypes.addressof(ctypes.c_char.from_buffer(buffer.mapped.buffer.memory))
+
+    def mapped_bytes():
+        mapping = Path("/proc/self/smaps").read_text().partition(f"{address:x}-")[2]
+        return 1024 * int(mapping.partition("Rss:")[2].split()[0])
+
+    with contextlib.closing(buffer):
+        assert mapped_bytes() < nbytes // 2
+        buffer.map_in_background()
+        for thread in threading.enumerate():
+            if thread.name == "holdfast-map":
+                thread.join()
+        assert mapped_bytes() == nbytes
