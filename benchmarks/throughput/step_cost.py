@@ -6,8 +6,8 @@
 
 In each launch, Holdfast's job and two of torchrun stay alive together, and take turns of about 0.1 s: a short step in a
 shuffled order, or a time slice of a long one. The second torchrun job shows what the instrument reports when there is
-no difference. The 95% intervals resample both the launches and blocks of their steps. Snapshots count, although the
-interval of `auto` is still growing. It counts the wait for a turn as part of a step.
+no difference. The 95% intervals resample both the launches and blocks of their steps. Snapshots count, and the
+interval of `auto` takes the wait for a turn as part of a step.
 
 Holdfast's daemons also run during the other jobs' turns. Their CPU time then, divided by the ranks, is subtracted from
 those turns, and torchrun's likewise. The emulated workload has idle cores, and gets no such correction.
