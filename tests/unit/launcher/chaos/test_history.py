@@ -34,7 +34,7 @@ def test_each_kind_of_difference_is_found():
     assert compare(ours, replace(ours, losses={"1:9": 0.4, "1:10": 0.2})).differences == [
         "step 9 has loss 0.5, the reference 0.4"
     ]
-    assert "ledger" in compare(ours, replace(ours, ledgers=[8])).differences[0]
+    assert "hash of the data" in compare(ours, replace(ours, ledgers=[8])).differences[0]
     (final,) = compare(ours, replace(ours, final={"1:10:weight": [1], "1:10:bias": [3]})).differences
     assert final.endswith("1 of 2 tensors, such as bias")
     assert other_end(ours, replace(ours, final={"1:12:weight": [1]})).endswith("the reference after step 12")
