@@ -15,6 +15,8 @@ from typing import Any, Final
 
 from fsspec.core import url_to_fs
 
+from holdfast.proto import env
+
 from ....base.objects.replacement import replace_until
 from ....base.repeat import launch, setup
 from ...snapshot.sequence import repeats_script
@@ -52,7 +54,12 @@ class CheckpointFiles:
         saved = [getattr(self._callback, name) for name in _LAST_SAVED]
         if self._listed[0] != saved:
             self._listed = saved, json.dumps(sorted(self._files() - self._later))
-        return {"folder": str(self._callback.dirpath), "saved": json.dumps(saved), "files": self._listed[1]}
+        return {
+            "folder": str(self._callback.dirpath),
+            "saved": json.dumps(saved),
+            "files": self._listed[1],
+            "later": json.dumps(sorted(self._later)),
+        }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Call before the callback's own load_state_dict(), which ignores the state of another folder."""
@@ -65,6 +72,8 @@ class CheckpointFiles:
         if is_same_job or setup.is_continued(folder):  # Elsewhere, a later file may be another job's.
             self._listed = saved, state["files"]
             setup.with_earlier_files(self._find_later)
+        elif not os.environ.get(env.RESUME_NAMED):  # The job has stopped before it repeated all of its lost steps.
+            self._later = set(json.loads(state.get("later", "[]")))
 
     def _find_later(self) -> None:
         self._later = self._files() - set(json.loads(self._listed[1]))

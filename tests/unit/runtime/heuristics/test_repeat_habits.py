@@ -339,6 +339,29 @@ def test_a_new_launch_replaces_lightnings_checkpoint_of_a_lost_step_only_in_its_
     assert callback.file_exists(str(saved / "lost"), None) != is_replaced
 
 
+@pytest.mark.parametrize(("is_named", "is_replaced"), [("", True), ("1", False)])
+def test_a_stop_during_repeated_steps_passes_lightnings_lost_checkpoints_to_the_next_launch(
+    tmp_path, monkeypatch, is_named, is_replaced
+):
+    def restored(state):
+        callback = SimpleNamespace(dirpath=str(tmp_path), file_exists=lambda path, _: os.path.exists(path))
+        files = lightning_files.CheckpointFiles(callback, contextlib.ExitStack(), lists=True)
+        files.load_state_dict(state)
+        return callback, files
+
+    (tmp_path / "lost").touch()
+    monkeypatch.setattr(lightning_files, "repeats_script", lambda: True)
+    _, recovered = restored({"folder": str(tmp_path), "saved": '[0, ""]', "files": "[]"})
+    at_the_stop = recovered.state_dict()
+
+    (tmp_path / "foreign").touch()
+    monkeypatch.setattr(lightning_files, "repeats_script", lambda: False)
+    monkeypatch.setenv(env.RESUME_NAMED, is_named)
+    callback, _ = restored(at_the_stop)
+    assert callback.file_exists(str(tmp_path / "lost"), None) != is_replaced
+    assert callback.file_exists(str(tmp_path / "foreign"), None)
+
+
 def test_a_new_launch_continues_the_numbered_folder_of_ms_swift(monkeypatch):
     def launched(runs, number):
         continuing(monkeypatch, runs)
