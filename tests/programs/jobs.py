@@ -37,7 +37,10 @@ class JobFailed(Exception):
 def events(folder: Path, kind: str) -> list[dict[str, Any]]:
     """The events of this kind from all launches in the folder, in their order."""
     files = folder.glob("runs/*/holdfast-logs/events.jsonl*")
-    lines = {line for file in files for line in file.read_text().split("\n")[:-1] if f'"{kind}"' in line}
+    try:
+        lines = {line for file in files for line in file.read_text().split("\n")[:-1] if f'"{kind}"' in line}
+    except FileNotFoundError:  # A new launch has renamed the file since it was listed.
+        return events(folder, kind)
     return sorted((event for event in map(json.loads, lines) if event["event"] == kind), key=lambda e: e["time"])
 
 
