@@ -6,7 +6,8 @@ changed. A cache is stored only beside another attribute that changes, because t
 
 Invariant: if one attribute of the samplers cannot be stored, none of theirs is restored. The same holds for the dataset
 and collator, and for each object with a state_dict(). A flag that says that a file is open must not come back without
-the file. Random generators and declared states always come back.
+the file. A cache that cannot be stored withholds only what may describe it: switches, indexes and counts of its items.
+Random generators and declared states always come back.
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ from ....protect.data.encoded_values import (
 from ....protect.data.introspection import SAMPLERS, DatasetObjects, is_handle, is_hidden_position
 from ...limits import COST_MAX, EPOCH_CHANGES_MAX
 from .caches import Caches, Read, Update
-from .changes import Change, changes_in, filled_with, keeps_class, stamp_of, value_of
+from .changes import Change, changes_in, filled_with, has_switched, keeps_class, stamp_of, value_of
 from .shared_values import Probe, probes_of
 
 LARGE: Final = b"*" + ASSIGNED
@@ -113,7 +114,6 @@ class DatasetAttributes:
         self._attributes: dict[str, _Attribute] = {}
         self._probes: list[tuple[str, Probe, list[str]]] = []
         self._written: dict[str, bool] = {}  # The shared values that have changed, and whether each may be a cache.
-        self._unstored_caches: set[str] = set()  # These are too large, or hold objects.
         self._in_worker = in_worker
         self._looks = 0
         self._asks = 0  # since the first read
@@ -223,8 +223,8 @@ class DatasetAttributes:
     def ask_for_states(self, *, thoroughly: bool = False) -> None:
         """After a look, add the declared states to `now`, and the shared arrays that another attribute may describe."""
         for name in self._written if not self._in_worker and self._has_progress() else ():
-            array: Any = self._attributes[name].value
-            if is_shared(array) and array.nbytes <= (COST_MAX if thoroughly else STEP_COST_MAX):
+            if self._is_copied(name, COST_MAX if thoroughly else STEP_COST_MAX):
+                array: Any = self._attributes[name].value
                 data = encode(array.detach().clone() if is_of(array, torch.Tensor) else np.array(array))
                 if data is not None:
                     self.now[name] = data + IN_PLACE
@@ -268,8 +268,7 @@ class DatasetAttributes:
             return Update(LARGE, {Change.DATA})
         if data is None or attribute.changes > EPOCH_CHANGES_MAX:
             if name in self.caches.left or (in_read and gains_data and not name.startswith(SAMPLERS)):
-                self._unstored_caches.add(name)
-                self.caches.note_cache(name)
+                self.caches.note_unstored(name)
                 self.now[name] = b""
                 return None
             is_lazy = was_unset and (is_handle(value) or (in_read and _is_plain_function(value)))
@@ -318,7 +317,6 @@ class DatasetAttributes:
         known = {(id(old.holder), old.key): (name, old) for name, old in earlier._attributes.items()}
         if self.objects.holders.get("dataset") is earlier.objects.holders.get("dataset"):
             self.caches = earlier.caches
-            self._unstored_caches = earlier._unstored_caches
         withheld = earlier.withheld()
         for name, attribute in self._attributes.items():
             old_name, old = known.get((id(attribute.holder), attribute.key), ("", None))
@@ -355,7 +353,7 @@ class DatasetAttributes:
 
     def stored_caches(self) -> set[str]:
         """The caches that come back."""
-        return self._needed_caches() - self._unstored_caches
+        return self._needed_caches() - self.caches.unstored
 
     def _needed_caches(self) -> set[str]:
         left = self.caches.left
@@ -363,13 +361,32 @@ class DatasetAttributes:
 
     def withheld(self) -> set[str]:
         """The attributes that have changed, and that a restart leaves alone."""
-        if not (self.lost or self.caches.left):
+        if not (self.lost or self.caches.left or self._written):
             return set()
         groups = set(map(self._group, self.lost))
         names = {name for name in self._changed() if self._group(name) in groups}
-        if self._unstored_caches:  # Their index must not come back without them.
-            names |= {name for name in self.caches.growing() if not name.startswith(SAMPLERS)}
+        names |= {name for name in self._descriptions() if not name.startswith(SAMPLERS)}
         return names | (self.caches.left - self.stored_caches()) | self.lost.keys()
+
+    def _descriptions(self) -> set[str]:
+        """The attributes that may say what is in a cache that does not come back."""
+        shared = {name for name, may_be_cache in self._written.items() if may_be_cache}
+        names = self.caches.companions()
+        if self.caches.unstored or not all(self._is_copied(name, STEP_COST_MAX) for name in shared):
+            names |= self.caches.growing()
+        if self.caches.unstored or not all(self._is_copied(name, COST_MAX) for name in shared):
+            names |= set(filter(self._is_switch, self._changed() & self.caches.progress))
+        return names
+
+    def _is_copied(self, name: str, bytes_max: int) -> bool:
+        array: Any = self._attributes[name].value
+        return is_shared(array) and bool(array.nbytes <= bytes_max)
+
+    def _is_switch(self, name: str) -> bool:
+        value = self._attributes[name].value
+        if not is_of(value, (dict, bool, str, type(None))):
+            return value is _ABSENT
+        return has_switched(value_of(self.initial(name) or b""), value)
 
     def _unrestored(self) -> tuple[set[str], set[str]]:
         """The attributes that are withheld although they may not be mere caches, and those that cannot be stored."""
@@ -469,8 +486,12 @@ class DatasetAttributes:
 
 
 def is_in_position(thing: object) -> bool:
-    """Whether a loader's position includes this object's state_dict(), so that nothing else may load it."""
-    return any(observer.objects.holders[label] is thing for observer in _OBSERVERS for label in observer._declared)
+    """Whether a loader's position includes this object's state_dict(), so that nothing else may load it.
+
+    A collator's is no position, and must also come back where the position does not, as with another batch size.
+    """
+    labels = ((one, label) for one in _OBSERVERS for label in one._declared if not is_within(f"{label}.", "collator"))
+    return any(observer.objects.holders[label] is thing for observer, label in labels)
 
 
 def _is_plain_function(value: object) -> bool:

@@ -43,17 +43,25 @@ class Caches:
         """For each state of an attribute, the index of the read that has produced it."""
         self.left: set[str] = set()
         """The caches that repeated reads do not fill again."""
+        self.unstored: set[str] = set()
+        """Those of them that are too large to store, or hold objects."""
         self.first_fills: dict[str, tuple[bytes, int]] = {}
         """The first of the refills of each cache. Repeating that read shows whether the data has changed."""
         self.progress: set[str] = set()
         self._not_data: set[str] = set()  # These have received something other than samples.
         self._overwritten: set[str] = set()
+        self._beside: dict[str, set[str]] = {}  # What was filling at each change of an attribute.
+        self._outgrown: set[str] = set()  # The current read has added these to `unstored`.
         self.drawn: set[str] = set()
         """Reads that have drawn random numbers have filled these, so later reads may fill them differently."""
 
     def growing(self) -> set[str]:
         """The attributes that reads have only added to, such as a set of the samples that they have seen."""
         return self._not_data - self._overwritten
+
+    def companions(self) -> set[str]:
+        """The attributes that have changed only while an unstored cache was filling, such as its size."""
+        return {name for name in self.progress if self._beside.get(name, set()) & self.unstored}
 
     def note_progress(self, name: str) -> None:
         """This attribute is no cache."""
@@ -68,6 +76,12 @@ class Caches:
             self.first_fills[name] = next(iter(refills.items()))
         self.left.add(name)
 
+    def note_unstored(self, name: str) -> None:
+        """This attribute is a cache that cannot be stored."""
+        self.note_cache(name)
+        self.unstored.add(name)
+        self._outgrown.add(name)
+
     def note(self, updates: Mapping[str, Update], read: Read | None) -> None:
         """Classify the attributes that one read has changed. `read` is None for changes between the reads."""
         for name, update in updates.items():
@@ -76,6 +90,9 @@ class Caches:
                 self.note_progress(name)
                 self._overwritten.add(name)
         filling = updates.keys() - self.progress
+        filled = set() if read is None else filling | self._outgrown
+        self._beside |= {name: self._beside.get(name, filled) & filled for name in updates}
+        self._outgrown.clear()
         self._not_data |= {name for name in filling if Change.MARK in updates[name].changes}
         if read is not None and read.has_drawn:
             self.drawn |= filling

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict, deque
 from enum import Enum, auto
-from numbers import Number
+from numbers import Integral
 from typing import Any, Final
 
 import numpy as np
@@ -24,9 +24,9 @@ class Change(Enum):
     OVERWRITTEN = auto()
     """It has changed again, or was removed, so it is progress."""
     DATA = auto()
-    """It has received text, an array or a container, as in a cache."""
+    """It has received text, a float, an array or a container, as in a cache."""
     MARK = auto()
-    """Anything else, such as a number, an appended item or a member of a set."""
+    """Anything else, such as an integer, an appended item or a member of a set."""
 
 
 def stamp_of(value: object) -> tuple[object, object]:
@@ -80,7 +80,7 @@ def changes_in(first: Any, before: Any, after: Any) -> set[Change]:
 
 def filled_with(item: object) -> Change:
     """The change of an empty place that has received `item`."""
-    return Change.MARK if item is None or isinstance(item, (Number, np.bool_)) else Change.DATA
+    return Change.MARK if item is None or isinstance(item, (Integral, np.bool_)) else Change.DATA
 
 
 def _changes_in_list(first: Any, before: Any, after: Any) -> set[Change]:
@@ -99,7 +99,14 @@ def _change_in_array(first: Any, before: Any, after: Any) -> Change:
     was_filled = (elements(before) != blank).any(axis=1)
     if (elements(before) != elements(after))[was_filled].any():
         return Change.OVERWRITTEN
-    return Change.MARK
+    return Change.DATA if "float" in str(after.dtype) else Change.MARK
+
+
+def has_switched(first: Any, now: Any) -> bool:
+    """Whether the value, or an item of this dictionary, has become another boolean or string, or None."""
+    if isinstance(first, dict) and isinstance(now, dict):
+        return any(has_switched(first.get(key), item) for key, item in now.items())
+    return (now is None or isinstance(now, (bool, str))) and not is_equal(first, now)
 
 
 def merged(first: Any, saved: Any, own: Any, *, in_place: bool) -> Any:

@@ -8,6 +8,7 @@ import traceback
 from collections import defaultdict
 from functools import partial
 from itertools import chain, repeat
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -402,20 +403,60 @@ def test_a_state_dict_is_not_called_in_a_step_without_a_snapshot(monkeypatch):
     assert calls == []
 
 
-@pytest.mark.parametrize("decode", [float, Graph, partial(np.full, 100_000)], ids=["small", "objects", "large"])
-def test_a_switch_comes_back_beside_a_cache(decode):
+def test_a_switch_comes_back_beside_a_small_cache():
     class Images(Rows):
         def __init__(self):
             self.decoded = {}
             self.augments = True
 
         def __getitem__(self, index):
-            self.decoded.setdefault(index, decode(index))
+            self.decoded.setdefault(index, float(index))
             return index, self.augments
 
     assert_resumes(
         lambda: DataLoader(Images(), collate_fn=list), change=lambda dataset: setattr(dataset, "augments", False)
     )
+
+
+@pytest.mark.parametrize("decode", [Graph, partial(np.full, 400_000)], ids=["objects", "large"])
+def test_a_switch_and_a_count_do_not_come_back_without_a_cache_that_cannot_be_stored(decode, capfd):
+    class Images(Rows):
+        def __init__(self):
+            self.decoded = {}
+            self.count = 0
+            self.use_cache = False
+
+        def __len__(self):
+            return 10
+
+        def __getitem__(self, index):
+            if not self.use_cache and self.count < len(self):
+                self.count += index not in self.decoded
+                self.decoded[index] = decode(index)
+            return index, type(self.decoded[index])
+
+    def use_cache(dataset):
+        dataset.use_cache = True
+
+    assert_resumes(lambda: DataLoader(Images(), collate_fn=list), change=use_cache)
+    assert "Images.count" in capfd.readouterr().err
+
+
+def test_a_collators_state_is_kept_by_its_trainer_because_another_batch_size_drops_the_position():
+    class Masking:
+        def __call__(self, samples):
+            return samples
+
+        def state_dict(self):
+            return {"calls": 1}
+
+        def load_state_dict(self, state):
+            pass
+
+    trainer = SimpleNamespace(collator=Masking())
+    batches = Batches(DataLoader(Rows(), collate_fn=trainer.collator))
+    next(batches)
+    assert list(held_by(lambda: {"trainer": trainer}, ())["held"].state_dict()) == ["trainer collator"]
 
 
 def test_the_index_of_a_cache_that_is_too_large_to_store_does_not_come_back_without_it():
