@@ -93,7 +93,7 @@ def test_a_fault_that_repeats_stops_the_job_with_the_last_finite_state_on_disk(
 @pytest.mark.parametrize("step", [4, 8])
 def test_no_checkpoint_mixes_replicas_that_differ(tmp_path: Path, step: int) -> None:
     common = ("--replicas", "2", "--no-norm")
-    options = ("--checkpoint-dir", "checkpoints", "--checkpoint-every", "3")
+    options = ("--checkpoint-dir", "checkpoints", "--checkpoint-every", "3", "--audit-every", "1000")
     ended = run(tmp_path / "run", 2, *common, "--flip-weight", str(step), "--saved-before", "5", options=options)
     saved = sorted((tmp_path / "run" / "checkpoints").glob("step-*"))
     assert "the copies of layer 0 differ between ranks 0 and 1" in ended.err
@@ -116,6 +116,15 @@ def test_replicas_that_differ_by_design_keep_their_own_state_through_a_kill_and_
     first = min((ended.folder / "checkpoints").glob("step-*"))
     resumed = run(tmp_path / "resumed", 2, *common, options=("--resume", str(first)))
     torch.testing.assert_close(resumed.state_by_rank(), plain.state_by_rank(), rtol=0, atol=0)
+
+
+@pytest.mark.long
+def test_without_an_audit_a_change_to_one_replica_is_reported_and_not_undone(tmp_path: Path) -> None:
+    common = ("--replicas", "2", "--no-norm", "--flip-weight", "8")
+    options = ("--checkpoint-dir", "checkpoints", "--checkpoint-every", "3")
+    ended = run(tmp_path / "run", 2, *common, "--saved-before", "5", options=options)
+    assert_same(ended, run(tmp_path / "plain", 2, *common, options=("--max-restarts", "0")))
+    assert ended.err.count("the replicas differ in their weights") == 1
 
 
 @pytest.mark.long

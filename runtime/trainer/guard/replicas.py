@@ -1,8 +1,8 @@
-"""Compares complete checksums of a Trainer's replicas and tied weights, and undoes the steps since they were equal.
+"""Compares complete checksums of a Trainer's replicas and tied weights.
 
-    they differ ─┬─ all ranks drop their state and the newer snapshots ▸ a recovery from a step at which they were equal
-                 └─ there is none, or they differ again ──▶ the script may mean it: one warning, no more comparisons,
-                                                            and each replica snapshots all of its state
+    they differ ─┬─ under --audit-every, the first time ──▶ a recovery from a step at which they were equal, if any
+                 └─ otherwise ──▶ the script may mean it: one warning, no more comparisons, and each replica
+                                  snapshots all of its state
 
 No replica is taken for the right one, because the other's wrong weights have entered the gradients of both.
 A step is compared before it is snapshotted. A checkpoint that the ranks cannot foresee, as at a stop, is left to the
@@ -121,7 +121,7 @@ class ReplicaCheck:
         self._undoing = ""
 
     def _resolve(self, finding: str, checksums: Mapping[str, int]) -> None:
-        """Undo the steps since the replicas were equal, or else let them differ. Collective."""
+        """In an audited job, undo the steps since the replicas were equal. Or else let them differ. Collective."""
         engine = self._engine
         self._finite.check(scan=True, buffers=False)  # A NaN shows which replica is wrong.
         self._snapshots.just_in_time.nothing_to_save()
@@ -130,7 +130,8 @@ class ReplicaCheck:
         self._drop(held - equal)
         # This also keeps the job from ending, and saving its newest snapshots, before all ranks have dropped them.
         rows = allgather_json(engine.group, [sorted(equal), self._shares_snapshots]).values()
-        if self._unequal_step == NO_STEP and set.intersection(*(set(steps) for steps, _ in rows)):
+        may_undo = self._session.identity.audit_every > 0 and self._unequal_step == NO_STEP
+        if may_undo and set.intersection(*(set(steps) for steps, _ in rows)):
             self._unequal_step = engine.step
             self._undoing = finding
             engine.forget()

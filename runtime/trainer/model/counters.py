@@ -120,7 +120,8 @@ class Counters:
         for name, counter in counters.items():
             now = _widened(counter) if counter.shape == before[name].shape else before[name]
             added = (now - before[name]).where(now != before[name], 0).flatten()  # An infinity may stay.
-            has_fallen = bool((added < 0).any() and not added.frac().any())  # a count, after a reset through .data
+            is_count = not (added.frac().any() or (now < 0).any() or (before[name] < 0).any())
+            has_fallen = is_count and bool((added < 0).any())  # after a reset through .data
             messages.append(torch.cat([added, added.new_tensor([has_fallen or name in self._overwritten])]))
         own = torch.cat(messages) if contributes else torch.zeros(sum(map(len, messages)), dtype=torch.float64)
         with running.waiting():

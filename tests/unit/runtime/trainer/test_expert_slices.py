@@ -304,6 +304,24 @@ def test_a_forward_pass_sees_the_real_counts_and_a_reset_is_not_taken_for_an_inc
     assert ["0.uses other than by counting" in line for line in warnings] == [True] * is_unsummed
 
 
+def test_a_counter_of_signed_votes_is_summed_too(warnings):
+    class Voting(nn.Linear):
+        def __init__(self):
+            super().__init__(WIDTH, WIDTH)
+            self.register_buffer("votes", torch.zeros(1))
+
+        def forward(self, x):
+            self.votes += x[:, 0].sign().sum()
+            return super().forward(x)
+
+    model = nn.Sequential(Voting(), nn.Linear(WIDTH, WIDTH))
+    data = [(-torch.ones(WIDTH), torch.ones(WIDTH))] * 16
+    job = job_of(2, model, expert_slices=None, microbatches=2, data=data, loss=nn.functional.mse_loss, stages=1)
+    job.train(3)
+    assert [int(engine.model.module[0].votes) for engine in job.engines] == [-12] * 2
+    assert warnings == []
+
+
 def test_a_bias_from_counts_that_the_trace_has_not_seen_gets_a_warning(warnings):
     job = with_balancing(job_of(2, experts.make_model("deepseek_v3"), microbatches=2), range(2))
     for engine in job.engines:
