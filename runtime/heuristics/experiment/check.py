@@ -20,7 +20,7 @@ from ...base.rank.session import Session
 from ...base.repeat import launch, setup
 from . import objects, program
 from .ending import LaunchNotes, file_digests
-from .fingerprint import Fingerprint, argument_digests, listed, other_inputs, other_loops
+from .fingerprint import Fingerprint, argument_digests, is_later_pass, listed, other_inputs, other_loops
 
 log = logging.getLogger(__name__)
 
@@ -82,13 +82,21 @@ class ExperimentCheck:
         skipped = SKIPPED.format(number=self._session.trainer, differences=listed(loops))
         if stored and not launch.is_new():
             self._add(lambda: {"files": saved.files})  # They may have been edited meanwhile.
-            if loops and self._session.solo:  # The job has finished this training, and the recovery has skipped one.
-                self._session.refuse(ConfigError(skipped))
+            if loops and self._session.solo:  # The job has finished this training, so the recovery may have skipped it.
+                if is_later_pass(saved, self._ours, self._later_trainings()):
+                    self._session.refuse(ConfigError(skipped))
+                if not identity.rank:
+                    terminal.warning(f"warning: {skipped}")
         elif not identity.rank and not identity.incarnation and not setup.starts_over():
             if found := other_inputs(saved, self._ours):
                 terminal.warning(f"changed since the checkpoint: {listed(found)}")
             if loops and not os.environ.get(env.RESUME_NAMED):
                 terminal.warning(f"warning: {skipped}")
+
+    def _later_trainings(self) -> list[Fingerprint]:
+        """Those that this host's notes know. Another host, or a job without checkpoints, has none."""
+        notes = LaunchNotes.read(os.environ[env.SETUP_RECORDS]) if env.SETUP_RECORDS in os.environ else LaunchNotes()
+        return [Fingerprint.of(one) for number, one in notes.ours.items() if int(number) > self._session.trainer]
 
     def _begin_notes(self, stored: Mapping[str, Any]) -> None:
         identity = self._session.identity

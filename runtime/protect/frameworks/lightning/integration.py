@@ -55,6 +55,7 @@ from .table import LIGHTNING_PACKAGES
 if TYPE_CHECKING:
     from lightning.pytorch import LightningModule, Trainer
 
+_COMPUTED_LENGTH: Final = 10
 _NESTING_MAX: Final = 4
 _PUBLIC_MODULE: Final = "holdfast.lightning"
 _APPLYING: Final = ("restore_model", "restore_datamodule", "restore_callbacks", "restore_training_state")
@@ -175,12 +176,12 @@ class _Integration(Integration):
         )
 
     def _settings(self) -> dict[str, Any]:
-        """The numbers among the hyperparameters."""
+        """The short numbers among the hyperparameters. A long one was computed, perhaps from a random split."""
         trainer = self._trainer
         found = {"gradient_clip_val": float(trainer.gradient_clip_val or 0)}
         for owner in (trainer.lightning_module, trainer.datamodule):
             found |= numbers_in(attributes_of(owner).get("_hparams"))
-        return found
+        return {name: number for name, number in found.items() if len(repr(number)) < _COMPUTED_LENGTH}
 
     def _owners(self) -> dict[str, Any]:
         """The objects to search for state. capture() and _averages() cover Lightning's own callbacks."""

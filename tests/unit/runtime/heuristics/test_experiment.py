@@ -15,8 +15,9 @@ from holdfast.proto.errors import ConfigError
 from holdfast.runtime.base.repeat import code, launch, patches
 from holdfast.runtime.heuristics.experiment import check, objects
 from holdfast.runtime.heuristics.experiment.ending import LaunchNotes
+from holdfast.runtime.heuristics.experiment.fingerprint import Fingerprint, is_later_pass
 from holdfast.runtime.heuristics.trackers.runs import Trackers
-from holdfast.runtime.protect.frameworks.lightning.integration import numbers_in
+from holdfast.runtime.protect.frameworks.lightning.integration import _Integration, numbers_in
 
 
 @pytest.fixture
@@ -131,6 +132,23 @@ def test_a_skipped_fold_is_named_and_ends_a_recovery(start):
     assert "differs in fold (0 to 1). Runs are matched by order" in train([1], saved).warnings[0]
     with pytest.raises(ConfigError, match=r"fold \(0 to 1\).*do not skip"):
         train([1], saved, recovers=True)
+
+
+def test_a_text_in_a_loop_shows_a_skip_only_if_a_later_training_has_had_it(start):
+    def train(name, saved=None, **options):
+        for folder in [name]:  # noqa: B007
+            return start(saved, ending="fails", **options)
+        return None
+
+    assert "differs in folder" in train("out-12:01", train("out-12:00").origin, recovers=True).warnings[0]
+    cola, sst2, stamped = (Fingerprint(ranks=1, part="0", loops={"task": name}) for name in ("#1", "#2", "#3"))
+    assert (is_later_pass(cola, sst2, [sst2]), is_later_pass(cola, stamped, [sst2])) == (True, False)
+
+
+def test_a_computed_hyperparameter_is_no_setting():
+    module = SimpleNamespace(_hparams={"lr": 3e-4, "positive_weight": 37 / 61, "started": 1799135392})
+    trainer = SimpleNamespace(gradient_clip_val=None, lightning_module=module, datamodule=None)
+    assert _Integration._settings(SimpleNamespace(_trainer=trainer)) == {"gradient_clip_val": 0, "lr": 3e-4}
 
 
 def test_no_value_of_an_argument_is_stored(start):
