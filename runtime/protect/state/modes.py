@@ -53,6 +53,7 @@ class Modes:
             suffix = f" of module {number} ({type(module).__name__})"
             changed = {name.removesuffix(suffix) for name in attributes if name.endswith(suffix)}
             flags = set(kept[path]) if path in kept else changed.symmetric_difference(self._first[path])
+            flags -= _set_by_forward(type(module))
             if module.training == modes[number] and flags == set(_set_flags(module)):
                 continue  # The script may never call train(), which need not agree with the constructor.
             try:
@@ -72,11 +73,19 @@ def _switch(module: nn.Module, mode: bool, flags: set[str]) -> int:
 def _set_flags(module: nn.Module) -> list[str]:
     """The attributes that are True, and what else train() has assigned, such as a name or a copy of the weights."""
     held = vars(module).copy()
-    flags = [key for key, value in held.items() if value is True and key != "training"]
+    unrelated = _set_by_forward(type(module)) | {"training"}
+    flags = [key for key, value in held.items() if value is True and key not in unrelated]
     for key in sorted(assigned_in(type(module).train.__code__)):
         if type(value := held.get(key)) not in (bool, NoneType):
             flags.append(f"{key}={value}" if type(value) in (int, str) else key)
     return flags
+
+
+def _set_by_forward(kind: type[nn.Module]) -> frozenset[str]:
+    """The attributes that forward() assigns and train() does not, such as a note that a first batch has been seen."""
+    if not inspect.isfunction(kind.forward):
+        return frozenset()
+    return assigned_in(kind.forward.__code__) - assigned_in(kind.train.__code__)
 
 
 def _overrides_train(module: nn.Module) -> bool:

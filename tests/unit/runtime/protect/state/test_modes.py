@@ -104,6 +104,21 @@ def test_train_is_called_only_if_the_mode_or_what_it_assigns_differs() -> None:
     assert (calls, model.backup) == ([False, True], None)
 
 
+def test_a_flag_that_only_the_forward_pass_sets_is_no_reason_to_call_train() -> None:
+    class Calibrating(nn.Linear):
+        def forward(self, x: torch.Tensor) -> torch.Tensor:
+            self.has_seen_a_batch = True
+            return super().forward(x)
+
+        def train(self, mode: bool = True) -> Calibrating:
+            pytest.fail("the mode has not changed")
+
+    saved, restored = protect(model := Calibrating(1, 1)), protect(Calibrating(1, 1))
+    model(torch.ones(1))
+    restored.load(1, tensors_of(saved), saved.metadata())
+    assert torch.equal(restored.entries()[0].tensor, model.weight)
+
+
 def test_an_unrelated_train_method_is_not_called() -> None:
     class Agent(nn.Linear):
         def train(self, episodes: int = 100) -> None:
