@@ -49,9 +49,9 @@ def other_modules(checkpoint: Checkpoint) -> dict[str, Module]:
 def _is_module(tensors: Module, trained: Counter[tuple[int, ...]]) -> bool:
     """Whether they have the names of a state dict, or the shapes of most trained weights, as an average's list has.
 
-    A batch, a statistic or a loss's class weights have neither.
+    A batch, a statistic or a loss's class weights have neither. Scalars, such as a norm of each weight, do not count.
     """
-    floats = {name: tensor for name, tensor in tensors.items() if "F" in tensor.dtype}
+    floats = {name: tensor for name, tensor in tensors.items() if "F" in tensor.dtype and tensor.shape}
     for name, tensor in floats.items():
         if name.endswith((".weight", ".bias")) or (name == "weight" and len(tensor.shape) > 1):
             return True

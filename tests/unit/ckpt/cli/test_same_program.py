@@ -285,6 +285,7 @@ def test_batches_and_statistics_are_no_modules_but_a_list_of_averages_is_one():
     model = llama()
     values = {"noise": torch.rand(model.lm_head.weight.shape), "metrics": {"confusion": torch.rand(3, 3)}}
     values["loss"] = torch.nn.CrossEntropyLoss(torch.rand(3)).state_dict()
+    values["norms"] = {name: weight.detach().norm() for name, weight in model.named_parameters()}
     torch.save({"model": model.state_dict(), **values}, "saved")
     assert ckpt("export saved out") == ckpt("diff saved out --weights-only") == 0
     averages = [parameter.detach().clone() for parameter in model.parameters()]
