@@ -164,7 +164,7 @@ class SnapshotMetadata(TypedDict):
     """Number of groups of each optimizer if the script has added groups since protect(), else empty."""
     early: NotRequired[list[str]]
     """Parameters that change between optimizer steps, and are therefore cloned at commit."""
-    collectives: NotRequired[dict[str, int]]
+    collectives: NotRequired[dict[str, int | None]]
     """For each group of ranks that train weights together, its collectives since the generation began."""
     metrics: NotRequired[dict[str, float]]
     """The scores that the script or its framework reported for this very step. Absent if there are none."""

@@ -34,6 +34,7 @@ class ReplicaSums:
 
 
 def disagree(ranks: Iterable[Mapping[str, object]]) -> bool:
-    """Whether two of the ranks have different values for the same group."""
+    """Whether two of the ranks have different values for the same group. None means that it is unknown."""
     first: dict[str, object] = {}
-    return any(first.setdefault(group, value) != value for values in ranks for group, value in values.items())
+    known = ((group, value) for values in ranks for group, value in values.items() if value is not None)
+    return any(first.setdefault(group, value) != value for group, value in known)

@@ -122,6 +122,14 @@ def test_a_rank_that_skips_a_batch_alone_is_neither_resumed_nor_saved(tmp_path, 
 
 
 @LONG
+def test_local_sgd_is_saved_and_recovered_although_gloo_counts_its_sends_as_collectives(tmp_path):
+    ended = run(tmp_path, "local", "--sends", "--awaits-checkpoint", faults=["rank=0,step=21,at=commit"])
+    assert ended.code == 0, ended.err
+    assert_final_weights(tmp_path, script.plain("local"))
+    assert len(assert_checkpoints_have_the_first_replica(tmp_path, script.plain("local"))) > 1
+
+
+@LONG
 @pytest.mark.parametrize("kind", ["local", "flip"])
 def test_replicas_are_compared_under_torchrun_too(tmp_path, kind):
     command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1"]

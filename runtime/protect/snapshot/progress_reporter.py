@@ -140,7 +140,7 @@ class Reporter:
         sums: Callable[[], tuple[float, ...]] = tuple
         if sampled is None and self.comparison.has_noise:
             sums = self._fingerprinter.sums(state.listed)
-        collectives = sum(state.collectives().values()) if neighbours else 0
+        collectives = sum(filter(None, state.collectives().values())) if neighbours else 0
         return lambda: Fingerprint(generation, step, parts(), neighbours, self._passive, sums(), collectives)
 
     def _in_order(self, send: Callable[[], None]) -> None:

@@ -60,16 +60,19 @@ class ReplicaCheck:
         self._committed = state.step
         if state.step:
             sums = self._sums(state.entries())
-            for group in state.groups:
-                self._check_restored(group, sums)
+            seeds = state.generators.passed_seeds()
+            differing = [self._check_restored(group, sums, seeds) for group in state.groups]
+            if differing:
+                state.generators.keep_shared([not any(each) for each in zip(*differing, strict=True)])
         state.count_collectives_from_here()
 
-    def _check_restored(self, group: ReplicaGroup, sums: dict[str, int]) -> None:
+    def _check_restored(self, group: ReplicaGroup, sums: dict[str, int], seeds: Sequence[int | None]) -> list[bool]:
+        """Return for each of the `seeds` whether it differs in the group."""
         state = self._state
         stored = state.restored_from
         snapshotted = stored.get("checksums", {"sums": {}})["sums"] if stored.get("shared") else {}
         known = [values.get(group.name) for values in (sums, stored.get("collectives", {}), snapshotted)]
-        differ, out_of_step, was_mixed = _differ_in(group, known)
+        differ, out_of_step, was_mixed, *seeds_differ = _differ_in(group, [*known, *seeds])
         if differ and out_of_step:
             self._session.fail(f"cannot resume: {OUT_OF_STEP.format(step=state.step)}")
         if differ:
@@ -77,6 +80,7 @@ class ReplicaCheck:
         elif was_mixed:
             cause = "each had snapshotted only its share, so the restored state combines them"
             self._session.inexact(state.step, f"the replicas differed after step {state.step}, and {cause}")
+        return seeds_differ
 
     def committing(self, step: int, *, is_copied: bool) -> None:
         """Compare the state after an update that ends an audited step, unless its snapshot does that."""

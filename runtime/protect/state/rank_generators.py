@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import torch
 import torch.distributed as dist
@@ -27,6 +27,8 @@ from .stages import Pipeline
 
 if TYPE_CHECKING:
     from ...base.recovery.reseeding import Reseeding
+
+_COMPARED_SEEDS: Final = 8
 
 
 def role_of(rank: int, world_size: int, named: Named, pipeline: Pipeline | None) -> Role:
@@ -85,6 +87,8 @@ class RankGenerators:
         self._global = of_process(devices[0]) | generators(devices)
         self._named: dict[str, Any] = {}
         self._seeds: dict[str, int] = {}
+        self._passed = sorted(passed)[:_COMPARED_SEEDS]
+        self._as_loaded: States = {}  # The generators that were reseeded only because the script gave them other seeds.
         self._add({**passed, **self._global})
 
     def _add(self, named: Mapping[str, Any]) -> None:
@@ -100,7 +104,21 @@ class RankGenerators:
         """Call when those of the named objects that are generators have been loaded."""
         if self.reseeding is not None:
             loaded = Generators({name: self._named[name] for name in names if name in self._named})
-            loaded.put(self._reseeded(loaded.get()))
+            states = loaded.get()
+            if self.reseeding.by_replica is None and not self.reseeding.by_member:
+                self._as_loaded |= states
+            loaded.put(self._reseeded(states))
+
+    def passed_seeds(self) -> list[int | None]:
+        """Identifies the seeds of the generators that were passed to protect(). All ranks have the same length."""
+        seeds: list[int | None] = [digest([name, self._seeds[name]]) for name in self._passed]
+        return seeds + [None] * (_COMPARED_SEEDS - len(seeds))
+
+    def keep_shared(self, are_equal: Sequence[bool]) -> None:
+        """Undo reseed() where all replicas have equal passed_seeds(), as when rank 0 draws one for each launch."""
+        shared = {name for name, is_equal in zip(self._passed, are_equal, strict=False) if is_equal}
+        Generators(self._named).put({name: state for name, state in self._as_loaded.items() if name in shared})
+        self._as_loaded = {}
 
     def loading(self, metadata: SnapshotMetadata) -> SnapshotMetadata:
         """Return the metadata with this role's global generators, as of its step and of the start of its epoch."""

@@ -140,6 +140,7 @@ class ScriptState:
         self._changes = ParameterChanges()
         self._early: set[str] = set()
         self._thawed = False
+        self._has_local_updates = False
         self._separate = bool(self._uneven) and parity  # whether the replicas were seen to differ
         self.restored_from: Mapping[str, Any] = {}
         """What the metadata of the loaded state says about its replicas."""
@@ -206,9 +207,22 @@ class ScriptState:
         is_plain = self.objects.only_torch_optimizers and not self._found.has_comm_hooks()
         return is_plain and not (self._changes.moving or self._thawed)
 
-    def collectives(self) -> dict[str, int]:
-        """How many collectives this rank has run in each of its groups."""
-        return {group.name: group.collectives() - self._collectives_before.get(group.name, 0) for group in self.groups}
+    def collectives(self) -> dict[str, int | None]:
+        """How many collectives this rank has run in each of its groups.
+
+        gloo counts sends too, so its number is None if the replicas may differ without a skipped batch.
+        """
+        may_differ = self._has_local_updates or self._changes.moving or self._found.has_comm_hooks()
+        return {
+            group.name: None
+            if may_differ and group.device.type == "cpu"
+            else group.collectives() - self._collectives_before.get(group.name, 0)
+            for group in self.groups
+        }
+
+    def note_reduction(self) -> None:
+        """Call before an update, to record whether it follows a pass under DDP's no_sync(), as in local SGD."""
+        self._has_local_updates |= not all(wrapper.require_forward_param_sync for wrapper in self.replicated)
 
     def count_collectives_from_here(self) -> None:
         """Leave those of the setup out of collectives()."""

@@ -65,12 +65,26 @@ def await_checkpoint(timeout_s):
         time.sleep(0.01)
 
 
+def with_messages(steps):
+    """Rank 1 receives the message of each step in the next one, so gloo's counts of operations differ in between."""
+    is_sender = dist.get_rank() == 0
+    sent = []
+    for number, done in enumerate(steps):
+        yield done
+        if is_sender:
+            sent.append(dist.isend(torch.ones(1), 1))
+        elif number:
+            dist.recv(torch.ones(1), 0)
+    sent[-1].wait() if is_sender else dist.recv(torch.ones(1), 0)
+
+
 def main():
     import holdfast
 
     parser = argparse.ArgumentParser()
     parser.add_argument("kind", choices=["flip", "flip once", "skip", "skip backward", "local"])
     parser.add_argument("--buffers", action="store_true")
+    parser.add_argument("--sends", action="store_true")
     parser.add_argument("--mesh", action="store_true")
     parser.add_argument("--awaits-checkpoint", action="store_true")
     parser.add_argument("--second-training", action="store_true")
@@ -94,7 +108,8 @@ def main():
         wrapped = nn.parallel.DistributedDataParallel(model)
     optimizer = optimizer_of(model)
     saving = {"checkpoint_dir": arguments.checkpoint_dir, "checkpoint_every": 10} if arguments.checkpoint_dir else {}
-    for done in holdfast.protect(wrapped, optimizer, **saving).steps(until=STEPS):
+    steps = holdfast.protect(wrapped, optimizer, **saving).steps(until=STEPS)
+    for done in with_messages(steps) if arguments.sends else steps:
         step = done + 1
         if kind.startswith("skip") and step == FAULT_STEP - 1:
             await_checkpoint(60)

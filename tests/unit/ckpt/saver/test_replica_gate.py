@@ -36,6 +36,7 @@ def outcome(*ranks, copies_differ=False, last=False, gate=None):
         ([rank(1, shared=False, must_agree=True), rank(2, shared=False)], True, "later", "refused"),
         ([rank(shared=False), rank(shared=False, collectives=3)], True, "refused", "refused"),
         ([rank(1), rank(1, collectives=3)], False, "saved", "saved"),
+        ([rank(1, shared=False), rank(2, shared=False, collectives=None)], True, "saved", "saved"),
         ([{"step": 4}, {"step": 4}], True, "saved", "saved"),
     ],
 )

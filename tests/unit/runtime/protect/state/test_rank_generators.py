@@ -40,7 +40,7 @@ class Run:
 
 
 @contextmanager
-def rank_of(wrapper, grid, rank, *, seeds_by_replica=True):
+def rank_of(wrapper, grid, rank, *, seeds_by_replica=True, noise_seed=None):
     """Each row of `grid` is a replica. All ranks share Python's generator, and each replica has its own others."""
     ranks = sum(map(len, grid))
     dist.init_process_group("fake", store=FakeStore(), rank=rank, world_size=ranks)
@@ -58,7 +58,7 @@ def rank_of(wrapper, grid, rank, *, seeds_by_replica=True):
         replica = mesh.get_coordinate()[0]
         random.seed(0)
         torch.manual_seed(1 + replica * seeds_by_replica)
-        noise = random.Random(replica)
+        noise = random.Random(replica if noise_seed is None else noise_seed)
         loader = DataLoader(range(999), 3, shuffle=True, generator=torch.Generator().manual_seed(replica))
         objects = {"model": model, "optimizer": torch.optim.SGD(model.parameters()), "noise": noise}
         state = ScriptState(objects, rank=rank, world_size=ranks, device=torch.device("cpu"))
@@ -115,6 +115,21 @@ def test_each_rank_gets_the_generators_of_its_role(host, tmp_path, wrapper, befo
     assert sharing(resumed) == sharing(fresh)
     assert all(resumed[new[0]] == unbroken[old[0]] for old, new in zip(before, after, strict=False))
     assert "declares the roles" not in message or (wrapper == "plain" and len(after[0]) == 1)
+
+
+def test_added_replicas_keep_sharing_a_generator_whose_seed_is_new_in_each_launch(host, tmp_path):
+    with rank_of("DDP", [[0]], 0, noise_seed=5) as (state, _, draw):
+        state.step = 1
+        Keeper(state, 0, 1, host.manager_socket).keep()
+        expected = draw()[2]
+    path = save(host.manager_socket, 1, 1, tmp_path)
+    seeds = []
+    for rank in (0, 1):
+        with rank_of("DDP", [[0], [1]], rank, noise_seed=6) as (state, _, draw):
+            Keeper(state, rank, 2, "").resume(1, path)
+            seeds.append(state.generators.passed_seeds())
+            state.generators.keep_shared([first == last for first, last in zip(seeds[0], seeds[-1], strict=True)])
+            assert draw()[2] == expected
 
 
 def test_added_ranks_without_a_declared_role_are_reported(host, tmp_path):
