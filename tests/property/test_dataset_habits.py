@@ -77,3 +77,10 @@ def test_the_samples_are_plain_pytorchs_or_the_job_has_warned_before_the_failure
     launch(corrected, unprotected(corrected), snapshot, None, is_recovery=False)
     if set(habits) <= {*kinds.CLEAR, kinds.Memo, kinds.SwitchedSlots, kinds.Declared}:
         assert warnings == [], recipe
+
+
+def test_a_persistent_worker_that_loads_lazily_does_not_get_a_switch_that_never_reached_it():
+    dataset = partial(kinds.dataset_with, (kinds.LazyLoadWithFlag, kinds.Switch), 1)
+    recipe = Recipe(partial(RandomSampler, range(kinds.LENGTH)), dataset, epochs=3, workers=1, persistent=True)
+    (snapshot,) = Process(recipe, keeps=lambda process: len(process.samples) == 15).run().snapshots
+    assert Process(recipe, snapshot).run().samples[15:] == unprotected(recipe)[15:]

@@ -86,8 +86,9 @@ class TaskReader(SampleReader):
                 return self.observer.read(read, task.indices, has_looked=self.around is not None), {}
         generators = Generators(of_process(CPU))
         if self.observer is None:  # Not earlier, because worker_init_fn may change the dataset.
-            self.observer = observer_of(dataset_objects(self.dataset, self._collate), self.read, in_worker=True)
-            self.observer.put(self.start or {})
+            if self.start:  # These count as first values, to which a repeated read returns.
+                self._new_observer().put(self.start)
+            self.observer = self._new_observer()
         if task.states:
             Generators(generators.named | reading_generators(self.dataset, self._collate)).put(task.states)
             self.observer.put(task.states)
@@ -101,6 +102,9 @@ class TaskReader(SampleReader):
         self.epoch = task.epoch
         self._states = generators.get() | self.observer.of_worker()
         return batch, changed(before, self._states) | told
+
+    def _new_observer(self) -> DatasetObserver:
+        return observer_of(dataset_objects(self.dataset, self._collate), self.read, in_worker=True)
 
 
 class StandIn:
