@@ -316,9 +316,9 @@ class RecoveryTracker:
         return replace(keep, inexact_since=self.exactness.since, replicas_differ=self._replicas.is_accepted)
 
     def on_planned_end(self) -> list[Action]:
-        """Have all ranks snapshot their last step, if they do that only at intervals."""
+        """Have all ranks snapshot their last step. They may have deferred it before they have agreed on an interval."""
         generation = self._membership.generation
-        if not self._every or generation == self._ending or not self._membership.is_running(generation):
+        if generation == self._ending or not self._membership.is_running(generation):
             return []
         self._ending = generation
         return [PlannedEnd(generation, tuple(sorted(self._membership.members)))]

@@ -6,7 +6,7 @@ from holdfast.launcher.agent.control.protocol import AgentProtocol
 from holdfast.launcher.coordinator.events import drain, rank_events
 from holdfast.launcher.coordinator.job import Job
 from holdfast.proto.messages.agent import Retire, StopJob
-from holdfast.proto.messages.rank import Fence, Form, Restored
+from holdfast.proto.messages.rank import Fence, Form, PlannedEnd, Restored
 
 from support.coordinator import (
     CHAIN,
@@ -51,3 +51,9 @@ def test_a_job_is_not_stopped_while_a_rank_starts_on_a_host_that_may_hold_the_mi
     assert of(StopJob, cluster.join(dict.fromkeys(range(3), 5))) == []
     cluster.start(3)
     assert len(of(Form, cluster.join({3: -1}))) == 1
+
+
+def test_all_ranks_hear_of_a_stopped_host_once_also_before_they_have_agreed_on_an_interval() -> None:
+    job = Paced(CHAIN).job
+    assert job.recoveries.on_planned_end() == [PlannedEnd(job.membership.generation, (0, 1, 2, 3))]
+    assert job.recoveries.on_planned_end() == []
