@@ -174,12 +174,15 @@ class DatasetState:
             self._tensors[state] = known[state] if is_known else torch.from_numpy(np.frombuffer(state, np.uint8).copy())
         return self._tensors[state]
 
-    def load_state_dict(self, state: Mapping[str, Any] | None, *, fits: bool = True) -> list[str]:
+    def load_state_dict(
+        self, state: Mapping[str, Any] | None, *, fits: bool = True, has_shard: bool = False
+    ) -> list[str]:
         """Load a position for restore(), and return the titles of the states that will not come back.
 
         Args:
             state: The result of state_dict(). None for a position that has none, which leaves the objects alone.
             fits: Whether it is from the same layout. Otherwise its shards and cursors have no meaning here.
+            has_shard: Whether this rank still reads the same shard, so that what its dataset declares does apply.
         """
         self._is_loaded = state is not None and fits
         self._records = {}
@@ -190,7 +193,12 @@ class DatasetState:
         now = unpacked(state["now"])
         self._is_only_declared = ONLY_DECLARED in now
         if not fits:
-            return self._leave_out(now) + self.observer.load(state, now, None)
+            declared = {name for name in now if has_shard and name.endswith(DECLARED) and not name.startswith(SAMPLERS)}
+            if declared:
+                self._pending = {ONLY_DECLARED: b""} | {name: now[name] for name in declared}
+            return self._leave_out({name: now[name] for name in now.keys() - declared}) + self.observer.load(
+                state, now, None
+            )
         self._pending = now
         self._records = {number: unpacked(record) for number, record in state["records"].items()}
         self._sources = unpacked(state.get("sources", {}))

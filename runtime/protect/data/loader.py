@@ -440,7 +440,8 @@ class Batches:
         self.moved = (before.batch_size, before.shards) != (now.batch_size, now.shards)
         self.moved |= bool(saved["start"]) and (before.length != now.length or not self._sharding.can_rebatch)
         fits = not self.moved and before == now
-        self._unrestored = self._dataset_state.load_state_dict(state.get("path"), fits=fits)
+        has_shard = replace(before, batch_size=now.batch_size) == now
+        self._unrestored = self._dataset_state.load_state_dict(state.get("path"), fits=fits, has_shard=has_shard)
         if not self.moved:
             self._source.load_state_dict(state if fits else state | {"drawn": (0, 0)})
             self._begin_at(saved["start"])

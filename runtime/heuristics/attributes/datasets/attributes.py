@@ -118,12 +118,16 @@ class DatasetAttributes:
         self._looks = 0
         self._asks = 0  # since the first read
         self._has_read = False
-        self._hiding: set[str] = set()  # Their declared states have changed, although none of their attributes has.
+        self._hiding: set[str] = set()  # Their declared states may change in ways that their attributes do not show.
+        self._read_changes: set[str] = set()
+        self._occasional: set[str] = set()  # Some reads of the dataset with a state_dict() change these, but not all.
         for name, holder, key, value in self._current():
             attribute = self._attributes[name] = _Attribute(holder, key)
             is_array = type(value) is np.ndarray and not in_worker
             data = self._see(attribute, value, COST_MAX if is_array else STEP_COST_MAX)
             attribute.initial = data if data is not None and len(data) <= STEP_COST_MAX else None
+            if self.is_declared(name) and is_of(value, torch.nn.Module) and attributes_of(value).get("_buffers"):
+                self._hiding.add(self._owners[name.rpartition(".")[0]])
             if data is None:
                 with Contained():  # Its manager has ended, or its dtype cannot be sampled.
                     self._probes += [(name, probe, probe()) for probe in probes_of(value)]
@@ -218,6 +222,9 @@ class DatasetAttributes:
         for name, state in self._generators.get().items():
             if name in self.now or state != self._first_generators[name]:
                 self.now[name] = state
+        if in_read and not self._in_worker and "dataset" in self._declared:
+            self._occasional |= self._read_changes - updates.keys()
+            self._read_changes |= {name for name in updates if is_within(name, "dataset")}
         return updates
 
     def ask_for_states(self, *, thoroughly: bool = False) -> None:
@@ -361,12 +368,15 @@ class DatasetAttributes:
 
     def withheld(self) -> set[str]:
         """The attributes that have changed, and that a restart leaves alone."""
+        notes = (
+            self._occasional & self.caches.progress
+        )  # Such as which file is loaded. state_dict() has those that count.
         if not (self.lost or self.caches.left or self._written):
-            return set()
+            return notes
         groups = set(map(self._group, self.lost))
         names = {name for name in self._changed() if self._group(name) in groups}
         names |= {name for name in self._descriptions() if not name.startswith(SAMPLERS)}
-        return names | (self.caches.left - self.stored_caches()) | self.lost.keys()
+        return names | notes | (self.caches.left - self.stored_caches()) | self.lost.keys()
 
     def _descriptions(self) -> set[str]:
         """The attributes that may say what is in a cache that does not come back."""
@@ -390,7 +400,7 @@ class DatasetAttributes:
 
     def _unrestored(self) -> tuple[set[str], set[str]]:
         """The attributes that are withheld although they may not be mere caches, and those that cannot be stored."""
-        if not (self.lost or self.caches.left or self._written or self._iterators):
+        if not (self.lost or self.caches.left or self._written or self._iterators or self._occasional):
             return set(), set()
         names = self.withheld() - self.lost.keys() - (self.caches.left - self._needed_caches())
         sets_epochs = any(

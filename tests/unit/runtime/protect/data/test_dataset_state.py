@@ -393,6 +393,61 @@ def test_a_large_state_whose_changes_no_attribute_shows_is_read_for_each_snapsho
     assert next(again) == next(batches) == [2 * FIRST_ASKS + 1]
 
 
+class Curriculum(Rows):
+    """It loads a table for each level, and leaves that out of its state."""
+
+    def __init__(self):
+        self.level = 0
+        self.loaded = None
+        tables = {}
+        self.tables = lambda: tables
+
+    def __getitem__(self, index):
+        if self.loaded != self.level:
+            self.tables()[self.level] = list(range(self.level, 100))
+            self.loaded = self.level
+        return self.tables()[self.level][index]
+
+    def state_dict(self):
+        return {"level": self.level}
+
+    def load_state_dict(self, state):
+        self.level = state["level"]
+
+
+def test_a_note_of_what_is_loaded_stays_behind_if_the_state_dict_omits_it():
+    assert_resumes(
+        lambda: DataLoader(Curriculum(), collate_fn=list), change=lambda dataset: setattr(dataset, "level", 1)
+    )
+
+
+def test_a_declared_state_comes_back_with_another_batch_size():
+    dataset, _ = restarted(Curriculum, lambda dataset: setattr(dataset, "level", 3), batch_size=2)
+    assert dataset.level == 3
+
+
+def test_a_large_state_with_the_statistics_of_a_module_is_read_for_each_snapshot():
+    class Normalized(Rows):
+        def __init__(self):
+            self.order = list(range(20_000))
+            self.cursor = 0
+            self.norm = torch.nn.BatchNorm1d(1, affine=False)
+
+        def __getitem__(self, index):
+            self.cursor += 1
+            self.norm(torch.tensor([[index], [self.cursor]]).float())
+            return float(self.norm.running_mean)
+
+        def state_dict(self):
+            return {"order": self.order, "cursor": self.cursor, "norm": dict(self.norm.state_dict())}
+
+        def load_state_dict(self, state):
+            self.cursor = state["cursor"]
+            self.norm.load_state_dict(state["norm"])
+
+    assert_resumes(lambda: DataLoader(Normalized(), collate_fn=list), steps=7)
+
+
 def test_a_state_dict_is_not_called_in_a_step_without_a_snapshot(monkeypatch):
     batches = Batches(DataLoader(Skipping("start")))
     next(batches)
