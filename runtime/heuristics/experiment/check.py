@@ -20,7 +20,7 @@ from ...base.rank.session import Session
 from ...base.repeat import launch, setup
 from . import objects, program
 from .ending import LaunchNotes, file_digests
-from .fingerprint import Fingerprint, argument_digests, is_later_pass, listed, other_inputs, other_loops
+from .fingerprint import Fingerprint, argument_digests, listed, other_inputs, other_loops
 
 log = logging.getLogger(__name__)
 
@@ -75,7 +75,7 @@ class ExperimentCheck:
         """Call when the process has first joined the job with this training, at `step`."""
         stored = launch.restored_training() if step > 0 else {}
         identity = self._session.identity
-        if not identity.rank and identity.checkpoints and env.SETUP_RECORDS in os.environ:
+        if not identity.rank and env.SETUP_RECORDS in os.environ:
             self._begin_notes(stored)
         saved = Fingerprint.of(stored)
         loops = other_loops(saved, self._ours)
@@ -83,7 +83,7 @@ class ExperimentCheck:
         if stored and not launch.is_new():
             self._add(lambda: {"files": saved.files})  # They may have been edited meanwhile.
             if loops and self._session.solo:  # The job has finished this training, so the recovery may have skipped it.
-                if is_later_pass(saved, self._ours, self._later_trainings()):
+                if self._is_later_training():
                     self._session.refuse(ConfigError(skipped))
                 if not identity.rank:
                     terminal.warning(f"warning: {skipped}")
@@ -93,10 +93,11 @@ class ExperimentCheck:
             if loops and not os.environ.get(env.RESUME_NAMED):
                 terminal.warning(f"warning: {skipped}")
 
-    def _later_trainings(self) -> list[Fingerprint]:
-        """Those that this host's notes know. Another host, or a job without checkpoints, has none."""
+    def _is_later_training(self) -> bool:
+        """Whether rank 0's notes show these loop variables in a later run. A seed may also be new in each process."""
         notes = LaunchNotes.read(os.environ[env.SETUP_RECORDS]) if env.SETUP_RECORDS in os.environ else LaunchNotes()
-        return [Fingerprint.of(one) for number, one in notes.ours.items() if int(number) > self._session.trainer]
+        later = (Fingerprint.of(one) for number, one in notes.ours.items() if int(number) > self._session.trainer)
+        return any(other.loops == self._ours.loops for other in later)
 
     def _begin_notes(self, stored: Mapping[str, Any]) -> None:
         identity = self._session.identity
@@ -105,7 +106,7 @@ class ExperimentCheck:
         notes.folder = identity.checkpoints
         notes.paths = self._paths
         notes.restored.setdefault(str(self._session.trainer), stored)
-        if is_first:
+        if is_first and notes.folder:
             notes.take_finished()
         self._write_notes()
 

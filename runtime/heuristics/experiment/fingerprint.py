@@ -100,12 +100,6 @@ def other_loops(saved: Fingerprint, ours: Fingerprint) -> list[str]:
     return _other_values(saved.loops, ours.loops)
 
 
-def is_later_pass(saved: Fingerprint, ours: Fingerprint, later: Sequence[Fingerprint]) -> bool:
-    """Whether the script's loops are past those of `saved`. A text or a float may also be new in each process."""
-    counts = any(type(ours.loops[name]) is int for name in _unequal(saved.loops, ours.loops))
-    return counts or any(other.loops == ours.loops for other in later)
-
-
 def differences(saved: Fingerprint, ours: Fingerprint) -> list[str]:
     """All that differs. Settings are those of one rank, so they are compared only within one layout."""
     found = []

@@ -15,7 +15,6 @@ from holdfast.proto.errors import ConfigError
 from holdfast.runtime.base.repeat import code, launch, patches
 from holdfast.runtime.heuristics.experiment import check, objects
 from holdfast.runtime.heuristics.experiment.ending import LaunchNotes
-from holdfast.runtime.heuristics.experiment.fingerprint import Fingerprint, is_later_pass
 from holdfast.runtime.heuristics.trackers.runs import Trackers
 from holdfast.runtime.protect.frameworks.lightning.integration import _Integration, numbers_in
 
@@ -29,11 +28,15 @@ def start(monkeypatch, tmp_path):
     def refuse(error):
         raise error
 
-    def run(saved=None, command="", *, lr=0.1, ranks=1, batch=1, config="", trains=False, ending="0", recovers=False):
+    def run(saved=None, command="", *, lr=0.1, ranks=1, batch=1, config="", trains=False, ending="0", later=None):
+        """With `later`, it is a recovery in a second training, which had these loop variables."""
+        recovers = later is not None
         Path("a.toml").write_text(config)
         os.utime("a.toml", (1, 1))
         private = tmp_path / os.urandom(4).hex()
         private.mkdir()
+        if recovers:
+            LaunchNotes(ours={"2": {"ranks": ranks, "loops": later}}).write(private)
         warnings = []
         monkeypatch.setenv(env.SETUP_RECORDS, str(private))
         monkeypatch.setattr(check, "terminal", SimpleNamespace(warning=warnings.append))
@@ -131,18 +134,8 @@ def test_a_skipped_fold_is_named_and_ends_a_recovery(start):
     assert not train([0], saved, ending="fails").warnings
     assert "differs in fold (0 to 1). Runs are matched by order" in train([1], saved).warnings[0]
     with pytest.raises(ConfigError, match=r"fold \(0 to 1\).*do not skip"):
-        train([1], saved, recovers=True)
-
-
-def test_a_text_in_a_loop_shows_a_skip_only_if_a_later_training_has_had_it(start):
-    def train(name, saved=None, **options):
-        for folder in [name]:  # noqa: B007
-            return start(saved, ending="fails", **options)
-        return None
-
-    assert "differs in folder" in train("out-12:01", train("out-12:00").origin, recovers=True).warnings[0]
-    cola, sst2, stamped = (Fingerprint(ranks=1, part="0", loops={"task": name}) for name in ("#1", "#2", "#3"))
-    assert (is_later_pass(cola, sst2, [sst2]), is_later_pass(cola, stamped, [sst2])) == (True, False)
+        train([1], saved, later={"fold": 1})
+    assert "fold (0 to 7)" in train([7], saved, later={"fold": 1}).warnings[0], "it may be a random seed"
 
 
 def test_a_computed_hyperparameter_is_no_setting():
