@@ -23,7 +23,8 @@ from ..parallel.collectives import InPass
 from .partial_forward import version
 from .traced_layout import ModelParts, join
 
-_ADDITIONS: Final = frozenset({"add_", "__iadd__", "index_add_", "scatter_add_"})
+_INDEXED: Final = frozenset({"index_add_", "scatter_add_"})
+_ADDITIONS: Final = _INDEXED | {"add_", "__iadd__"}
 _ROUNDED: Final = "the sum in %s is rounded, so it depends on the number of replicas: count in an integer buffer"
 _NOT_ONLY_COUNTED: Final = (
     "a forward pass has changed %s other than by counting, so each replica keeps its own value, and results depend on "
@@ -44,6 +45,7 @@ class Counters:
             if is_of(value, torch.Tensor) and not (value.requires_grad or value.is_complex())
         }
         self._additions: Counter[int] = Counter()  # the most in one traced forward pass
+        self._indexed: set[int] = set()  # The trace has added to some of their elements.
         self._overwritten: set[str] = set()  # in this run
         self._warned: set[str] = set()
 
@@ -58,6 +60,7 @@ class Counters:
                     self._additions.pop(known, None)
                 elif train and known in self._candidates:
                     additions[known] += 1
+                    self._indexed.update([known] if name in _INDEXED else ())
                     self._additions[known] = max(self._additions[known], additions[known])
 
         return operation
@@ -79,15 +82,19 @@ class Counters:
 
     @contextmanager
     def watched(self) -> Iterator[None]:
-        """Wrap a forward pass, and note the counters that it replaces or modifies more often than it adds to them."""
+        """Wrap a forward pass, and note the counters that it replaces, or modifies besides their one addition.
+
+        Additions in a loop or at indices may depend on the data, as with one for each expert that has got a token.
+        """
         before = [(counter, version(counter)) for counter in self.tensors().values()]
         try:
             yield
         finally:
-            for (name, now), (old, writes), most in zip(
-                self.tensors().items(), before, self._additions.values(), strict=True
+            for (name, now), (old, writes), (known, most) in zip(
+                self.tensors().items(), before, self._additions.items(), strict=True
             ):
-                if now is not old or version(now) > writes + most:
+                adds_once = most == 1 and known not in self._indexed
+                if now is not old or (adds_once and version(now) > writes + 1):
                     self._overwritten.add(name)
 
     @contextmanager
@@ -114,23 +121,24 @@ class Counters:
     def _combine(
         self, running: InPass, before: dict[str, torch.Tensor], *, contributes: bool, has_replicas: bool
     ) -> None:
-        """Each counter's message has this rank's increments, and then whether the rank has done more than add."""
+        """A message has this rank's increments, whether it has done more than add, and whether a value is signed."""
         counters = self.tensors()
         messages = []
         for name, counter in counters.items():
             now = _widened(counter) if counter.shape == before[name].shape else before[name]
             added = (now - before[name]).where(now != before[name], 0).flatten()  # An infinity may stay.
-            is_count = not (added.frac().any() or (now < 0).any() or (before[name] < 0).any())
-            has_fallen = is_count and bool((added < 0).any())  # after a reset through .data
-            messages.append(torch.cat([added, added.new_tensor([has_fallen or name in self._overwritten])]))
+            is_signed = bool(added.frac().any() or (now < 0).any() or (before[name] < 0).any())
+            messages.append(torch.cat([added, added.new_tensor([name in self._overwritten, is_signed])]))
         own = torch.cat(messages) if contributes else torch.zeros(sum(map(len, messages)), dtype=torch.float64)
         with running.waiting():
             totals = running.group.reduce(own, torch.add).split([len(message) for message in messages])
         for (name, counter), total in zip(counters.items(), totals, strict=True):
-            if has_replicas and total[-1]:
+            result = before[name] + total[:-2].view(before[name].shape)
+            was_reset = not total[-1] and bool((result < 0).any())  # Each replica has subtracted the old count.
+            if has_replicas and (total[-2] or was_reset):
                 self._warn(running, _NOT_ONLY_COUNTED, name)
             elif counter.shape == before[name].shape:
-                counter.copy_(result := before[name] + total[:-1].view(counter.shape))
+                counter.copy_(result)
                 if has_replicas and _may_be_rounded(result, counter.dtype):
                     self._warn(running, _ROUNDED, name)
 

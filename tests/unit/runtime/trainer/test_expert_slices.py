@@ -304,21 +304,33 @@ def test_a_forward_pass_sees_the_real_counts_and_a_reset_is_not_taken_for_an_inc
     assert ["0.uses other than by counting" in line for line in warnings] == [True] * is_unsummed
 
 
-def test_a_counter_of_signed_votes_is_summed_too(warnings):
-    class Voting(nn.Linear):
+def count_votes(layer, x):
+    layer.counts += x[:, 0].sign().sum()
+
+
+def count_each_expert(layer, x):
+    chosen = (x[:, 0] > 0).long()
+    for expert in chosen.unique():
+        layer.counts.index_add_(0, chosen[chosen == expert], torch.ones(int((chosen == expert).sum())))
+
+
+@pytest.mark.parametrize(("count", "expected"), [(count_votes, [4, 4]), (count_each_expert, [4, 8])])
+def test_a_counter_that_falls_or_gets_more_additions_than_in_the_trace_is_summed_too(count, expected, warnings):
+    class Counting(nn.Linear):
         def __init__(self):
             super().__init__(WIDTH, WIDTH)
-            self.register_buffer("votes", torch.zeros(1))
+            self.register_buffer("counts", torch.zeros(2))
 
         def forward(self, x):
-            self.votes += x[:, 0].sign().sum()
+            count(self, x)
             return super().forward(x)
 
-    model = nn.Sequential(Voting(), nn.Linear(WIDTH, WIDTH))
-    data = [(-torch.ones(WIDTH), torch.ones(WIDTH))] * 16
-    job = job_of(2, model, expert_slices=None, microbatches=2, data=data, loss=nn.functional.mse_loss, stages=1)
+    model = nn.Sequential(Counting(), nn.Linear(WIDTH, WIDTH))
+    data = [(sign * torch.ones(WIDTH), torch.ones(WIDTH)) for sign in (1, 1, 1, 1, 1, -1, -1, -1, 1, -1, 1, 1)]
+    options = {"expert_slices": None, "microbatches": 2, "stages": 1}
+    job = job_of(2, model, data=data, loss=nn.functional.mse_loss, **options)
     job.train(3)
-    assert [int(engine.model.module[0].votes) for engine in job.engines] == [-12] * 2
+    assert [engine.model.module[0].counts.tolist() for engine in job.engines] == [expected] * 2
     assert warnings == []
 
 
