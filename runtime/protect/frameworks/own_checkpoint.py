@@ -32,11 +32,14 @@ class OwnCheckpoint:
         self._first: list[str] | None = None
         self.is_newer = False
         """Whether choose() has returned one of this launch, because training has pruned or replaced the first."""
+        self.offered = ""
+        """Identifies the checkpoint that the script has asked for, even if another one is loaded."""
         self._error: Exception | None = None
         self._is_replaceable = may_restore()
 
     def choose(self, asked: str | None) -> str | None:
         """The checkpoint to load in place of the script's. All ranks must call this together."""
+        self.offered = self._stamp(str(asked)) if asked else ""
         if env.AGENT not in os.environ:
             return asked
         self._first = _known_to_any_rank(None if setup.starts_over() else setup.recalled(self._key))

@@ -231,7 +231,7 @@ class _Integration(Integration):
             "starts_twice": "yes" if self._starts_twice else "",  # A resume would report a number as a changed setting.
             "callbacks": {callback.state_key: callback.state_dict() for callback in self._roster.known()},
             "roster": self._roster.state(),
-            "files": {key: files.state_dict() for key, files in self._files.items()},
+            "files": {key: files.state_dict() | {"own": self._own.offered} for key, files in self._files.items()},
             "averages": [module.state_dict() for module in averages.values()],
             "metrics": dict(trainer._logger_connector._callback_metrics),  # Schedulers monitor these.
             "stops": trainer.should_stop,
@@ -268,11 +268,14 @@ class _Integration(Integration):
     def _restore_callbacks(self, progress: Mapping[str, Any]) -> None:
         states = dict(progress["callbacks"])
         for key, files in self._files.items():
-            # That state lists the files that the callback may remove. The script's own checkpoint may know newer ones.
-            if launch.is_new() and (launch.is_branch() or self._own_step >= self.completed_steps()):
+            # That state lists the files that the callback may remove. The script's own checkpoint may know newer ones,
+            # unless it was there when the snapshot's process began, as after lost steps.
+            stored = progress.get("files", {}).get(key, {})
+            is_known = bool(self._own.offered) and self._own.offered == stored.get("own")
+            if launch.is_new() and (launch.is_branch() or (self._own_step >= self.completed_steps() and not is_known)):
                 states.pop(key, None)
-            elif key in progress.get("files", {}):
-                files.load_state_dict(progress["files"][key])
+            elif stored:
+                files.load_state_dict(stored)
         for callback in self._roster.known():
             if state := states.get(callback.state_key):
                 callback.load_state_dict(state)
