@@ -40,7 +40,8 @@ class CheckpointFiles:
         """Let a repeated step replace its file. The original is a collective, so it is always called."""
         is_later = str(filepath) in self._later
         self._later.discard(str(filepath))
-        return self._exists(f"{filepath}.absent" if is_later else filepath, *given, **named)
+        absent = ".absent".join(os.path.splitext(filepath))  # NeMo's callback asserts the extension.
+        return self._exists(absent if is_later else filepath, *given, **named)
 
     def _files(self) -> set[str]:
         folder = str(self._callback.dirpath)

@@ -362,6 +362,17 @@ def test_a_stop_during_repeated_steps_passes_lightnings_lost_checkpoints_to_the_
     assert callback.file_exists(str(tmp_path / "foreign"), None)
 
 
+def test_the_question_for_a_lost_checkpoint_keeps_its_extension(tmp_path, monkeypatch):
+    asked = []
+    (tmp_path / "loss=2.5.ckpt").touch()
+    monkeypatch.setattr(lightning_files, "repeats_script", lambda: True)
+    callback = SimpleNamespace(dirpath=str(tmp_path), file_exists=lambda path, _: asked.append(Path(path)))
+    files = lightning_files.CheckpointFiles(callback, contextlib.ExitStack(), lists=True)
+    files.load_state_dict({"folder": str(tmp_path), "saved": '[0, ""]', "files": "[]"})
+    callback.file_exists(str(tmp_path / "loss=2.5.ckpt"), None)
+    assert [(path.suffix, path.exists()) for path in asked] == [(".ckpt", False)]
+
+
 def test_a_new_launch_continues_the_numbered_folder_of_ms_swift(monkeypatch):
     def launched(runs, number):
         continuing(monkeypatch, runs)
