@@ -76,5 +76,11 @@ class CheckpointFiles:
         elif not os.environ.get(env.RESUME_NAMED):  # The job has stopped before it repeated all of its lost steps.
             self._later = set(json.loads(state.get("later", "[]")))
 
+    def keep_threshold(self, own_state: Mapping[str, Any]) -> None:
+        """Call after the callback's load_state_dict(). NeMo's computes a k-th best score although it has fewer."""
+        if set(self._callback.best_k_models) == set(own_state.get("best_k_models", ())):
+            names = own_state.keys() & {"kth_value", "kth_best_model_path"}
+            vars(self._callback).update({name: own_state[name] for name in names})
+
     def _find_later(self) -> None:
         self._later = self._files() - set(json.loads(self._listed[1]))

@@ -279,6 +279,8 @@ class _Integration(Integration):
         for callback in self._roster.known():
             if state := states.get(callback.state_key):
                 callback.load_state_dict(state)
+        for key in self._files.keys() & states.keys():
+            self._files[key].keep_threshold(states[key])
         averages = self._averages()
         stored = dict(zip(progress.get("average_names", averages), progress.get("averages", ()), strict=False))
         for name in averages.keys() & stored.keys():

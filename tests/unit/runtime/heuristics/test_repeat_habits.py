@@ -373,6 +373,14 @@ def test_the_question_for_a_lost_checkpoint_keeps_its_extension(tmp_path, monkey
     assert [(path.suffix, path.exists()) for path in asked] == [(".ckpt", False)]
 
 
+@pytest.mark.parametrize(("kept", "expected"), [({"a": 2.0}, "inf"), ({}, "2.0")])
+def test_a_checkpoints_threshold_is_restored_unless_its_callback_has_dropped_a_file(kept, expected):
+    callback = SimpleNamespace(best_k_models=kept, kth_value=2.0, file_exists=None)
+    files = lightning_files.CheckpointFiles(callback, contextlib.ExitStack(), lists=True)
+    files.keep_threshold({"best_k_models": {"a": 2.0}, "kth_value": float("inf")})
+    assert str(callback.kth_value) == expected
+
+
 def test_a_new_launch_continues_the_numbered_folder_of_ms_swift(monkeypatch):
     def launched(runs, number):
         continuing(monkeypatch, runs)
