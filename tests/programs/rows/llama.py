@@ -23,4 +23,5 @@ PROGRAM = Program(
     variables={"FORCE_TORCHRUN": "1", "NPROC_PER_NODE": "2"},
     weights=inputs.TRAINER_WEIGHTS,
     kill_step=14,
+    known_faults=("the script has loaded its own checkpoint",),  # Lost steps have written it, so the advice is wrong.
 )

@@ -48,7 +48,7 @@ PROGRAM = Program(
     ),
     weights=("weights/*.pt",),
     ranks=1,
-    kill_step=13,
+    kill_step=14,  # Its update waits for the snapshot of step 12. The trainer cannot resume at the end of an epoch.
     true_warnings=(
         "InfiniteDataLoader cuts its epochs",
         "a restart will not restore YOLODataset.buffer",
