@@ -39,6 +39,8 @@ ABSENT: Final = ""
 _CLOCKS: Final = (time.time, time.monotonic, time.perf_counter)
 _PACKED_MAX: Final = 16
 _INTEGER: Final = re.compile(r"-?\d+")
+_OF_ONE_PASS: Final = ("attn_norm_manager", "_input_layernorm_checkpoint_active")
+"""Megatron's layers create these in each forward pass, before they read them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,7 +160,7 @@ class ChangedValues:
 
     def _watched(self, places: Iterable[Place]) -> Iterator[Place]:
         for place in places:
-            is_candidate = place.own or is_of(place.holder, torch.nn.Module)
+            is_candidate = place.own or (is_of(place.holder, torch.nn.Module) and place.key not in _OF_ONE_PASS)
             if not is_candidate or place.root.name not in self.roots:
                 continue
             # The attributes of a covered module or callback are not covered, so one may be added or deleted.
