@@ -299,7 +299,8 @@ def test_a_program_resumes_from_its_reshard_like_an_unbroken_run(capsys: Capture
     if setup.endswith("deepspeed"):
         pytest.importorskip("deepspeed")
     if setup in ("transformers-fsdp2", "accelerate-fsdp2"):
-        pytest.importorskip("accelerate", minversion="1.11")  # 1.4 has no FSDP2, and 1.6 fails its own resume.
+        # 1.4 has no FSDP2, and 1.6 fails its own resume. So does 1.11, with adapters or with tied weights in shards.
+        pytest.importorskip("accelerate", minversion="1.12")
     cases = cases_of_round_trip()
     unbroken = observations(setup, 2, cases, tmp_path / "saving")
     for case in cases:
