@@ -296,12 +296,12 @@ def file_names(folder: Path) -> set[str]:
 @pytest.mark.slow("two jobs of a real program")
 @pytest.mark.parametrize("setup", long_except(["dcp-fsdp2", *SETUPS], "dcp-fsdp2"))
 def test_a_program_resumes_from_its_reshard_like_an_unbroken_run(capsys: Capture, tmp_path: Path, setup: str) -> None:
-    if setup.endswith("deepspeed"):
-        pytest.importorskip("deepspeed")
+    cases = cases_of_round_trip()
+    if setup.endswith("deepspeed") and pytest.importorskip("deepspeed").__version__ == "0.19.0":
+        cases = [case for case in cases if case["stage"] == 2]  # On CPUs, its unbroken ZeRO-3 runs sometimes give NaNs.
     if setup in ("transformers-fsdp2", "accelerate-fsdp2"):
         # 1.4 has no FSDP2, and 1.6 fails its own resume. So does 1.11, with adapters or with tied weights in shards.
         pytest.importorskip("accelerate", minversion="1.12")
-    cases = cases_of_round_trip()
     unbroken = observations(setup, 2, cases, tmp_path / "saving")
     for case in cases:
         (saved,) = (tmp_path / "saving" / case["name"]).glob("checkpoint-2*")
