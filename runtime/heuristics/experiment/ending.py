@@ -29,7 +29,7 @@ REFUSAL: Final = (
     "script's outputs are those of the finished model. To train a new one, use another --checkpoint-dir. To use the "
     "finished one, pass --resume {folder}"
 )
-_NOTES: Final = "trainings.json"
+_NOTES: Final = "trainings"
 
 
 @dataclass(kw_only=True)
