@@ -7,6 +7,8 @@ import copy
 import os
 import signal
 import sys
+import time
+from pathlib import Path
 
 import torch
 from torch import nn
@@ -50,6 +52,10 @@ def remember(memory, loss):
 def fail(*_):
     is_lost = RANK % 2 == 1 and step.number == LOST_AT
     is_lost_again = RANK == 0 and (step.number, trainer.step + 1) == (LOST_AT, LOST_AGAIN_AT)
+    if IS_FIRST and is_lost:  # The replicas must die together, or one would restore the other without a repeat.
+        Path(f"dying-{RANK}").touch()
+        while len([*Path().glob("dying-*")]) < int(os.environ["WORLD_SIZE"]) // 2:
+            time.sleep(0.001)
     if IS_FIRST and (is_lost or is_lost_again):
         os.kill(os.getpid(), signal.SIGKILL)
 
