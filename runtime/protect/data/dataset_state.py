@@ -196,9 +196,8 @@ class DatasetState:
             declared = {name for name in now if has_shard and name.endswith(DECLARED) and not name.startswith(SAMPLERS)}
             if declared:
                 self._pending = {ONLY_DECLARED: b""} | {name: now[name] for name in declared}
-            return self._leave_out({name: now[name] for name in now.keys() - declared}) + self.observer.load(
-                state, now, None
-            )
+            others = {name: now[name] for name in now.keys() - declared}
+            return self._leave_out(others) + self.observer.load(state, now, None)
         self._pending = now
         self._records = {number: unpacked(record) for number, record in state["records"].items()}
         self._sources = unpacked(state.get("sources", {}))

@@ -368,9 +368,8 @@ class DatasetAttributes:
 
     def withheld(self) -> set[str]:
         """The attributes that have changed, and that a restart leaves alone."""
-        notes = (
-            self._occasional & self.caches.progress
-        )  # Such as which file is loaded. state_dict() has those that count.
+        # These may only note which file is loaded. If one matters, the dataset's state_dict() restores it.
+        notes = self._occasional & self.caches.progress
         if not (self.lost or self.caches.left or self._written):
             return notes
         groups = set(map(self._group, self.lost))
