@@ -6,8 +6,8 @@ stored/towers.py, and e2393a22-protect from stored/frameworks.py, stored/preempt
 tests/interop/test_stream_anchors.py resumes the last. e9cb65c7-protect comes from stored/frameworks.py and
 stored/attributes.py, and e9cb65c7-experts from stored/experts.py. `soup` is a greedy soup of two equal checkpoints.
 `bucket` holds the objects that it wrote to S3. 19e7d9b2-protect comes from stored/frameworks.py, and 19e7d9b2-stages
-from stored/stages.py. Only the host name and absolute paths in the event records were replaced. Never regenerate them;
-add a folder instead.
+from stored/stages.py. 1f8f99f6-experiment comes from stored/experiment.py, and its page lacks plotly.js. Only the host
+name and absolute paths in the event records were replaced. Never regenerate them; add a folder instead.
 """
 
 import csv
@@ -142,6 +142,22 @@ def test_a_trainer_that_was_preempted_under_the_old_release_continues(tmp_path, 
     """That release has stored the decision to stop. The expected weights are those of a run under plain Python."""
     monkeypatch.setenv(warm.MODULES, warm.TRANSFORMERS)
     assert_continues(PROTECTED / "preempted", tmp_path, "--protect", STORED / "preempted.py")
+
+
+@pytest.mark.job
+def test_a_stored_experiment_continues_in_another_place_and_keeps_its_model_folders(tmp_path):
+    stored = STORED / "1f8f99f6-experiment"
+    shutil.copytree(stored, tmp_path, dirs_exist_ok=True)
+    resume("latest", tmp_path, "--experiment", "run", "--export-dir", "models", STORED / "experiment.py", "8", ranks=1)
+    then = expected(stored)["weights"]
+    assert expected(tmp_path)["weights"] == {
+        step: {name: pytest.approx(values, abs=1e-6) for name, values in then[step].items()} for step in "678"
+    }
+    for step in (1, 4, 5, 8):
+        weights = load(tmp_path / "models" / f"step-{step:08}")
+        assert weights["bias"].tolist() == pytest.approx(then[str(step)]["bias"], abs=1e-6)
+    code, output = call("report", tmp_path / "run", "--json")
+    assert (code, json.loads(output)["checkpoints"]) == (0, 4)
 
 
 @each_release
