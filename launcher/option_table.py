@@ -344,7 +344,8 @@ GROUPS: Final = {
             "file with the secret that admits a host to the job (default: HOLDFAST_TOKEN, HOLDFAST_TOKEN_FILE, or a "
             "private file that Holdfast creates beside --rdzv-file or in your home folder)",
         ),
-        Option("--require-auth", "", "fail instead of warning if the hosts share no private secret"),
+        Option("--require-auth", "", "fail if the hosts share no private secret (the default on several hosts)"),
+        Option("--no-require-auth", "", "run such a job anyway: anyone who reaches its rendezvous can join it"),
         Option(
             "--encrypt-transfers",
             "",

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 from holdfast.benchmarks.harness.launch import rendezvous_options
 from holdfast.launcher.chaos.namespaces import EmulatedHost, EmulatedHosts
 
@@ -18,7 +20,9 @@ def rendezvous(hosts: EmulatedHosts, spares: int = 0) -> list[str]:
 
 def on_host(host: EmulatedHost) -> list[str]:
     """Return the prefix that runs a command on a host. The process is killed when the hosts are closed."""
-    return [*host.enter(), "env", *map("=".join, host.environment().items())]
+    own = host.environment()
+    shared = Path(own["HOME"]).parents[1] / "state"  # Each host has its own home folder, but all need one secret.
+    return [*host.enter(), "env", f"XDG_STATE_HOME={shared}", *map("=".join, own.items())]
 
 
 def require_hosts() -> None:

@@ -52,13 +52,21 @@ await_task() {
     while scontrol listpids "$1" "$SLURMD_NODENAME" 2>/dev/null | awk '$4 == 0' | grep -q .; do sleep 1; done
 }
 
+# Whether this script has not touched watch.log since the last call. NFS refreshes a file's time when it is opened.
+is_silent() {
+    local before=$touched
+    touched=$(stat -c %y - <"$run/watch.log")
+    [ "$touched" = "$before" ]
+}
+
 # With --no-kill, Slurm keeps the job when it loses the node of this script. So every other node watches for that loss.
+# It asks Slurm's controller only while this script is silent.
 watch_node() {
     trap '' USR1
     [ "$SLURMD_NODENAME" != "$1" ] || return 0
-    local nodes step count
-    sleep $((5 * SLURM_NODEID)) # All nodes together ask Slurm once in five seconds.
-    until nodes=$(of_job %N) && nodes=$(scontrol show hostnames "$nodes") && ! grep -qxF "$1" <<<"$nodes"; do
+    local nodes step count touched
+    sleep $((5 * SLURM_NODEID)) # All nodes together look once in five seconds.
+    until is_silent && nodes=$(of_job %N) && nodes=$(scontrol show hostnames "$nodes") && ! grep -qxF "$1" <<<"$nodes"; do
         sleep $((5 * SLURM_NNODES))
     done
     grep -qxF "$SLURMD_NODENAME" <<<"$nodes" || return 0
@@ -73,13 +81,15 @@ watch_node() {
 
 # Without these three options srun kills all tasks when one node is lost.
 survive=(--no-kill --kill-on-bad-exit=0 --wait=0)
-watcher="$(declare -p run survive; declare -f of_job requeue await_task watch_node)"
+watcher="$(declare -p run survive; declare -f of_job requeue await_task is_silent watch_node)"
 srun "${survive[@]}" --job-name=watch --overlap \
     bash -c "$watcher; watch_node $SLURMD_NODENAME >>\"\$run/watch.log\" 2>&1" >>"$run/watch.log" 2>&1 &
+while kill -0 $$; do touch -c "$run/watch.log"; sleep 3; done &>/dev/null &
 
 began=$(date +%s)
-srun "${survive[@]}" --job-name=train \
-    holdfast run --experiment "$run" --require-auth --nproc-per-node "${gpus##*:}" "$@"
+# A site's default binding could confine the task, and so all ranks of its node, to one core.
+srun "${survive[@]}" --job-name=train --cpu-bind=none \
+    holdfast run --experiment "$run" --nproc-per-node "${gpus##*:}" "$@"
 code=$?
 [ $code != 0 ] || exit 0
 

@@ -27,7 +27,7 @@ export HOLDFAST_PARITY_SOCKET_IFNAME=${HOLDFAST_PARITY_SOCKET_IFNAME:-fastest}
 
 # Only hosts that can read the private file $run/.rendezvous.secret, which Holdfast creates, can join the job.
 holdfast run --nnodes "${HOSTS:-3}" --rdzv-file "$run/rendezvous" --lost-host wait --host-wait 3600 \
-    --experiment "$run" --require-auth --nproc-per-node "${SLURM_GPUS_ON_NODE:-1}" "$@" &
+    --experiment "$run" --nproc-per-node "${SLURM_GPUS_ON_NODE:-1}" "$@" &
 agent=$!
 
 # With proctrack/cgroup only this shell gets Slurm's SIGTERM. A signal also ends `wait`, so wait again.

@@ -14,8 +14,8 @@ memory_bytes = int(float(os.environ.get("MEMORY_GB", "512")) * 1e9)  # about thr
 ranks = gpus or 1
 resources = {"CPU": ranks, "GPU": gpus, "memory": memory_bytes}
 os.environ.setdefault("HOLDFAST_PARITY_SOCKET_IFNAME", "fastest")  # or name an interface, such as ib0
-# The secret for --require-auth is a private file that Holdfast creates in `storage`.
-options = ["--require-auth", "--snapshot-every", "auto", "--checkpoint-every", "30m"]
+# The job's secret is a private file that Holdfast creates in `storage`.
+options = ["--snapshot-every", "auto", "--checkpoint-every", "30m"]
 sys.exit(
     holdfast.ray.launch(
         script, arguments, storage=storage, nnodes=3, nproc_per_node=ranks, resources=resources, options=options

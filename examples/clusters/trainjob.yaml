@@ -45,7 +45,6 @@ spec:
                         - run
                         - --rdzv-file=/shared/$(NAME)/rendezvous
                         - --rdzv-id=$(JOB_UID)
-                        - --require-auth # the secret is a private file beside the rendezvous file
                         - --local-addr=$(POD_IP)
                         - --failure-domain=$(ZONE)
                         - --lost-host=wait

@@ -162,12 +162,16 @@ def tls_variables(arguments: argparse.Namespace, environment: Mapping[str, str])
 
 def plan_admission(arguments: argparse.Namespace, environment: Mapping[str, str], *, several: bool) -> Admission:
     """Find this host's secret. It creates a file only if the job may have `several` hosts. Raises ConfigError."""
+    if arguments.require_auth and arguments.no_require_auth:
+        raise ConfigError("--require-auth and --no-require-auth contradict each other; remove one")
     secret = given_secret(arguments.token_file, environment)
     if secret is None and (several or arguments.spare) and not arguments.join:
         file = arguments.rdzv_file
         secret = folder_secret(Path(file).absolute()) if file else home_secret(environment)
     place = arguments.rdzv_file or endpoint_of(arguments)
-    return Admission(secret, identity_of(arguments, environment), place, required=arguments.require_auth)
+    has_peers = bool(several or arguments.spare or arguments.join)
+    required = arguments.require_auth or (has_peers and not arguments.no_require_auth)
+    return Admission(secret, identity_of(arguments, environment), place, required=required)
 
 
 def plan_recovering(arguments: argparse.Namespace) -> Recovering:

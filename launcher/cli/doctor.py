@@ -44,11 +44,11 @@ RUN_OPTIONS: Final = (
     *("rdzv_backend", "rdzv_endpoint", "rdzv_id", "rdzv_conf", "rdzv_file"),
     *("token_file", "tls_cert", "tls_key", "tls_ca", "tls_name"),
 )
-RUN_SWITCHES: Final = ("standalone", "require_auth", "encrypt_transfers")
+RUN_SWITCHES: Final = ("standalone", "require_auth", "no_require_auth", "encrypt_transfers")
 EXAMPLES: Final = """examples:
   holdfast doctor --checkpoint-dir s3://bucket/run
   holdfast doctor --nnodes 3 --rdzv-backend c10d --rdzv-endpoint host0:29400 --state 100G
-  srun --ntasks-per-node 1 holdfast doctor --checkpoint-dir /shared/run
+  srun --ntasks-per-node 1 --cpu-bind none holdfast doctor --checkpoint-dir /shared/run
   holdfast doctor --json > doctor.json
 """
 

@@ -47,7 +47,7 @@ from .. import job_registry, scheduler_env
 from ..agent import memlock, oom_group, torch_compat
 from ..agent.exit_code import JobInterrupted, after_finish, after_interruption, after_stop
 from ..agent.forkserver.standby_pool import begin_early, early_arguments, is_postponed
-from ..agent.gpus import check_gpu_names
+from ..agent.gpus import check_gpu_names, gpu_count
 from ..agent.host_daemons import parity_address
 from ..agent.rendezvous.bootstrap import Bootstrap, await_name, own_address, place
 from ..agent.rendezvous.loopback import LOOPBACK, UNSHARED_STORE, bound_store, is_local_job
@@ -157,13 +157,23 @@ def parse(argv: Sequence[str]) -> tuple[argparse.Namespace, LocalRun]:
     end_time = scheduler_env.end_time(os.environ)
     local = is_local_job(arguments, most)
     admission = plan_admission(arguments, os.environ, several=most > 1 and not local)
+    _warn_about_host(processes)
+    if unused:
+        job_log.warning(f"warning: {'; '.join(unused)}")
+    return arguments, LocalRun(options=options, admission=admission, local=local, saving=saving, end_time=end_time)
+
+
+def _warn_about_host(ranks: int) -> None:
+    """Warn about the limits of this process that make a job slow or fragile."""
     if problem := memlock.problem():
         job_log.warning(f"warning: {problem}; {memlock.REMEDY}")
     if oom_group.is_set():
         job_log.warning(f"warning: {oom_group.WARNING}")
-    if unused:
-        job_log.warning(f"warning: {'; '.join(unused)}")
-    return arguments, LocalRun(options=options, admission=admission, local=local, saving=saving, end_time=end_time)
+    if (cpus := len(os.sched_getaffinity(0))) < ranks and gpu_count():
+        job_log.warning(
+            f"warning: this host's {ranks} ranks may use only {cpus} of its CPUs, so their GPUs will wait; give the "
+            "task more CPUs, or pass --cpu-bind=none to srun"
+        )
 
 
 def _check_versions(arguments: argparse.Namespace) -> None:

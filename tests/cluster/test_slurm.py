@@ -14,7 +14,7 @@ import psutil
 import pytest
 import torch
 
-from support.slurm import Slurm
+from support.slurm import UNPACKED, Slurm
 from support.training import RECIPES, SCRIPT, Training
 
 ARRAY, ALLOCATION = RECIPES / "array.sbatch", RECIPES / "allocation.sbatch"
@@ -205,8 +205,13 @@ def test_the_loss_of_each_node_of_an_allocation_ends_in_a_requeue(slurm: Slurm, 
 
 
 def test_a_job_that_outlives_the_batch_scripts_node_is_saved_and_requeued(slurm: Slurm, training: Training) -> None:
+    queries, squeue = training.folder / "queries", training.folder / "bin" / "squeue"
+    squeue.write_text(f'#!/bin/sh\necho "$SLURMD_NODENAME" >>{queries}\nexec {UNPACKED}/bin/squeue "$@"\n')
+    squeue.chmod(0o755)
     job = slurm.submit("--nodes=3", ALLOCATION, *training.program)
+    training.wait(lambda: training.step() > 15, "a second look by a watcher")
     training.goes_on()
+    assert queries.read_text().split() == [f"host{nodes_of(slurm, job)[0]}"], "only the script, for its time limit"
     slurm.hosts[nodes_of(slurm, job)[0]].power_off()
     training.wait(lambda: restarts(slurm, job), "the requeue")
     assert training.events("recovery")

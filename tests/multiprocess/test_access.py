@@ -160,7 +160,7 @@ def test_a_job_with_a_shared_home_admits_only_its_own_hosts(tmp_path: Path) -> N
         job.start(1, *train, variables=home)
         ranks = await_training(job, 2)
         job.start(3, "--node-rank", "1", *train, variables={"XDG_STATE_HOME": str(tmp_path / "another")})
-        job.start(4, "--spare", "--require-auth", *train, variables=home)
+        job.start(4, "--spare", *train, variables=home)
         assert job.wait([3], DEADLINE_S) == [2], job.output()
         wait_for(lambda: "ready to take ranks" in job.output(4), DEADLINE_S, "the spare")
 
@@ -180,8 +180,8 @@ def test_a_job_with_a_shared_home_admits_only_its_own_hosts(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("backend", ["static", pytest.param("c10d", marks=pytest.mark.long)])
-def test_hosts_with_different_homes_warn_once_and_are_refused_under_require_auth(tmp_path: Path, backend: str) -> None:
-    for name, options, code in (("open", [], 0), ("required", ["--require-auth"], 2)):
+def test_hosts_with_different_homes_are_refused_unless_the_job_is_opened(tmp_path: Path, backend: str) -> None:
+    for name, options, code in (("open", ["--no-require-auth"], 0), ("required", [], 2)):
         with LoopbackJob(tmp_path / name, 2) as job:
             meet = ["--rdzv-backend", backend, "--rdzv-endpoint", f"127.0.0.1:{job.port}"]
             for host in range(2):

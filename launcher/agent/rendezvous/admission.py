@@ -9,8 +9,8 @@
     kept by Holdfast            HMAC(key, nonce), so each job has its own
     not shared ("open" job)     HMAC("", nonce), which anyone who reaches the rendezvous can compute
 
-Invariants: only public values and HMACs are published. A host whose secret was given or lies beside --rdzv-file, that
-has --require-auth, or that has been in the job while it had a secret, never accepts the terms of an open job.
+Invariants: only public values and HMACs are published. A host accepts the terms of an open job only if it has
+--no-require-auth, has no secret but that in its home folder, and has never been in the job while it had a secret.
 """
 
 from __future__ import annotations
@@ -31,6 +31,10 @@ from .identity import JobIdentity, difference
 from .secret import Secret
 
 _GIVE: Final = f"give every host the same {env.TOKEN} or --token-file"
+_CREATE: Final = (
+    "create a secret with (umask 077; openssl rand -hex 32 > job.token), copy that file to every host, and pass "
+    "--token-file job.token"
+)
 
 
 class OtherJob(ConfigError):
@@ -75,20 +79,20 @@ class Admission:
         secret: This host's secret, or None in a one-host job that was given none.
         identity: The job that this host was started for.
         place: The rendezvous endpoint or file, for messages.
-        required: Whether --require-auth was passed.
+        required: Whether the job must not run without a private secret.
 
     Raises:
         ConfigError: Authentication is required, and other users have access to the secret.
     """
 
-    def __init__(self, secret: Secret | None, identity: JobIdentity, place: str, *, required: bool = False) -> None:
+    def __init__(self, secret: Secret | None, identity: JobIdentity, place: str, *, required: bool = True) -> None:
         self.secret = secret or Secret(secrets.token_hex(16), "home", "this process")
         self._identity, self._place = identity, place
         self._strict = required or self.secret.origin != "home"
         self._terms = Terms(self._new_nonce(), False, (identity,))
         self._warned = False
         if required and self.secret.exposure:
-            raise ConfigError(f"--require-auth: {self.secret.exposure}; the secret must be a file of yours (chmod 600)")
+            raise ConfigError(f"the job's secret is not private: {self.secret.exposure}; run chmod 600, or {_CREATE}")
 
     @property
     def token(self) -> str:
@@ -101,7 +105,7 @@ class Admission:
         """Say who else can join the job, if anyone can. At most one warning is printed."""
         if self._terms.is_open:
             problem = f"this job's hosts are not known to share a secret, so anyone who can connect to {self._place}"
-            advice = f"{_GIVE}, and pass --require-auth to make this an error"
+            advice = f"{_GIVE}, and remove --no-require-auth"
         else:
             problem = f"{self.secret.exposure}, and anyone with that secret"
             advice = "make the file private (chmod 600)"
@@ -153,10 +157,10 @@ class Admission:
                 gather("")  # that host must not exit before the others have read the reason
             raise ConfigError(
                 f"the job requires authentication, but its hosts have different secrets (this host's is from "
-                f"{self.secret.source}); {_GIVE}"
+                f"{self.secret.source}); {_CREATE}"
             )
         # A host that starts alone cannot see whether the hosts that join later will have its home folder.
-        keyed = shared and (strict or len(hosts) > 1 or self.secret.on_network)
+        keyed = shared and (strict or len(hosts) > 1)
         self._adopt(Terms(self._new_nonce(), not keyed, founders))
 
     def describe(self, job: dict[str, Any]) -> str:
@@ -178,7 +182,7 @@ class Admission:
         if terms.is_open and self._strict:
             raise ConfigError(
                 f"this host is not admitted: it requires authentication, and the job at {self._place} runs without a "
-                f"secret; {_GIVE}"
+                f"secret; {_CREATE}"
             )
         if not terms.is_open and not genuine:
             raise self._other_secret()
@@ -205,5 +209,5 @@ class Admission:
     def _other_secret(self) -> ConfigError:
         return ConfigError(
             f"this host is not admitted: the job at {self._place} has another secret than this host's, which is from "
-            f"{self.secret.source}; {_GIVE}"
+            f"{self.secret.source}; pass the job's secret in --token-file, or {_CREATE}"
         )

@@ -24,7 +24,6 @@ from holdfast.proto.errors import ConfigError, refusal_for
 from holdfast.proto.inputs.values import parse_path
 
 from ...exclusive import await_content, create_from
-from ..mounts import is_on_network
 
 MAX_BYTES: Final = 4096
 _RANDOM_KEY: Final = re.compile(rb"[0-9a-f]{32,}")
@@ -39,14 +38,12 @@ class Secret:
         origin: Whether the user gave it, or Holdfast keeps it beside --rdzv-file or in the home folder.
         source: The variable or file that it came from, for messages.
         exposure: Which other users can read or replace it, or "" if none can.
-        on_network: Whether it is stored on a network file system, so that other hosts are likely to see it.
     """
 
     key: str = field(repr=False)
     origin: Literal["given", "folder", "home"]
     source: str
     exposure: str = ""
-    on_network: bool = False
 
 
 def stretch(secret: bytes) -> str:
@@ -105,7 +102,7 @@ def _kept(path: Path, origin: Literal["folder", "home"]) -> Secret:
     await_content(path)
     key, info = _read(path)
     planted = f"{path} belongs to another user" if info.st_uid not in (0, os.geteuid()) else ""
-    return Secret(key, origin, str(path), planted or _exposure(path, info), is_on_network(path))
+    return Secret(key, origin, str(path), planted or _exposure(path, info))
 
 
 def _read(path: Path) -> tuple[str, os.stat_result]:

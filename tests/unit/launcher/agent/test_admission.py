@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import json
 import os
+import re
+import subprocess
 import tempfile
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from threading import Barrier
 
@@ -26,7 +29,7 @@ GIVEN = Secret("f" * 32, "given", "HOLDFAST_TOKEN")
 TRAIN = JobIdentity(script="train.py", arguments="1")
 
 
-def host(secret: Secret, identity: JobIdentity = TRAIN, *, required: bool = False) -> Admission:
+def host(secret: Secret, identity: JobIdentity = TRAIN, *, required: bool = True) -> Admission:
     return Admission(secret, identity, "h:1", required=required)
 
 
@@ -102,12 +105,12 @@ def test_a_secret_that_every_user_can_read_gets_one_warning_or_is_refused(capfd:
             found[folder_mode, mode] = secret = given_secret(str(path), {})
     assert [modes for modes, one in found.items() if one and one.exposure] == [(0o755, 0o644)]
     assert secret is not None
-    exposed = host(secret)
+    exposed = host(secret, required=False)
     exposed.warn()
     exposed.warn()
     assert capfd.readouterr().err.count(f"every user can read {path}") == 1
-    with pytest.raises(ConfigError, match="--require-auth: every user can read"):
-        host(secret, required=True)
+    with pytest.raises(ConfigError, match="not private: every user can read"):
+        host(secret)
 
 
 def test_hosts_that_start_together_create_one_private_secret(tmp_path: Path) -> None:
@@ -129,7 +132,7 @@ def test_hosts_without_a_usable_home_share_no_secret() -> None:
 def test_a_shared_home_keeps_others_out_and_gives_each_job_its_own_token(capfd: pytest.CaptureFixture[str]) -> None:
     first, second = host(HOME), host(HOME)
     published = start(first, host(HOME))
-    start(second, host(HOME, required=True))
+    start(second, host(HOME, required=False))
     assert len({first.token, second.token, HOME.key}) == 3
     assert Bootstrap.decoded(published, host(HOME)).token == first.token
     assert Bootstrap.decoded(published, host(replace(HOME, origin="given"))).token == first.token, "a copy of the file"
@@ -142,30 +145,28 @@ def test_a_shared_home_keeps_others_out_and_gives_each_job_its_own_token(capfd: 
 
 
 @pytest.mark.parametrize("homes", [(HOME, HOME, OTHER_HOME), (HOME,)], ids=["different homes", "starts alone"])
-def test_a_job_without_a_shared_secret_warns_once_and_admits_later_hosts(
+def test_an_opened_job_without_a_shared_secret_warns_once_and_admits_later_hosts(
     homes: Sequence[Secret], capfd: pytest.CaptureFixture[str]
 ) -> None:
-    first, *others = map(host, homes)
+    first, *others = (host(home, required=False) for home in homes)
     published = start(first, *others)
-    assert Bootstrap.decoded(published, host(Secret("3" * 32, "home", "c"))).token == first.token
+    assert Bootstrap.decoded(published, host(Secret("3" * 32, "home", "c"), required=False)).token == first.token
     first.warn()
     first.warn()
     (line,) = capfd.readouterr().err.splitlines()
     assert "anyone who can connect to h:1 can join" in line
 
 
-@pytest.mark.parametrize("first", [lambda: host(replace(HOME, on_network=True)), lambda: host(HOME, required=True)])
-def test_a_host_that_starts_alone_uses_a_home_on_the_network_or_one_that_is_required(
-    first: Callable[[], Admission],
-) -> None:
+def test_a_host_that_starts_alone_admits_only_hosts_with_its_home_folder() -> None:
     with pytest.raises(ConfigError, match="another secret"):
-        Bootstrap.decoded(start(first()), host(OTHER_HOME))
+        Bootstrap.decoded(start(host(HOME)), host(OTHER_HOME, required=False))
 
 
 def test_a_host_that_insists_on_a_secret_is_never_downgraded() -> None:
-    open_job, member = start(host(HOME), host(OTHER_HOME)), host(HOME)
-    start(host(HOME), member)
-    for strict in (host(GIVEN), host(HOME, required=True), host(replace(HOME, origin="folder")), member):
+    lenient = partial(host, required=False)
+    open_job, member = start(lenient(HOME), lenient(OTHER_HOME)), lenient(HOME)
+    start(lenient(HOME), member)
+    for strict in (lenient(GIVEN), host(HOME), lenient(replace(HOME, origin="folder")), member):
         token = strict.token
         with pytest.raises(ConfigError, match="runs without a secret"):
             Bootstrap.decoded(open_job, strict)
@@ -173,7 +174,7 @@ def test_a_host_that_insists_on_a_secret_is_never_downgraded() -> None:
             strict.agree(lambda own: [own, own.replace('"mac": "', '"mac": "0')])
         assert strict.token == token
     with pytest.raises(ConfigError, match="hosts have different secrets"):
-        start(host(OTHER_HOME), host(HOME, required=True))
+        start(lenient(OTHER_HOME), host(HOME))
 
 
 def test_a_given_secret_is_the_token_and_a_host_without_it_leaves_before_the_rendezvous() -> None:
@@ -217,10 +218,10 @@ def test_other_data_in_the_rendezvous_gets_one_error(text: str) -> None:
 
 
 def test_open_terms_without_a_nonce_are_refused() -> None:
-    published = json.loads(start(host(HOME)))
+    published = json.loads(start(host(HOME, required=False)))
     published["value"]["terms"]["nonce"] = ""
     with pytest.raises(ConfigError, match="something other than"):
-        host(HOME).accept(json.dumps(published))
+        host(HOME, required=False).accept(json.dumps(published))
 
 
 @pytest.mark.parametrize(
@@ -244,6 +245,30 @@ def test_only_a_job_that_may_have_several_hosts_uses_the_home_folder(
     _, run = parse([*options.split(), os.devnull])
     assert (run.local, (tmp_path / "holdfast" / "secret").exists()) == (local, has_file)
     assert run.admission.token != run.admission.secret.key
+
+
+@pytest.mark.parametrize("role", ["--nnodes 2", "--nnodes 1:2", "--spare"])
+def test_only_no_require_auth_lets_a_host_into_an_open_job(
+    role: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    monkeypatch.delenv("HOLDFAST_TOKEN", raising=False)
+    command = [*role.split(), "--rdzv-id", "a", os.devnull]
+    open_job = start(host(HOME, JobIdentity("a"), required=False))
+    assert Bootstrap.decoded(open_job, parse(["--no-require-auth", *command])[1].admission).job == "job"
+    with pytest.raises(ConfigError, match="runs without a secret"):
+        Bootstrap.decoded(open_job, parse(command)[1].admission)
+    with pytest.raises(ConfigError, match="contradict"):
+        parse(["--require-auth", "--no-require-auth", *command])
+
+
+def test_the_command_in_the_refusal_creates_a_private_secret(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="hosts have different secrets") as refusal:
+        start(host(HOME), host(OTHER_HOME))
+    (command,) = re.findall(r"\(umask.*?\)", str(refusal.value))
+    subprocess.run(command, shell=True, cwd=tmp_path, check=True)
+    assert (tmp_path / "job.token").stat().st_mode & 0o777 == 0o600
+    start(*(host(given_secret(str(tmp_path / "job.token"), {})) for _ in range(2)))
 
 
 class Store(dict):
