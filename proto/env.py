@@ -46,7 +46,6 @@ SKIP_STEPS: Final = "HOLDFAST_SKIP_STEPS"  # --skip-steps
 AUDIT_EVERY: Final = "HOLDFAST_AUDIT_EVERY"  # --audit-every
 SETUP_RECORDS: Final = "HOLDFAST_SETUP_RECORDS"  # private folder of the host for the records of its ranks' setups
 TRAINING_SINCE: Final = "HOLDFAST_TRAINING_SINCE"  # in a repeated setup: files changed since this time are the job's
-SECOND_TRY: Final = "HOLDFAST_SECOND_TRY"  # after a repeated setup has failed: when its next try was ordered
 OWNER: Final = "HOLDFAST_OWNER"  # PID[:SCRIPT]: only a child of PID, or a process that runs SCRIPT, can be the rank
 HOST_LEASE: Final = "HOLDFAST_HOST_LEASE"  # --host-lease, in seconds
 REJOIN_TIMEOUT: Final = "HOLDFAST_REJOIN_TIMEOUT"  # seconds that a rank may take to rejoin under --keep-ranks
@@ -80,7 +79,7 @@ OF_RANK: Final = (
     *(JOB, TOKEN, AGENT, SNAPSHOT_MANAGER, PARITY_SERVICE, SAVER, COORDINATOR, RUN_DIR, ADDRESS, HOST, HOST_LEASE),
     *(INCARNATION, FAULTS, PRELOADED, MIN_RANKS, MAX_RANKS, CHECKPOINTS, RESUME, TRANSPORT, ZERO, RECOVERY, MEMORY),
     *(SNAPSHOT_EVERY, SNAPSHOTS, PROTECT, HANDOVER, WARM_STANDBYS, KEEP_RANKS, SETUP_RECORDS, SETUP_ALONE),
-    *(SEED, TRAINING_SINCE, SECOND_TRY, OWNER, TRACE, PROBE, MTBF, RESUME_NAMED, RESUME_STEP, RESUME_MAP, DRILL),
+    *(SEED, TRAINING_SINCE, OWNER, TRACE, PROBE, MTBF, RESUME_NAMED, RESUME_STEP, RESUME_MAP, DRILL),
     *(KEEP_GLOBAL_BATCH, GLOBAL_BATCHES, EXPERIMENT),
     *(SKIP_BAD_STEPS, SKIP_STEPS, AUDIT_EVERY, EXPORT_DIR),
 )

@@ -119,7 +119,6 @@ class HostServices:
                 raise ConfigError(why)
             self._start()
             run.hooks = registry.agent_hooks(os.environ | self.environment(0))
-            self.supervisor.spawner.second_tries.may_hide = registry.has_heuristics()
             run.host = self
             if why:
                 self.supervisor.refuse(why)

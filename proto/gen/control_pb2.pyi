@@ -1186,7 +1186,7 @@ class RankStarted(_message.Message):
     def __init__(self, rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., pid: _Optional[int] = ..., source: _Optional[str] = ..., store: _Optional[str] = ...) -> None: ...
 
 class RankExited(_message.Message):
-    __slots__ = ("rank", "incarnation", "reason", "detected_ns", "last_progress_ns", "finished", "phase", "proof", "stack", "fired", "step", "in_loop", "raised", "from_outside", "needs_second_try")
+    __slots__ = ("rank", "incarnation", "reason", "detected_ns", "last_progress_ns", "finished", "phase", "proof", "stack", "fired", "step", "in_loop", "raised", "from_outside")
     RANK_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
@@ -1201,7 +1201,6 @@ class RankExited(_message.Message):
     IN_LOOP_FIELD_NUMBER: _ClassVar[int]
     RAISED_FIELD_NUMBER: _ClassVar[int]
     FROM_OUTSIDE_FIELD_NUMBER: _ClassVar[int]
-    NEEDS_SECOND_TRY_FIELD_NUMBER: _ClassVar[int]
     rank: int
     incarnation: int
     reason: str
@@ -1216,8 +1215,7 @@ class RankExited(_message.Message):
     in_loop: bool
     raised: str
     from_outside: bool
-    needs_second_try: bool
-    def __init__(self, rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., reason: _Optional[str] = ..., detected_ns: _Optional[int] = ..., last_progress_ns: _Optional[int] = ..., finished: bool = ..., phase: _Optional[str] = ..., proof: _Optional[str] = ..., stack: _Optional[str] = ..., fired: _Optional[int] = ..., step: _Optional[int] = ..., in_loop: bool = ..., raised: _Optional[str] = ..., from_outside: bool = ..., needs_second_try: bool = ...) -> None: ...
+    def __init__(self, rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., reason: _Optional[str] = ..., detected_ns: _Optional[int] = ..., last_progress_ns: _Optional[int] = ..., finished: bool = ..., phase: _Optional[str] = ..., proof: _Optional[str] = ..., stack: _Optional[str] = ..., fired: _Optional[int] = ..., step: _Optional[int] = ..., in_loop: bool = ..., raised: _Optional[str] = ..., from_outside: bool = ...) -> None: ...
 
 class RecordedCollective(_message.Message):
     __slots__ = ("group", "number", "name", "sizes", "done", "timeout_s", "running")
@@ -1541,7 +1539,7 @@ class HostInfo(_message.Message):
     def __init__(self, host: _Optional[int] = ..., domain: _Optional[str] = ...) -> None: ...
 
 class Adopt(_message.Message):
-    __slots__ = ("host", "rank", "incarnation", "policy", "store", "on_hosts", "world_size", "warm", "second_try", "global_batches", "fired")
+    __slots__ = ("host", "rank", "incarnation", "policy", "store", "on_hosts", "world_size", "warm", "global_batches", "fired")
     HOST_FIELD_NUMBER: _ClassVar[int]
     RANK_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
@@ -1550,7 +1548,6 @@ class Adopt(_message.Message):
     ON_HOSTS_FIELD_NUMBER: _ClassVar[int]
     WORLD_SIZE_FIELD_NUMBER: _ClassVar[int]
     WARM_FIELD_NUMBER: _ClassVar[int]
-    SECOND_TRY_FIELD_NUMBER: _ClassVar[int]
     GLOBAL_BATCHES_FIELD_NUMBER: _ClassVar[int]
     FIRED_FIELD_NUMBER: _ClassVar[int]
     host: int
@@ -1561,10 +1558,9 @@ class Adopt(_message.Message):
     on_hosts: _containers.RepeatedScalarFieldContainer[int]
     world_size: int
     warm: bool
-    second_try: bool
     global_batches: _containers.RepeatedCompositeFieldContainer[GlobalBatch]
     fired: int
-    def __init__(self, host: _Optional[int] = ..., rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., policy: _Optional[int] = ..., store: _Optional[str] = ..., on_hosts: _Optional[_Iterable[int]] = ..., world_size: _Optional[int] = ..., warm: bool = ..., second_try: bool = ..., global_batches: _Optional[_Iterable[_Union[GlobalBatch, _Mapping]]] = ..., fired: _Optional[int] = ...) -> None: ...
+    def __init__(self, host: _Optional[int] = ..., rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., policy: _Optional[int] = ..., store: _Optional[str] = ..., on_hosts: _Optional[_Iterable[int]] = ..., world_size: _Optional[int] = ..., warm: bool = ..., global_batches: _Optional[_Iterable[_Union[GlobalBatch, _Mapping]]] = ..., fired: _Optional[int] = ...) -> None: ...
 
 class Announce(_message.Message):
     __slots__ = ("line",)

@@ -118,7 +118,6 @@ class RankExited:
     in_loop: bool = False  # whether it had state, and had not reported the end of its training loop
     raised: str = ""  # its uncaught exception, with the line of the script
     from_outside: bool = False  # whether anything but its own code, such as a signal, may have ended it
-    needs_second_try: bool = False  # whether its repeated setup must run again, without training's files
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,7 +152,6 @@ class Adopt:
     """The total number of ranks that start."""
     fired: int = 0
     warm: bool = False  # with RESTART_ALL: every rank runs its setup from a record, or has a standby that did
-    second_try: bool = False  # with RESTART_ALL: no rank's setup sees training's files
     global_batches: tuple[GlobalBatch, ...] = ()  # those that the script's trainings keep
 
 

@@ -107,7 +107,6 @@ class RepeatableSetup(SetupHook):
             alone=self._alone,
             busy_folders=tuple(folder for folder in folders if not is_below(os.getcwd(), [folder])),
             starts_over=self._setup.starts_over,
-            second_try_at=float(os.environ[env.SECOND_TRY]) if env.SECOND_TRY in os.environ else None,
         )
         return FileGuard(self._journal, SetAside(os.environ), str(self._folder), repetition)
 

@@ -192,7 +192,7 @@ def test_a_replacement_that_exits_with_0_fails_the_job(job: Steered, api: str) -
     job.begin(api, "--checkpoint-dir", "saved", flags=("finish-when-replaced",))
     job.order("kill")
     assert job.wait([0], DEADLINE_S) == [1], job.output()
-    assert job.output().count("its second try will not see what training has saved") == 1
+    assert job.output().count("the setup of rank 1 failed, and is tried again") == 3
     assert re.search(r"rank 1 exited with code 0 .* sys.exit\(\) at steered.py:\d+", job.output())
     assert not TRACEBACK.search(job.output()), job.output()
     assert list(job.folder.glob("host0/saved/step-*/COMMIT"))

@@ -12,9 +12,10 @@ SCRIPT = Path(__file__).resolve().parents[1] / "support/scripts/repeated.py"
 
 
 def test_a_restart_keeps_the_jobs_files_and_a_child_program_runs_by_itself(tmp_path: Path) -> None:
-    ended = jobs.job(tmp_path, 2, SCRIPT, "clears", options=("--max-restarts", "1"))
+    ended = jobs.job(tmp_path, 2, SCRIPT, "clears", options=("--max-restarts", "2"))
     assert ended.code == 0, ended.err
-    assert ended.started() == {0: 4, 1: 4}, "the setup refuses a folder of training's, except in its second try"
+    assert ended.started() == {0: 6, 1: 6}, "of the setup's four failures, only the last counts as a restart"
+    assert ended.out.count("setup sees 0") == 5
     assert sorted(os.listdir(tmp_path / "results")) == list("012345678")
     header, *steps = (tmp_path / "out/log").read_text().split()
     assert (header, list(dict.fromkeys(steps))) == ("header", list("012345678"))

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import time
+from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Final
@@ -51,10 +52,11 @@ from .failure_detector import (
 )
 from .job_status import JobStatus
 from .process_table import ProcessTable
-from .second_try import NextTry
 from .spawner import Program, Spawner
 from .watcher import Slot, SlotState, Watcher, describe_end, exit_of
 
+FREE_SETUP_FAILURES: Final = 3
+"""A repeated setup may fail so often at one step before that counts, because its downloads and storage can pause."""
 DEVICE_GONE: Final = f"exit {os.EX_UNAVAILABLE}"
 """The exit code with which a script's own health check reports that its device is gone."""
 REPEATED_SETUP: Final = "docs/guides/protect.md#the-repeated-setup"
@@ -93,6 +95,7 @@ class Replacer:
         self._listed: tuple[BadDevice, ...] | None = None  # the bad devices that the files were last updated for
         self.best_step = -1
         """The newest step that a local rank had reached when one of them last exited, or -1."""
+        self._setup_failures = Counter[tuple[int, int, int]]()  # by local rank, trainer and step
         self.policy = RestartPolicy.REPLACE_ONE
         self.template: Program | None = None
         """How to start a rank that is adopted from another host."""
@@ -160,8 +163,8 @@ class Replacer:
         if verdict.health is Health.FINISHED and replaces and ends_early(slot.position, self._furthest):
             verdict = Verdict(Health.EXITED, EARLY_EXIT)
         in_setup = self.spawner.setup_failure(slot)
-        next_try = self._next_try(slot, verdict, in_setup)
-        verdict = self._report_exit(slot, verdict, now_ns, next_try)
+        is_free = bool(in_setup) and self._count_setup_failure(slot, verdict)
+        verdict = self._report_exit(slot, verdict, now_ns, is_free=is_free)
         slots = self.watcher.slots.values()
         self.best_step = max([self.best_step, *(other.live_step for other in slots if other.trainer == self._trainer)])
         if verdict.health is Health.FINISHED:
@@ -183,28 +186,23 @@ class Replacer:
             return
         # torch's watchdog rethrows a CUDA error in its own thread, which aborts the process without a Python exception.
         device_error |= verdict.reason == "SIGABRT" and slot.gpu is not None
-        if next_try is NextTry.AS_IT_IS and not device_error:
+        if is_free and not device_error:
             job_log.info(f"the setup of rank {slot.rank} failed, and is tried again")
             self._vacate(slot)
             return
         is_excused = slot.injected or slot.marks.failed_after_loss
         slot.deaths.append(Death(self.best_step, verdict.reason, is_excused, raised))
-        if in_setup and next_try is NextTry.HIDING and not device_error:
-            job_log.info(f"the setup of rank {slot.rank} failed: its second try will not see what training has saved")
-            self._vacate(slot)
-            return
         self._replace_or_give_up(slot, in_setup, device_error=device_error)
 
-    def _next_try(self, slot: Slot, verdict: Verdict, in_setup: str) -> NextTry:
-        """A setup that has run alone is first repeated with all ranks, and a device's error is not about files."""
-        if verdict.health is Health.FINISHED or self._raised.blames_device(slot.rank):
-            return NextTry.ORDINARY
+    def _count_setup_failure(self, slot: Slot, verdict: Verdict) -> bool:
+        """Returns whether the next try is free. A setup that has run alone is first repeated with all ranks."""
+        if verdict.health is Health.FINISHED or slot.hello or self._raised.blames_device(slot.rank):
+            return False
         if self.spawner.training_since is None or self.spawner.alone:
-            return NextTry.ORDINARY
-        progress = self._trainer, max(self.best_step, slot.live_step)
-        return self.spawner.second_tries.on_lost(
-            slot.local_rank, slot.incarnation, time.time(), failure=in_setup, has_joined=slot.hello, progress=progress
-        )
+            return False
+        place = slot.local_rank, self._trainer, max(self.best_step, slot.live_step)
+        self._setup_failures[place] += 1
+        return self._setup_failures[place] <= FREE_SETUP_FAILURES
 
     def _replace_or_give_up(self, slot: Slot, in_setup: str, *, device_error: bool) -> None:
         """Count the slot's last death against the budget."""
@@ -268,18 +266,17 @@ class Replacer:
         left = [slot for slot in self.watcher.slots.values() if slot.state is SlotState.FINISHED and not slot.done]
         return "".join(f"; before that, {left_early(slot.rank, max(0, slot.live_step))}" for slot in left[:1])
 
-    def _report_exit(self, slot: Slot, verdict: Verdict, now_ns: int, next_try: NextTry) -> Verdict:
+    def _report_exit(self, slot: Slot, verdict: Verdict, now_ns: int, *, is_free: bool) -> Verdict:
         if verdict.reason == "SIGKILL" and not slot.injected and self._oom.one_more():
             verdict = Verdict(verdict.health, OUT_OF_MEMORY)
             job_log.warning(f"rank {slot.rank} was {OUT_OF_MEMORY}")
         may_be_device = self._raised.blames_device(slot.rank) or verdict.reason in (DEVICE_GONE, GPU_HUNG)
         may_be_device |= verdict.reason == "SIGABRT" and slot.gpu is not None
-        may_be_transient = slot.injected or verdict.reason in FROM_OUTSIDE or next_try is NextTry.AS_IT_IS
+        may_be_transient = slot.injected or verdict.reason in FROM_OUTSIDE or is_free
         exited = replace(
             exit_of(slot, verdict, now_ns),
             raised=self._raised.describe(slot.rank) or self.spawner.setup_failure(slot),
             from_outside=may_be_transient or may_be_device,
-            needs_second_try=next_try is NextTry.HIDING,
         )
         if verdict.proof:
             job_log.warning(describe_end(verdict, exited))

@@ -41,7 +41,6 @@ from ..forkserver.warm_standbys import WarmStandbys
 from ..gpus import place_variables
 from ..rendezvous.loopback import bound_store
 from ..torch_compat import numa_bound, numa_cpus
-from .second_try import SecondTries
 from .watcher import Slot, SlotState
 
 REFILL_S: Final = 10.0  # the pool is refilled once the new rank has caught up, or after this long
@@ -143,7 +142,6 @@ class Spawner:
         """HOST:PORT of the store at which ranks that restart together meet. If empty, they use torchrun's."""
         self.training_since: float | None = None
         """When all ranks on this host had first reached protect() or a Trainer, in seconds since the epoch."""
-        self.second_tries = SecondTries()
         self.first_hello: float | None = None
         """When the first of them had."""
         self._started_at: float | None = None  # when this host started its first ranks
@@ -177,8 +175,6 @@ class Spawner:
         if not self.store and not is_warm:
             # A Trainer's rank starts alone, so the script's own init_process_group() must not wait for the others.
             changed["TORCH_GLOO_LAZY_INIT"] = "1"
-        if not is_warm and (ordered_at := self.second_tries.ordered_at(slot.local_rank)) is not None:
-            changed[env.SECOND_TRY] = repr(ordered_at)
         # A spare that does not know when the job began to train assumes that any file may be the job's.
         changed[env.TRAINING_SINCE] = repr(self.training_since or (0.0 if slot.adopted else math.inf))
         return {**self.programs[slot.local_rank].environment, **changed, **self._rendezvous(slot.incarnation + 1)}
@@ -239,7 +235,6 @@ class Spawner:
         self.store, self._sizes = store, (*order.on_hosts, order.world_size, order.world_size)
         self._global_batches = global_batch.encode(order.global_batches) if order.global_batches else ""
         self.alone = "1" if order.policy is RestartPolicy.KEEP_HEALTHY else env.ALL_ALONE if order.warm else ""
-        self.second_tries.on_restart(order.incarnation, time.time(), is_second_try=order.second_try and not self.alone)
         if self.warm is not None and not self.alone:
             self.warm.discard()
 

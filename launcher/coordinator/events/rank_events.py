@@ -50,7 +50,6 @@ def on_rank_exited(job: Job, now_ns: int, exited: RankExited) -> list[Action]:
         return []
     record.alive = record.connected = False
     record.fired |= exited.fired
-    job.restart.needs_second_try |= exited.needs_second_try
     stop = [] if newcomers.is_on_trial(job.book, record.host) else job.drill.on_exited(exited)
     if stop or job.drill.failed:
         return stop

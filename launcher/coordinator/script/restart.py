@@ -40,9 +40,6 @@ class ScriptRestart:
         self.standbys: dict[int, WarmRanks] = {}
         """The warm standbys that are ready on each host."""
         self._warm = False  # whether rank 0 has started with a setup of its own, so that all others must
-        self.needs_second_try = False
-        """Whether a repeated setup has failed. All ranks try again alike, because their collectives must match."""
-        self._is_second_try = False
         self._best, self._idle = (0, 0), 0  # the newest (trainer, step), and the restarts since then
         self._incarnation = 0  # of this coordinator's newest restart
         self._greeted: set[int] = set()  # the hosts that have connected to this coordinator
@@ -120,8 +117,6 @@ class ScriptRestart:
         actions += assignment.retire(now_ns, assignment.surplus())
         actions += assignment.close_gaps(now_ns)
         incarnation = self._next_incarnation()
-        self._is_second_try = self.needs_second_try
-        self.needs_second_try = False
         for record in ranks.values():
             record.advance_to(incarnation)
             record.alive = record.connected = False
@@ -169,7 +164,6 @@ class ScriptRestart:
                 size,
                 fired=one.fired,
                 warm=warm,
-                second_try=self._is_second_try and not alone,
                 global_batches=tuple(self._membership.global_batches.values()),
             )
             for rank, one in records.items()

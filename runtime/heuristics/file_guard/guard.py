@@ -28,7 +28,6 @@ from .ownership import Owner, Repetition, is_below, resolved
 from .process_files import short_text
 from .protection import Protection
 from .set_aside import Note, SetAside, entries_below, is_folder
-from .training_outputs import TrainingOutputs
 
 
 class FolderRecorder:
@@ -75,12 +74,6 @@ class FileGuard:
         self._protection = Protection(journal, aside, scratch, repetition, self._policy)
         self._view = self._protection.view
         self._renewals = self._protection.renewals
-        if repetition.second_try_at is not None and repetition.training_since:
-            own_folders = (*self._protection.own_folders, *repetition.busy_folders)
-            self._view.outputs = TrainingOutputs(
-                repetition.training_since, repetition.second_try_at, own_folders, aside
-            )
-            self._protection.show_view()
         self._policy.handle(
             remove=self._remove,
             rename=self._rename,
@@ -105,7 +98,6 @@ class FileGuard:
     def joining(self) -> None:
         """Prepare for the restore, which reads Holdfast's own files, and after which any rank may put files back."""
         self._logs.flush()  # These writes are still the setup's, and must be recorded.
-        self._view.reveal_outputs()
         with self._policy.suspended():
             for path in [path for path in self._view.changes if is_below(path, self._repetition.busy_folders)]:
                 del self._view.changes[path]
@@ -201,13 +193,12 @@ class FileGuard:
                 self._renewals.new_folders.add(folder)
                 if mode == stat.S_IRWXU:
                     self._private_folders.add(folder)
-        self._view.note_folder(folder)
+        self._view.changes.pop(folder, None)
         self._earlier_folders.discard(folder)
         self._journal.folders.add(folder)
 
     def _rmdir(self, rmdir: Handler, path: AnyPath, *, dir_fd: int | None = None) -> None:
         folder = self._view.content(resolved(path, dir_fd))
-        self._remove_hidden(folder)
         entries = [os.path.join(folder, name) for name in os.listdir(folder)]
         is_busy = self._repetition.alone and not self._protection.is_own(folder)
         if not is_busy and not any(map(self._view.is_removed, entries)):
@@ -222,20 +213,6 @@ class FileGuard:
                     raise OSError(errno.ENOTEMPTY, os.strerror(errno.ENOTEMPTY), path)
         self._protection.show_view()
         self._view.changes[folder] = None
-
-    def _remove_hidden(self, folder: str) -> None:
-        """Set aside what a second try cannot see in a folder that looks empty, so that it is gone for all ranks."""
-        outputs = self._view.outputs
-        if outputs is None or self._view.listdir(os.listdir, folder):
-            return
-        self._view.outputs = None
-        try:
-            with self._policy.suspended(False):
-                for entry in os.scandir(folder):
-                    remove = shutil.rmtree if entry.is_dir(follow_symlinks=False) else os.unlink
-                    remove(entry.path)
-        finally:
-            self._view.outputs = outputs
 
     def _remove(self, remove: Handler, path: AnyPath, *, dir_fd: int | None = None) -> None:
         target = resolved(path, dir_fd)
@@ -397,7 +374,7 @@ class FileGuard:
         if not flags & (os.O_WRONLY | os.O_TRUNC) and not self._renewals.has_read_changes:
             with contextlib.suppress(OSError):
                 self._note_read(path, folder.get("dir_fd"))
-        if not writes and not self._view.changes and self._view.outputs is None:
+        if not writes and not self._view.changes:
             return open_(path, flags, mode, **folder)
         target = self._view.follow(resolved(path, folder["dir_fd"]) if folder.get("dir_fd") else os.fsdecode(path))
         if writes:

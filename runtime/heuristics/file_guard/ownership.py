@@ -37,8 +37,6 @@ class Repetition:
     """No step is restored, so a log that the setup has begun again need not continue the earlier one."""
     busy_folders: tuple[str, ...] = ()
     """Holdfast's services write to these at any time."""
-    second_try_at: float | None = None
-    """Set if the setup has just failed, to the time at which this try was ordered."""
 
     def owner(self, path: str, status: os.stat_result) -> Owner:
         """The owner of a file or a symbolic link that this process has not written."""

@@ -14,12 +14,8 @@ import tempfile
 from collections.abc import Iterator
 from typing import Any, Self
 
-from holdfast.proto.log import terminal
-from holdfast.proto.messages.drill import listed
-
 from .interceptor import AnyPath, FilePolicy, Handler
 from .ownership import resolved
-from .training_outputs import TrainingOutputs
 
 
 class PrivateView:
@@ -32,27 +28,6 @@ class PrivateView:
         """Where the content of a path is, or None if it is removed."""
         self.links: dict[str, str] = {}
         """The text of each changed path that is a symbolic link."""
-        self.outputs: TrainingOutputs | None = None
-        """In a setup's second try, these count as removed."""
-
-    def reveal_outputs(self) -> None:
-        """Stop hiding what training has created."""
-        if self.outputs is not None and self.outputs.hidden and os.environ.get("LOCAL_RANK", "0") == "0":
-            names = listed(sorted(self.outputs.hidden))
-            terminal.warning(
-                f"the setup has passed at its second try, for which Holdfast hid what training had created: {names}. "
-                f"In case the script replaces them, copies are in {self.outputs.aside.replaced}"
-            )
-        self.outputs = None
-
-    def note_folder(self, path: str) -> None:
-        """This process has created a folder, which it may have seen as removed."""
-        self.changes.pop(path, None)
-        if self.outputs is not None:
-            self.outputs.recreated.add(path)
-
-    def _is_hidden(self, path: str) -> bool:
-        return self.outputs is not None and path not in self.changes and self.outputs.hides(path)
 
     def close(self) -> None:
         """Discard all changes."""
@@ -60,12 +35,12 @@ class PrivateView:
         self._descriptors.close()
 
     def is_removed(self, path: str) -> bool:
-        """Whether this process has removed the path, or must not see it."""
-        return self.changes.get(path, path) is None or self._is_hidden(path)
+        """Whether this process has removed the path."""
+        return self.changes.get(path, path) is None
 
     def content(self, path: str) -> str:
         """The path at which the content is. Raises FileNotFoundError if it is removed."""
-        if (content := self.changes.get(path, path)) is None or self._is_hidden(path):
+        if (content := self.changes.get(path, path)) is None:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
         return content
 
@@ -121,7 +96,7 @@ class PrivateView:
         if isinstance(path, int):
             return function(path, *args, **kwargs)
         target = resolved(path, kwargs.get("dir_fd"))
-        if target not in self.changes and not self._is_hidden(target):
+        if target not in self.changes:
             return function(path, *args, **kwargs)
         kwargs.pop("follow_symlinks", None)
         return function(self.content(target), *args, **kwargs)

@@ -63,11 +63,11 @@ class SetAside:
         self.replaced = self.folder.with_name("replaced")
 
     @contextlib.contextmanager
-    def locked(self, *, all_hosts: bool = False, name: str = "set-aside") -> Iterator[None]:
+    def locked(self, *, all_hosts: bool = False) -> Iterator[None]:
         """Exclude the other ranks of this host, or also those that share the run's folder, if that supports locks."""
         shared = [self.folder.with_name(".setup.lock")] if all_hosts else []
         with contextlib.ExitStack() as stack:
-            for path in (Path(self._private, f"{name}.lock"), *shared):
+            for path in (Path(self._private, "set-aside.lock"), *shared):
                 with contextlib.suppress(OSError):
                     descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
                     stack.callback(os.close, descriptor)
@@ -216,18 +216,6 @@ class SetAside:
             target = self._retained(f"{path}.{os.lstat(file).st_mtime_ns}")
             shutil.move(file, target)
             terminal.info(f"the repeated setup has left two versions of {path}; the one not in use is {target}")
-
-    def keep_copy(self, path: str) -> None:
-        """Copy this version of a file to the run's folder, unless it is there. Raises OSError."""
-        target = self._retained(f"{path}.{os.lstat(path).st_mtime_ns}")
-        partial = target.with_name(f".partial-{os.urandom(8).hex()}")
-        with self.locked(name="copy"):
-            if os.path.lexists(target):
-                return
-            try:
-                os.rename(shutil.copy2(path, partial, follow_symlinks=False), target)
-            finally:
-                partial.unlink(missing_ok=True)
 
     def _retained(self, path: str) -> Path:
         self.replaced.mkdir(mode=0o700, exist_ok=True)

@@ -8,8 +8,11 @@ import holdfast.accelerate
 run = holdfast.accelerate.protect(accelerator, preprocessor)
 step = run.step"""
 BATCHES = "for _, batch in run.batches(dataloader, until=cfg.steps):"
-UNLESS_REQUEUED = 'if os.path.isdir(self.output_dir or "") and not (self.resume or "HOLDFAST_RESUME" in os.environ):'
-"""A requeue sees the folder, as under torchrun. The check stays in force after the kill."""
+UNLESS_RESTARTED = (
+    'if os.path.isdir(self.output_dir or "") and not (self.resume or "HOLDFAST_RESUME" in os.environ'
+    ' or os.environ.get("HOLDFAST_INCARNATION", "0") != "0"):'
+)
+"""A restart and a requeue see the folder, as under torchrun."""
 ARGUMENTS = """--dataset.repo_id=local/reach --dataset.root=data --output_dir=out --steps=60 --save_freq=10
     --batch_size=4 --num_workers=1 --policy.type=act --policy.device=cpu --policy.push_to_hub=false
     --policy.dim_model=16 --policy.dim_feedforward=16 --policy.n_heads=2 --policy.n_encoder_layers=1
@@ -40,13 +43,9 @@ PROGRAM = Program(
         Edit(LOOP, "cycle(dataloader)", PROTECT, replaces=True),
         Edit(LOOP, "range(step, cfg.steps)", BATCHES, replaces=True),
         Edit(LOOP, "next(dl_iter)", "", replaces=True),
-        Edit("lerobot/configs/train.py", "self.output_dir.is_dir()", UNLESS_REQUEUED, replaces=True),
+        Edit("lerobot/configs/train.py", "self.output_dir.is_dir()", UNLESS_RESTARTED, replaces=True),
     ),
     weights=("checkpoints/0*/*/model.safetensors", "checkpoints/0*/*/optimizer_state.safetensors"),
     kill_step=17,
-    true_warnings=(
-        ".* second try",
-        ".* failed, and is tried again",
-        r".* (loses|lacks) (train_(metrics|tracker.metrics) in train\(\)(, )?)+(which.*)?$",
-    ),
+    true_warnings=(r".* (loses|lacks) (train_(metrics|tracker.metrics) in train\(\)(, )?)+(which.*)?$",),
 )

@@ -31,8 +31,10 @@ mode, rank = sys.argv[1], int(os.environ["RANK"])
 if os.path.exists("out/last.pt"):
     torch.load("out/last.pt", weights_only=False)
 dist.init_process_group("gloo")
-if rank and mode == "clears" and os.path.exists("results"):
-    raise FileExistsError("results")
+if rank and mode == "clears" and os.environ["HOLDFAST_INCARNATION"] != "0":
+    print("setup sees", min(os.listdir("results")), flush=True)
+    if int(os.environ["HOLDFAST_INCARNATION"]) <= 4:
+        raise OSError("the storage has paused")
 dist.barrier()
 if not rank:
     if mode == "exits" and os.environ["HOLDFAST_INCARNATION"] != "0":

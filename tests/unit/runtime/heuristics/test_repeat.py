@@ -26,7 +26,7 @@ from holdfast.runtime.base.repeat import file_times as times
 from holdfast.runtime.base.repeat import patches
 from holdfast.runtime.base.repeat.choices import Choices
 from holdfast.runtime.base.repeat.setup import describe
-from holdfast.runtime.heuristics.file_guard import ownership, training_outputs
+from holdfast.runtime.heuristics.file_guard import ownership
 from holdfast.runtime.heuristics.file_guard.atomic_save import atomic, remove_torn
 from holdfast.runtime.heuristics.file_guard.guard import FileGuard, FolderRecorder
 from holdfast.runtime.heuristics.file_guard.journal import SetupJournal
@@ -34,8 +34,6 @@ from holdfast.runtime.heuristics.file_guard.ownership import Repetition
 from holdfast.runtime.heuristics.file_guard.set_aside import SetAside
 from holdfast.runtime.heuristics.trackers import frameworks
 from holdfast.runtime.heuristics.trackers.output_folders import OutputFolders
-
-from support.repeated_files import tick, tree
 
 LOG = Path("out/log")
 
@@ -52,13 +50,9 @@ def _job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @contextlib.contextmanager
-def running_setup(
-    since: float = 0.0, *, alone: bool = False, run_dir: str = "", second_try: bool = False
-) -> Iterator[None]:
+def running_setup(since: float = 0.0, *, alone: bool = False, run_dir: str = "") -> Iterator[None]:
     journal = SetupJournal(Path("private/journal"), repeats=True, alone=alone)
-    repetition = Repetition(
-        training_since=since, began=time.time(), alone=alone, second_try_at=time.time() if second_try else None
-    )
+    repetition = Repetition(training_since=since, began=time.time(), alone=alone)
     time.sleep(0.02)  # File times lag by up to one tick of the kernel.
     aside = SetAside({env.SETUP_RECORDS: "private", env.RUN_DIR: run_dir})
     with contextlib.closing(FileGuard(journal, aside, "private", repetition)):
@@ -333,74 +327,11 @@ def test_a_search_in_advance_hides_no_name_of_a_replaced_function(monkeypatch: p
         assert replaced | {"save", "serialize_file", "connect", "copyfile", "interleave_datasets"} == patches.NAMES
 
 
-def train_and_save() -> float:
-    """Returns when training began."""
-    since = time.time()
-    tick()
-    os.makedirs("saved/step-5")
-    Path("saved/step-5/model").write_text("weights")
-    os.symlink("step-5", "saved/last")
-    Path("out/best").write_text("best")
-    return since
-
-
 def test_a_folder_of_a_disk_image_has_no_birth_time(monkeypatch):
     """Otherwise /tmp would count as created by training as soon as it gets a new entry."""
     zero = SimpleNamespace(size=times._STATX.size, unpack=lambda raw: (times._STATX_BTIME, 0, 0))
     monkeypatch.setattr(times, "_STATX", zero)
     assert times.birth_time(".") is None
-
-
-@pytest.mark.parametrize("has_birth_times", [True, False])
-def test_a_second_try_sees_nothing_that_training_has_created(monkeypatch, has_birth_times):
-    if not has_birth_times:
-        monkeypatch.setattr(training_outputs, "birth_time", lambda _: None)
-    with running_setup(train_and_save(), second_try=True):
-        assert sorted(os.listdir()) == ["out", "private"]
-        assert sorted(path.name for path in Path("out").rglob("*")) == ["empty", "log"]
-        assert LOG.read_text() == "step 1\n"
-        for path in ("saved", "saved/last", "saved/last/model", "out/best"):
-            assert not any([os.path.lexists(path), Path(path).exists(), os.access(path, os.R_OK)])
-            with pytest.raises(FileNotFoundError):
-                torch.load(path)
-    assert Path("saved/last/model").read_text() == "weights"
-
-
-@pytest.mark.parametrize("mode", ["w", "x", "a"])
-def test_a_second_try_may_take_the_hidden_names_and_loses_no_file(mode):
-    since = train_and_save()
-    before = tree(Path("saved")), tree(Path("out"))
-    with running_setup(since, second_try=True):
-        os.makedirs("saved/step-5")
-        with open("saved/step-5/model", mode) as file:
-            file.write("untrained")
-        assert tree(Path("saved")) == {"step-5": None, "step-5/model": "untrained"}
-        shutil.rmtree("out")
-        os.mkdir("out")
-    assert (tree(Path("saved")), tree(Path("out"))) == before
-
-
-def test_a_hidden_file_has_a_copy_that_no_later_write_reaches():
-    with running_setup(train_and_save(), second_try=True):
-        assert not any(map(os.path.exists, ("saved", "out/best")))
-        subprocess.run("echo worse > out/best", shell=True, check=True)
-    os.truncate("saved/step-5/model", 0)
-    shutil.rmtree("saved")
-    copies = [path for path in Path("private/replaced").rglob("*") if path.is_file()]
-    assert {path.stem: path.read_text() for path in copies} == {"best": "best", "model": "weights"}
-
-
-def test_a_file_that_cannot_be_copied_is_not_hidden():
-    Path("private/replaced").touch()
-    with running_setup(train_and_save(), second_try=True):
-        assert Path("out/best").read_text() == "best"
-
-
-def test_a_second_try_sees_what_another_rank_writes_meanwhile():
-    with running_setup(train_and_save(), second_try=True):
-        assert not os.path.exists("saved")
-        subprocess.run(["touch", "saved/ready"], check=True)
-        assert os.listdir("saved") == ["ready"]
 
 
 @pytest.mark.parametrize("lead_s", [30, -30])

@@ -11,7 +11,6 @@ import pytest
 from holdfast.launcher.agent.ranks.failure_detector import Health, Verdict
 from holdfast.launcher.agent.ranks.job_status import JobStatus
 from holdfast.launcher.agent.ranks.replacer import Replacer
-from holdfast.launcher.agent.ranks.second_try import NextTry, SecondTries
 from holdfast.launcher.agent.ranks.spawner import Spawner
 from holdfast.launcher.agent.ranks.watcher import Marks, Slot, SlotState
 from holdfast.launcher.messages import Host
@@ -113,55 +112,6 @@ def test_a_gpu_is_checked_after_its_process_has_aborted():
     assert lose("SIGABRT") == (1, True)
     assert lose("SIGABRT", device=ON_GPU - 1) == (1, False)
     assert lose("SIGABRT", policy=RestartPolicy.RESTART_ALL, rejoining=True) == (0, False)
-
-
-@pytest.mark.parametrize("all_restart", [True, False])
-@pytest.mark.parametrize(
-    ("ends", "expected"),
-    [
-        ("training setup setup setup training setup", ".aaa.a"),
-        ("setup setup setup setup training setup", "aaaH.a"),
-        ("download download download download download", "aaa.."),
-        ("exists exists exists exists training exists exists", "aH...aH"),
-        ("killed exists exists killed exists", ".aHH."),
-    ],
-)
-def test_a_failed_setup_is_tried_as_it_is_and_then_gets_one_complete_second_try(all_restart, ends, expected):
-    tries = SecondTries()
-    letters = {NextTry.ORDINARY: ".", NextTry.AS_IT_IS: "a", NextTry.HIDING: "H"}
-    failures = {
-        "setup": "ValueError at train.py:3",
-        "download": "ReadTimeout at train.py:2",
-        "exists": "FileExistsError at train.py:3",
-    }
-    started = ""
-    step = 0
-    for incarnation, end in enumerate(ends.split(), 1):
-        step += end == "training"
-        failure = failures.get(end, "")
-        next_try = tries.on_lost(0, incarnation, 5.0, failure=failure, has_joined=end == "training", progress=step)
-        if all_restart:
-            tries.on_restart(incarnation + 1, 5.0, is_second_try=next_try is NextTry.HIDING)
-        started += letters[next_try]
-        assert (tries.ordered_at(0) == 5.0) == (next_try is NextTry.HIDING)
-        assert tries.ordered_at(1) == (tries.ordered_at(0) if all_restart else None)
-    assert started == expected
-
-
-def test_without_the_heuristics_a_failed_setup_is_only_tried_as_it_is():
-    tries = SecondTries()
-    tries.may_hide = False
-    lost = {"failure": "FileExistsError", "has_joined": False, "progress": 0}
-    decided = [tries.on_lost(0, incarnation, 5.0, **lost) for incarnation in (1, 2, 3)]
-    assert decided == [NextTry.AS_IT_IS, NextTry.ORDINARY, NextTry.ORDINARY]
-    assert tries.ordered_at(0) is None
-
-
-def test_a_late_exit_of_the_first_try_is_not_a_failure_of_the_second():
-    tries = SecondTries()
-    tries.on_restart(2, 5.0, is_second_try=True)
-    assert tries.on_lost(1, 1, 6.0, failure="OSError", has_joined=False, progress=0) is NextTry.AS_IT_IS
-    assert tries.on_lost(0, 2, 7.0, failure="", has_joined=False, progress=0) is NextTry.HIDING
 
 
 ASSERTED = "AcceleratorError at train.py:9 (CUDA error: device-side assert triggered)"
