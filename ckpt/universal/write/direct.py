@@ -7,7 +7,7 @@ Copying into the page cache costs more CPU time than the rest of the work, evict
 throttled when many pages are dirty. Direct writes still need an fsync to be durable. Invariants:
 
 * each page is written either through the cache or directly, never both, so the two paths cannot race;
-* a file system without O_DIRECT receives ordinary writes.
+* a network file system, or one without O_DIRECT, receives ordinary writes.
 """
 
 from __future__ import annotations
@@ -36,7 +36,8 @@ class DirectFile:
     def __init__(self, disk: Disk, path: Path, fd: int, local: threading.local) -> None:
         self.fd: Final = fd
         self._disk: Final = disk
-        self._direct = _open(path) if disk.durable else -1  # without fsync, the page cache is faster
+        # Without fsync, the page cache is faster.
+        self._direct = _open(path) if disk.durable and is_on_block_device(path) else -1
         self._local = local
 
     def pwrite(self, data: memoryview, offset: int) -> None:

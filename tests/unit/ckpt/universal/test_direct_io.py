@@ -102,12 +102,20 @@ def test_all_writes_use_the_cache_without_o_direct(tmp_path: Path, monkeypatch: 
     assert path.read_bytes() == data
 
 
+def test_network_storage_gets_no_direct_writes(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> None:
+    monkeypatch.setattr(direct, "is_on_block_device", lambda path: False)
+    disk, file, _ = request.getfixturevalue("opened")
+    file.pwrite(memoryview(bytes(BLOCK_BYTES)), 0)
+    assert disk.writes == [(file.fd, 0, BLOCK_BYTES)]
+
+
 def test_an_unsynced_disk_uses_the_cache_and_starts_no_writeback(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     hurried: list[int] = []
     monkeypatch.setattr(disk_module, "write_back", lambda fd, offset, nbytes: hurried.append(nbytes))
     flags = []
+    monkeypatch.setattr(direct, "is_on_block_device", lambda path: True)
     monkeypatch.setattr(direct, "_open", lambda path: flags.append(path) or -1)
     for kind, expected in ((Disk, 1), (Unsynced, 0)):
         hurried.clear()
