@@ -17,6 +17,7 @@ import contextlib
 import json
 import logging
 import os
+import re
 import socket
 import threading
 import time
@@ -27,11 +28,13 @@ from pathlib import Path
 from typing import Final
 
 from holdfast.proto.errors import ConfigError, TransientError
+from holdfast.proto.inputs.limits import PATH_BYTES
 from holdfast.proto.log import terminal
 
 from ..remote.location import Place
 from ..remote.retry import within
 from ..universal.errors import CheckpointError, StorageError
+from ..universal.own_files import head_of, parse_record
 from .step_selection import BRIEF_S
 
 log = logging.getLogger("holdfast.saver")
@@ -46,6 +49,10 @@ ENDING_S: Final = 600.0
 CLAIMING_HOSTS: Final = 8
 """Of the hosts that a job starts with, only this many claim the folder. All replacements do."""
 _FILE_BYTES: Final = 1024
+_BYTES_MAX: Final = 2 * _FILE_BYTES + 12 * PATH_BYTES
+"""JSON spells one byte of a path in up to six, and the padding is as long again."""
+_NAME: Final = re.compile(rf"{re.escape(PREFIX)}.*-[0-9a-f]+")
+_START: Final = b'{"job": '
 _COPY_LAG: Final = 3
 """A claim that is this many renewals behind the one in its own folder is a copy."""
 
@@ -69,8 +76,11 @@ class Claimant:
     @staticmethod
     def decode(content: bytes) -> Claimant | None:
         """None for a file that is being written, or whose writer was killed meanwhile."""
-        with contextlib.suppress(ValueError, TypeError):
-            return Claimant(**json.loads(content))
+        with contextlib.suppress(TypeError):
+            holder = Claimant(**(parse_record(content) or {}))
+            has_types = all(isinstance(*pair) for pair in ((holder.pid, int), (holder.beat, int), (holder.folder, str)))
+            if has_types and 0 < holder.pid < 1 << 31 and 0 <= holder.since < 1e11 and "\0" not in holder.folder:
+                return holder
         return None
 
     def is_running(self) -> bool | None:
@@ -93,7 +103,7 @@ class Claimant:
         with contextlib.suppress(OSError):
             if isinstance(folder, Path) and folder.samefile(self.folder):
                 return is_running
-            original = Claimant.decode(Path(self.folder, name).read_bytes())
+            original = Claimant.decode(head_of(Path(self.folder, name), _BYTES_MAX) or b"")
             if original is not None and original.beat >= self.beat + _COPY_LAG:
                 return False
         return None
@@ -167,16 +177,14 @@ def _others(folder: Place, launch: str) -> dict[str, bytes]:
 
 
 def _names(folder: Place) -> list[str]:
-    return [path.name for path in folder.iterdir() if path.name.startswith(PREFIX)]
+    return [path.name for path in folder.iterdir() if _NAME.fullmatch(path.name)]
 
 
 def _read(folder: Place, names: list[str], launch: str) -> dict[str, bytes]:
-    found = {}
-    for name in names:
-        if not name.startswith(f"{PREFIX}{launch}-"):
-            with contextlib.suppress(FileNotFoundError):
-                found[name] = (folder / name).read_bytes()
-    return found
+    """The claims of other launches. A file that does not begin as a claim does, however briefly, is the user's."""
+    others = (name for name in names if not name.startswith(f"{PREFIX}{launch}-"))
+    found = {name: head_of(folder / name, _BYTES_MAX) for name in others}
+    return {name: data for name, data in found.items() if data is not None and _START.startswith(data[: len(_START)])}
 
 
 def _remove(path: Place) -> None:
@@ -293,8 +301,8 @@ class Claim:
 
     def _remove_predecessors(self, names: list[str]) -> None:
         """Remove the claims of this job's savers that were killed on this machine."""
-        for name in names:
-            holder = Claimant.decode((self._folder / name).read_bytes()) if name != self._name else None
+        for name in set(names) - {self._name}:
+            holder = Claimant.decode(head_of(self._folder / name, _BYTES_MAX) or b"")
             if holder is not None and holder.is_running() is False:
                 _remove(self._folder / name)
 

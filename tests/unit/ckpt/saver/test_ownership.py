@@ -99,6 +99,25 @@ def test_a_silent_job_loses_its_folder_and_writes_no_more(folder, claims, other_
         suspended.check()
 
 
+def test_what_only_has_the_name_of_a_claim_is_left_alone_and_delays_no_job(tmp_path):
+    (tmp_path / ".owner-a-1").mkdir()
+    (tmp_path / ".owner-a-2").symlink_to("nowhere")
+    (tmp_path / ".owner-a-3").write_text("mine")
+    (tmp_path / ".owner-notes").touch()
+    with (tmp_path / ".owner-a-4").open("wb") as file:
+        file.truncate(1 << 40)
+    assert not await_free(tmp_path, "b", "--checkpoint-dir")
+    assert len(names(tmp_path)) == 5
+
+
+@pytest.mark.parametrize("damage", [{"pid": "1"}, {"pid": 1 << 70}, {"since": 1e99}, {"folder": 1}, {"beat": None}])
+def test_a_damaged_claim_names_no_holder(damage):
+    fields = asdict(Claimant(job="a", host="h", machine="m", pid=1, born="1", since=1.0))
+    assert Claimant.decode(json.dumps(fields).encode())
+    assert Claimant.decode(json.dumps(fields | damage).encode()) is None
+    assert Claimant.decode(b'{"job": ' + b"[" * 10_000) is None
+
+
 def test_a_job_waits_for_the_last_checkpoint_of_the_one_before(folder, claims):
     first = claims("a")
     first.announce_end()
