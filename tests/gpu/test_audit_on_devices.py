@@ -33,6 +33,16 @@ def test_a_mismatch_on_another_stream_is_found_and_a_nondeterministic_convolutio
     assert audit.read() == AuditResult(1, "aten.mm")
 
 
+def test_an_audit_keeps_no_device_memory_that_a_graphs_warm_up_would_refuse():
+    ones = torch.ones(4, 4, device="cuda")
+    ones @ ones  # cuBLAS keeps its workspace.
+    before = torch.cuda.memory_allocated()
+    with ProductAudit() as audit:
+        ones @ ones
+        assert torch.cuda.memory_allocated() == before
+    assert audit.read() == AuditResult(1, "")
+
+
 @pytest.mark.long
 @pytest.mark.slow("two jobs")
 @pytest.mark.parametrize("kind", ["ddp", "fsdp2"])

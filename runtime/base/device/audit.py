@@ -5,12 +5,14 @@ Imported only under --audit-every. Invariants:
 * Only the listed operators are repeated. Others change state without declaring it, as batch norm does, draw random
   numbers, or leave a part of their output unwritten, as a grouped product does.
 * Nothing that the script can see depends on the repetition, and a device is only synchronized in read().
+* No device memory outlives an operator. The warm-up of a compiled CUDA graph fails if a tensor stays in its pool.
 
 A fault that gives the same wrong bits twice is missed. So are CUDA graphs, and kernels that bypass torch's dispatcher.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import cache
@@ -22,7 +24,10 @@ from torch.utils._python_dispatch import TorchDispatchMode, _get_current_dispatc
 from ..compat.accelerator import accelerator_type
 from .backend import is_capturing
 
-PRODUCTS: Final = ("mm", "addmm", "bmm", "baddbmm", "addbmm", "mv", "addmv", "dot", "_addmm_activation", "_scaled_mm")
+PRODUCTS: Final = (
+    *("mm", "addmm", "bmm", "baddbmm", "addbmm", "mv", "addmv", "dot", "vdot"),
+    *("_addmm_activation", "_int_mm", "_scaled_mm", "_scaled_mm_v2"),
+)
 CONVOLUTIONS: Final = ("convolution", "convolution_backward")
 ATTENTION: Final = {
     "_scaled_dot_product_flash_attention_for_cpu": 3,
@@ -35,6 +40,8 @@ ALIGNMENT_BYTES: Final = 256
 """Libraries choose their kernels by the alignment of the output, up to this one."""
 FLAGS_MAX: Final = 16_384
 """After so many products, the answers are read to free their memory."""
+FLAGS_PINNED: Final = 1024
+"""Host memory is pinned for so many answers at a time."""
 _OWN_NAMESPACES: Final = frozenset({"aten", "prim", "higher_order"})
 _INTEGERS: Final = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
@@ -59,6 +66,8 @@ class ProductAudit(TorchDispatchMode):
         super().__init__()  # type: ignore[no-untyped-call]
         self._listed = _listed_operators() if repeats else {}
         self._flags: list[tuple[str, bool | torch.Tensor]] = []
+        self._free_flags: Iterator[torch.Tensor] = iter(())
+        self._devices: set[torch.device] = set()
         self._result = AuditResult(0, "")
 
     @classmethod
@@ -78,7 +87,7 @@ class ProductAudit(TorchDispatchMode):
     def read(self) -> AuditResult:
         """Wait for the devices, and return the result."""
         flags, self._flags = self._flags, []
-        for device in {flag.device for _, flag in flags if isinstance(flag, torch.Tensor)}:
+        for device in list(self._devices) if flags else ():
             torch.get_device_module(device).synchronize(device)  # The flags may be on several streams.
         differing = (f"aten.{name}" for name, flag in flags if flag)
         self._result = AuditResult(self._result.products + len(flags), self._result.operator or next(differing, ""))
@@ -100,20 +109,28 @@ class ProductAudit(TorchDispatchMode):
         flag: bool | torch.Tensor = False
         for one, other in zip(_defined(name, args, result), _defined(name, args, repeated), strict=True):
             flag = _differ(one, other) | flag
-        self._flags.append((name, flag))
+        self._flags.append((name, flag if isinstance(flag, bool) else self._sent_to_host(flag)))
         if len(self._flags) >= FLAGS_MAX:
             self.read()
         return result
+
+    def _sent_to_host(self, flag: torch.Tensor) -> torch.Tensor:
+        """Queue a copy of a device's answer (any thread)."""
+        self._devices.add(flag.device)
+        while (target := next(self._free_flags, None)) is None:
+            self._free_flags = iter(torch.zeros(FLAGS_PINNED, dtype=torch.bool, device="cpu", pin_memory=True))
+        return target.copy_(flag, non_blocking=True)
 
 
 @cache
 def _listed_operators() -> dict[Any, str]:
     listed = {}
     for name in (*PRODUCTS, *CONVOLUTIONS, *ATTENTION):
-        packet = getattr(torch.ops.aten, name)
-        listed[packet.default] = name
-        if name in PRODUCTS:  # Compiled code calls these with its own buffers.
-            listed[packet.out] = name
+        packet = getattr(torch.ops.aten, name, None)
+        # Compiled code calls products with its own buffers. Older releases of torch lack some of these.
+        for overload in ("default", "out", "dtype", "dtype_out") if name in PRODUCTS else ("default",):
+            if hasattr(packet, overload):
+                listed[getattr(packet, overload)] = name
     return listed
 
 

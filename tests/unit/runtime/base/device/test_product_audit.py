@@ -61,6 +61,28 @@ def test_a_nan_equals_itself_and_an_output_may_be_an_input() -> None:
     assert total.eq(5).all()
 
 
+@pytest.mark.skipif(not hasattr(torch.ops.aten.mm, "dtype"), reason="needs a newer torch")
+@pytest.mark.parametrize("buffer", [False, True])
+def test_a_product_with_another_output_dtype_is_audited(buffer: bool) -> None:
+    results = iter([1.0, 2.0])
+    halves = torch.ones(2, 2, dtype=torch.bfloat16)
+    with torch.library._scoped_library("aten", "IMPL") as library:  # Only GPUs have these kernels.
+        library.impl("mm.dtype", lambda *_: torch.full((2, 2), next(results)), "CPU")
+        library.impl("mm.dtype_out", lambda *_, out: out.fill_(next(results)), "CPU")
+        with ProductAudit() as audit:
+            torch.mm(halves, halves, out_dtype=torch.float32, **({"out": torch.empty(2, 2)} if buffer else {}))
+    assert audit.read() == AuditResult(1, "aten.mm")
+
+
+@pytest.mark.skipif(not hasattr(torch.nn.functional, "scaled_mm"), reason="needs a newer torch")
+def test_a_scaled_product_is_audited() -> None:
+    values = torch.ones(16, 16).to(torch.float8_e4m3fn)
+    scale = (torch.ones(()), torch.nn.functional.ScalingType.TensorWise)
+    with ProductAudit() as audit:
+        torch.nn.functional.scaled_mm(values, values.t(), *scale, *scale)
+    assert audit.read() == AuditResult(1, "")
+
+
 @pytest.mark.parametrize("cast", [None, torch.float32])
 def test_a_custom_operator_sees_the_same_autocast_as_without_an_audit(cast: torch.dtype | None) -> None:
     @torch.library.custom_op("audit_test::square", mutates_args=())
