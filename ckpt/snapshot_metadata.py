@@ -147,7 +147,7 @@ class SnapshotMetadata(TypedDict):
     shared: NotRequired[bool]
     """Whether this snapshot has only a share of the state that replicas have in common."""
     checksums: NotRequired[dict[str, Any]]
-    """The "sums" and "must_agree" of ReplicaSums, if the replicas were compared for this snapshot."""
+    """The "sums" and "must_agree" of ReplicaSums, which every share has. It is the last key."""
 
     # Written only by protect().
     flags: NotRequired[list[str]]
@@ -164,8 +164,8 @@ class SnapshotMetadata(TypedDict):
     """Number of groups of each optimizer if the script has added groups since protect(), else empty."""
     early: NotRequired[list[str]]
     """Parameters that change between optimizer steps, and are therefore cloned at commit."""
-    collectives: NotRequired[dict[str, int | None]]
-    """For each group of ranks that train weights together, its collectives since the generation began."""
+    replica_groups: NotRequired[list[str]]
+    """The names of the groups of ranks with which this one trains weights."""
     metrics: NotRequired[dict[str, float]]
     """The scores that the script or its framework reported for this very step. Absent if there are none."""
     sharding: NotRequired[str]

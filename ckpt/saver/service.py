@@ -354,8 +354,7 @@ class Saver:
             "seconds": round(time.monotonic() - started, 3),
             "copy_seconds": round(self._released_s - started, 3),
         }
-        event = {"event": "checkpoint_written", "step": step, "path": str(path), "bytes": nbytes, **seconds}
-        self._report(event | {"sampled": True} if self._gate.is_sampled else event)
+        self._report({"event": "checkpoint_written", "step": step, "path": str(path), "bytes": nbytes, **seconds})
         if self.exporter is not None and isinstance(path, Path):
             self.exporter.add(step, path, start=self._options.start, every=self._options.every)
         self._tidy(step)

@@ -50,8 +50,6 @@ class Fingerprint:
     """Whether the user has asked that no step is recomputed only to compare it."""
     sums: tuple[float, ...] = ()
     """With nondeterministic kernels: sums over interleaved samples of the state, which noise changes only slightly."""
-    collectives: int = 0
-    """How many it has run with its `peers` in this generation."""
 
 
 @dataclass(frozen=True, slots=True)

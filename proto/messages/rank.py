@@ -124,6 +124,7 @@ class TrainerJoin:
     replicates: bool = False
     """Whether ranks with the same layers have the same state: no per-rank buffers and no ZeRO-1."""
     replicas_differ: bool = False  # whether it knows that the job continues with replicas that differ
+    is_audited: bool = False  # whether it runs under --audit-every
     sharded: bool = False  # whether ZeRO divides its state among the replicas
     by_hand: str = ""
     """Recent changes that its loop made to the optimizer's groups (runtime/trainer/lr_overrides.py). They are passed to

@@ -8,13 +8,8 @@ from typing import Final
 
 DIFFER: Final = (
     "the replicas differ in their weights or optimizer state after step {step}. Unless the script means them to, as in "
-    "local SGD, that is a bug or a hardware fault. Snapshots and checkpoints store each replica, and the model in a "
-    "checkpoint is the first one's"
-)
-OUT_OF_STEP: Final = (
-    "the replicas differ after step {step}, and have run different numbers of collectives, so a rank has skipped a "
-    "batch that the others have not. Make all ranks skip together, for example by an all-reduce of the decision, or "
-    "let the error end the step under --skip-bad-steps"
+    "local SGD, a rank has skipped a batch alone, or that is another bug or a hardware fault. Snapshots and "
+    "checkpoints store each replica, and the model in a checkpoint is the first one's"
 )
 
 
@@ -34,7 +29,6 @@ class ReplicaSums:
 
 
 def disagree(ranks: Iterable[Mapping[str, object]]) -> bool:
-    """Whether two of the ranks have different values for the same group. None means that it is unknown."""
+    """Whether two of the ranks have different values for the same group."""
     first: dict[str, object] = {}
-    known = ((group, value) for values in ranks for group, value in values.items() if value is not None)
-    return any(first.setdefault(group, value) != value for group, value in known)
+    return any(first.setdefault(group, value) != value for values in ranks for group, value in values.items())

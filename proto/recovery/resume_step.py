@@ -72,6 +72,42 @@ def with_known_peers(joins: dict[int, Join]) -> dict[int, Join]:
     return {rank: replace(joined, peers=(rank,)) for rank, joined in joins.items()}
 
 
+def without_steps(held: Reachable, steps: frozenset[int]) -> Reachable:
+    """The holdings as if the snapshots of `steps` did not exist."""
+    return {slot: own - steps for slot, own in held.items()} if steps else held
+
+
+def without_snapshots(joins: dict[int, Join], steps: frozenset[int]) -> dict[int, Join]:
+    """The reports as if the snapshots of `steps` did not exist."""
+    return {
+        rank: replace(
+            joined,
+            held=without_steps(joined.held, steps),
+            before=tuple(replace(before, held=without_steps(before.held, steps)) for before in joined.before),
+        )
+        for rank, joined in joins.items()
+    }
+
+
+def spreads_under_audit(decision: Resume | Impossible, joins: Mapping[int, Join]) -> bool:
+    """Whether a live replica would replace a lost one, which would hide a difference between them from the audit."""
+    if not isinstance(decision, Resume) or not any(joined.of_trainer.is_audited for joined in joins.values()):
+        return False
+    return any(source.kind == "peer" for source in decision.sources.values())
+
+
+def without_live_states(joins: dict[int, Join]) -> dict[int, Join]:
+    """The reports as if every rank were a new process."""
+    return {
+        rank: replace(
+            joined,
+            live_step=NO_STEP,
+            of_trainer=replace(joined.of_trainer, ready_step=NO_STEP, partial_step=NO_STEP, reported_step=NO_STEP),
+        )
+        for rank, joined in joins.items()
+    }
+
+
 def ranks_without_source(
     reports: Sequence[Join], step: int, reachable: Reachable, *, solo: bool = False
 ) -> tuple[int, ...]:

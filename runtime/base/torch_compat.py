@@ -604,14 +604,6 @@ def store_of(group: Any) -> Store:
     return store
 
 
-def collectives_issued(group: Any) -> int:
-    """How many collectives this process has issued in a group; 0 if its backend does not count them."""
-    try:
-        return int(getattr(group, "inner", group)._get_sequence_number_for_group())
-    except (AttributeError, RuntimeError):  # A rebuildable group may have no inner one.
-        return 0
-
-
 def own_connection(store: Any) -> Store:
     """A client of the same store, whose calls do not queue behind another thread's wait. Its prefix may differ."""
     if hasattr(store, "clone"):

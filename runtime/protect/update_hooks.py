@@ -17,7 +17,6 @@ class UpdateHooks:
     def __init__(self, state: ScriptState, objects: Iterable[object]) -> None:
         self.before_update: Callable[[], None] = lambda: None
         self.after_update: Callable[[], None] = lambda: None
-        self._state = state
         layers = [layer for value in objects if isinstance(value, Optimizer) for layer in layers_of(value)]
         # An optimizer wrapper may have no hooks, or never call them.
         hookable = [layer for layer in layers if "_optimizer_step_pre_hooks" in vars(layer)]
@@ -26,5 +25,4 @@ class UpdateHooks:
         self.handles += state.hook_updates(self._on_step)
 
     def _on_step(self, *_: object) -> None:
-        self._state.note_reduction()
         self.before_update()

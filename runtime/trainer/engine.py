@@ -10,6 +10,7 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Any, cast
 
 import torch
+from torch import nn
 
 from holdfast.ckpt.snapshot_metadata import PlanOrigin, SnapshotMetadata
 from holdfast.proto.ids import NO_STEP
@@ -90,6 +91,9 @@ class Engine:
         self.born = 0  # generation that committed the state in memory
         self.begun = False  # whether this process has ever had the job's state, and not only the script's initial one
         self.replicas_differ = False
+        self._rescales: dict[int, bool] = {}
+        self.share_balance = 0
+        """This rank's term of BarrierValues.shares."""
         """Whether the job continues although copies of its weights or optimizer state differ (guard/replicas.py)."""
         self.report: StepReport | None = None
         self.skips = SkipLedger(identity.skip_bad_steps, identity.skip_steps)
@@ -273,7 +277,16 @@ class Engine:
         Buffers and user objects see only their own replica's microbatches, and ZeRO-1 shards the optimizer state.
         """
         own = bool(self.config.state) or bool(self.state.extra()) or bool(self.config.zero) or self.replicas_differ
-        return not own and not any(map(self.state.buffers, self.state.modules))
+        return not own and not any(self.state.buffers(layer) or self.rescales(layer) for layer in self.state.modules)
+
+    def rescales(self, layer: int) -> bool:
+        """With `max_norm`, each replica's forward pass changes the rows that its own microbatches use."""
+        if layer not in self._rescales:
+            parts = self.state.modules[layer].modules()
+            self._rescales[layer] = any(
+                isinstance(part, (nn.Embedding, nn.EmbeddingBag)) and part.max_norm for part in parts
+            )
+        return self._rescales[layer]
 
     # ---- a generation -------------------------------------------------------------------------------
 

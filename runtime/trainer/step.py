@@ -310,6 +310,7 @@ class StepRunner:
             exact(squares),
             hooked=count_hooked(engine.state),
             buffers=buffers,
+            shares=engine.share_balance,
             fewest_targets=min(outcome.unweighted, default=math.inf),
             most_targets=max(outcome.unweighted, default=-math.inf),
             custom_rank=engine.rank if self._nonlinear() else math.inf,

@@ -166,7 +166,7 @@ class Worker:
         self.runner.gather_committed()
         step, first, before = engine.step, self._first, snapshots.durability
         self._retention.record(gathered.holdings)
-        if self._replicas.is_due(is_last=step == self.last_step):
+        if self._replicas.shares_differ(gathered) or self._replicas.is_due(is_last=step == self.last_step):
             self._replicas.compare()
         durability, self._first = snapshots.durability, False
         self._began = step if first else self._began
@@ -371,6 +371,7 @@ class Worker:
                 sharded=engine.state.shards is not None,
                 replicates=engine.replicates(),
                 replicas_differ=engine.replicas_differ,
+                is_audited=self.session.identity.audit_every > 0,
                 by_hand=engine.adjustments.parting(),
                 has_initial=lossy.allowed and self._candidates.has_initial,
                 rejected=self._candidates.rejected,
@@ -441,7 +442,9 @@ class Worker:
             self._state_check.starts(group, from_disk=formed.sources[engine.rank].kind == "disk")
         # Optimizer state may still be migrating, and a script that has left its loop may have changed the model.
         is_complete = self._migration is None and not formed.last_step
-        self._replicas.restored(formed.sources[engine.rank].kind, is_complete=is_complete)
+        self._replicas.restored(
+            formed.sources[engine.rank].kind, is_complete=is_complete, mixed=self.memory.mixed_steps
+        )
         if self.gatherer is not None:
             self.gatherer.attach(group)
         engine.begun = self._first = True

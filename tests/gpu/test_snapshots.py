@@ -8,6 +8,8 @@ import torch
 from torch.overrides import TorchFunctionMode
 
 from holdfast.runtime.base.device import backend
+from holdfast.runtime.base.snapshot import replica_check
+from holdfast.runtime.base.state.owner import Entry
 
 from support import jobs
 from support.loss_terms import Net, one_step, samples
@@ -202,3 +204,16 @@ def test_a_host_that_runs_ahead_of_its_gpu_skips_no_snapshot(tmp_path):
     (script := tmp_path / "slow.py").write_text(SLOW_KERNELS)
     ended = jobs.job(tmp_path, 1, script)
     assert "skipped 0" in ended.out, ended.err
+
+
+def test_replicas_get_the_same_checksum_if_the_gpu_has_no_memory_for_it(monkeypatch):
+    entries = [Entry("w", "weight", torch.randn(300, 700, device="cuda").t())]
+    expected = replica_check.replica_checksum(entries)
+
+    def without_room(tensors, device, original=replica_check.checksums):
+        if device.type != "cpu":
+            raise torch.OutOfMemoryError
+        return original(tensors, device)
+
+    monkeypatch.setattr(replica_check, "checksums", without_room)
+    assert replica_check.replica_checksum(entries) == expected

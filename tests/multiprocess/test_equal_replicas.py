@@ -104,25 +104,41 @@ def test_an_audit_accepts_replicas_that_the_script_lets_differ(tmp_path, argumen
     assert ended.err.count("warning: the replicas differ") == 1, ended.err
 
 
-@pytest.mark.parametrize(
-    "arguments",
-    [
-        ("skip backward", "--buffers"),
-        pytest.param(("skip",), marks=LONG),
-        pytest.param(("skip", "--mesh"), marks=LONG),
-    ],
-)
-def test_a_rank_that_skips_a_batch_alone_is_neither_resumed_nor_saved(tmp_path, arguments):
-    options = ("--checkpoint-every", "5")
-    ended = run(tmp_path, *arguments, options=options, faults=["rank=0,step=20,at=commit"])
-    assert ended.code == 1, ended.err
-    assert "cannot resume: the replicas differ" in ended.errors[-1], ended.err
-    assert "a rank has skipped a batch" in ended.errors[-1]
-    assert max(assert_checkpoints_have_the_first_replica(tmp_path, script.plain())) < script.FAULT_STEP
+def test_a_kill_does_not_hide_a_flipped_bit_from_the_audit(tmp_path):
+    options = ("--audit-every", "20", "--snapshot-every", "auto", "--checkpoint-every", "1000")
+    ended = run(tmp_path, "flip once", options=options, faults=["rank=0,step=9,at=backward"])
+    assert ended.code == 0, ended.err
+    assert_final_weights(tmp_path, script.plain())
 
 
 @LONG
-def test_local_sgd_is_saved_and_recovered_although_gloo_counts_its_sends_as_collectives(tmp_path):
+@pytest.mark.parametrize("step", [script.FAULT_STEP, script.FAULT_STEP + 1, script.FAULT_STEP + 2])
+def test_a_kill_right_after_a_flip_resumes_both_replicas_or_their_last_equal_state(tmp_path, step):
+    ended = run(tmp_path, "flip", options=("--checkpoint-every", "1000"), faults=[f"rank=0,step={step},at=commit"])
+    assert ended.code == 0, ended.err
+    assert_final_weights(tmp_path, script.plain("flip"))
+
+
+@LONG
+@pytest.mark.parametrize("step", [script.FAULT_STEP + 1, script.FAULT_STEP + 2, 14])
+def test_the_checkpoint_of_a_failure_is_no_mixture(tmp_path, step):
+    options = ("--checkpoint-every", "1000", "--max-restarts", "0")
+    ended = run(tmp_path, "flip", options=options, faults=[f"rank=0,step={step},at=commit"])
+    assert ended.code == 1, ended.err
+    assert max(assert_checkpoints_have_the_first_replica(tmp_path, script.plain("flip"))) >= script.FAULT_STEP - 1
+
+
+@LONG
+def test_a_rank_that_skips_a_batch_alone_gets_a_warning_and_a_checkpoint(tmp_path):
+    ended = run(
+        tmp_path, "skip backward", "--buffers", options=("--checkpoint-every", "5"), faults=["rank=0,step=20,at=commit"]
+    )
+    assert "a rank has skipped a batch alone" in ended.err, ended.err
+    assert max(int(path.name[5:]) for path in (tmp_path / "saved").glob("step-*")) > script.FAULT_STEP
+
+
+@LONG
+def test_local_sgd_that_sends_messages_is_saved_and_recovered(tmp_path):
     ended = run(tmp_path, "local", "--sends", "--awaits-checkpoint", faults=["rank=0,step=21,at=commit"])
     assert ended.code == 0, ended.err
     assert_final_weights(tmp_path, script.plain("local"))
@@ -143,8 +159,9 @@ def test_replicas_are_compared_under_torchrun_too(tmp_path, kind):
 
 
 @LONG
-def test_the_checkpoint_of_a_stop_is_no_mixture(tmp_path):
-    options = ("--checkpoint-every", "1000", "--snapshot-every", "auto", "--standbys", "0")
+@pytest.mark.parametrize("every", ["1", "auto"])
+def test_the_checkpoint_of_a_stop_is_no_mixture(tmp_path, every):
+    options = ("--checkpoint-every", "1000", "--snapshot-every", every, "--standbys", "0")
     ended = run(tmp_path, "flip", "--stop-at", "10", options=options)
     assert "replicas differ" in ended.err, ended.err
     assert assert_checkpoints_have_the_first_replica(tmp_path, script.plain("flip"))

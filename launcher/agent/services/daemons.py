@@ -59,10 +59,6 @@ MANAGER_TTL_S: Final = 3
 RETRY_S: Final = 0.5
 SAVER_KILLS_MAX: Final = 3
 """Give up on the final checkpoint after this many savers were killed while writing it."""
-SAMPLED: Final = (
-    "checkpoint {step} combines the shares of replicas that were compared only by samples; with --snapshot-every auto, "
-    "all of their values are compared"
-)
 
 
 class Coordinator(Service):
@@ -422,8 +418,6 @@ class SaverProcess(Service):
     def _on_checkpoint(self, news: dict[str, Any]) -> None:
         self._exports_missing |= news["event"] == "checkpoint_written"
         first, storage = news.pop("first", True), news.pop("storage", False)
-        if news.pop("sampled", False) and not self._finished:
-            job_log.info(SAMPLED.format(step=news["step"]))
         if news["event"] != "checkpoint_untidy":
             self._last_failed = news["event"] == "checkpoint_failed"
             self._write_failed = self._last_failed and (storage or self._write_failed)

@@ -7,9 +7,8 @@ all joined ─▶ retire ranks without work ─▶ flush, if a planned change wo
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from dataclasses import replace
-from functools import partial
 from typing import Final
 
 from holdfast.proto import exit_codes
@@ -17,7 +16,17 @@ from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages.agent import Announce, StopJob
 from holdfast.proto.messages.drill import DrillPhase
 from holdfast.proto.messages.rank import LIVE, Form, HeldBefore, Participant
-from holdfast.proto.recovery.resume_step import Impossible, Resume, with_known_peers
+from holdfast.proto.recovery.fallback import INEXACT
+from holdfast.proto.recovery.resume_step import (
+    Impossible,
+    Reachable,
+    Resume,
+    spreads_under_audit,
+    with_known_peers,
+    without_live_states,
+    without_snapshots,
+    without_steps,
+)
 
 from ..job import Job
 from ..placement.handover import Before
@@ -173,13 +182,21 @@ def _decide_and_form(job: Job, now_ns: int) -> list[Action]:  # noqa: C901
     if job.drill.state.phase is DrillPhase.STARTING_OVER:
         _forget_rehearsal(job)
     joins = membership.joins = with_known_peers(joins)
-    reachable = partial(job.parity.reachable, joins)
     solo = bool(finished)
+    mixed = frozenset[int]() if solo else job.recoveries.mixed_steps  # The ranks have copied a final step again.
+    if mixed:
+        joins = membership.joins = without_snapshots(joins, mixed)
+
+    def reachable(partition: int) -> Reachable:
+        return without_steps(job.parity.reachable(joins, partition), mixed)
+
     better, job.planned.better = job.planned.better, None
     if not membership.policy.owns_step and job.assignment.min_ranks:
         division = job.partitioner.resize(joins, membership.generation, reachable)
     else:
         division = job.partitioner.decide(joins, membership.generation, reachable, solo=solo, better=better)
+        if not (solo or better) and spreads_under_audit(division.decision, joins):
+            division = _from_snapshots(job, reachable) or division
     if not solo and can_start_again(division.decision, joins, membership.step):
         initial = {rank: replace(joined, live_step=0) for rank, joined in joins.items()}
         division = job.partitioner.decide(initial, membership.generation, reachable)
@@ -187,6 +204,8 @@ def _decide_and_form(job: Job, now_ns: int) -> list[Action]:  # noqa: C901
     division = job.parity.limit_rebuilds(division)
     reached = membership.step
     has_never_held = job.recoveries.has_never_held
+    if mixed and has_never_held:
+        reached = 0
     may_start_again = membership.policy.coordinated and not job.book.failed_names()
     if may_start_again and lacks_first_snapshot(division.decision, joins, has_never_held=has_never_held):
         division = replace(division, decision=Resume(0, fresh=True))
@@ -201,6 +220,16 @@ def _decide_and_form(job: Job, now_ns: int) -> list[Action]:  # noqa: C901
     if not membership.policy.owns_step:
         division = replace(division, decision=job.recoveries.prepare_verification(division, reachable))
     return _form(job, now_ns, division, solo=solo)
+
+
+def _from_snapshots(job: Job, reachable: Callable[[int], Reachable]) -> Division | None:
+    """Resume without the live states, if that is exact."""
+    joins = without_live_states(job.membership.joins)
+    division = job.partitioner.decide(joins, job.membership.generation, reachable)
+    decision = division.decision
+    if not isinstance(decision, Resume) or not decision.step:
+        return None
+    return None if any(source.kind in INEXACT for source in decision.sources.values()) else division
 
 
 def _turn_away_unfit(job: Job) -> list[Action] | None:

@@ -134,6 +134,11 @@ class RecoveryTracker:
         self.exactness = Exactness()
         self.by_hand = ()
 
+    @property
+    def mixed_steps(self) -> frozenset[int]:
+        """The steps whose snapshots are shares of replicas that differ. They count as missing."""
+        return frozenset(self._verifier.mixed)
+
     def prepare_verification(self, division: Division, reachable: Callable[[int], Reachable]) -> Resume:
         """Choose the step that a `protect()` script resumes from, and expect the steps that it will recompute.
 
@@ -162,15 +167,15 @@ class RecoveryTracker:
         return chosen
 
     def _with_equal_replicas(self, chosen: Resume, kept: int, reachable: Callable[[int], Reachable]) -> Resume:
-        """Avoid a step after which the replicas should not have differed, or whose snapshot combines them."""
+        """Avoid a step after which the replicas should not have differed."""
         verifier = self._verifier
         unequal = self._replicas.unequal_from(self._last_run)
-        if not (0 < unequal <= chosen.step or verifier.is_mixed(chosen.step)):
+        if not 0 < unequal <= chosen.step:
             return chosen
         joins = list(self._membership.joins.values())
-        earlier = decide_before(unequal or chosen.step, joins, kept, reachable(kept), anywhere=bool(unequal))
+        earlier = decide_before(unequal, joins, kept, reachable(kept), anywhere=True)
         least = max(verifier.safe_step, 1 if self.held_steps.get(self._membership.trainer) else 0)
-        if earlier is None or earlier.step < least or verifier.is_mixed(earlier.step):
+        if earlier is None or earlier.step < least:
             return chosen
         return earlier
 
@@ -219,6 +224,7 @@ class RecoveryTracker:
     def on_resumed(self, step: int | None, committed_ns: int) -> list[Action]:
         """End the recovery in progress. `step` is its first committed step, or None if no step was left."""
         assert self._recovery is not None
+        self._verifier.forget_mixed_before(self._membership.generation)
         self._resumed = Resumed(self._recovery, self._membership.generation, step, committed_ns)
         self._recovery, self.by_hand = None, ()
         return [] if self._is_comparing else self._report(committed_ns)
@@ -240,8 +246,7 @@ class RecoveryTracker:
         difference = self._verifier.record(rank, fingerprint)
         actions: list[Action] = []
         if were_equal and self._verifier.replicas_differ:
-            mismatch = Mismatch(fingerprint.step, is_out_of_step=self._verifier.is_out_of_step(fingerprint))
-            actions = self._on_mismatch(fingerprint.generation, mismatch)
+            actions = self._on_mismatch(fingerprint.generation, Mismatch(fingerprint.step))
         if self._resumed is not None:
             return actions if self._is_comparing else [*actions, *self._report(now_ns)]
         if difference is not None and self._recovery is None:
@@ -257,7 +262,7 @@ class RecoveryTracker:
         if (mismatch := self._replicas.compare(rank, report)) is None:
             return self._replicas.on_equal(report, len(self._membership.members))
         if report.is_shared:
-            self._verifier.note_mixed(report.step)
+            self._verifier.note_mixed(report.generation, report.step)
         return self._on_mismatch(report.generation, mismatch)
 
     def _on_mismatch(self, generation: int, mismatch: Mismatch) -> list[Action]:
@@ -292,7 +297,8 @@ class RecoveryTracker:
             return None
         if self._retention is None:  # created here, since a previous coordinator may have formed this generation
             self._retention = Retention(membership.generation, len(membership.members), placement, fallback)
-        keep = self._retention.record(rank, holds)
+        mixed = {step for step, found in self._verifier.mixed.items() if found == holds.generation}
+        keep = self._retention.record(rank, holds, mixed)
         if keep is None:
             return None
         self.held_steps[membership.trainer] = max(keep.sealed, 0)

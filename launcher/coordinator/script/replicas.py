@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from holdfast.proto.messages.agent import Announce
-from holdfast.proto.messages.replicas import DIFFER, OUT_OF_STEP, ReplicaSums
+from holdfast.proto.messages.replicas import DIFFER, ReplicaSums
 
 from ..state.actions import Action, Record
 
@@ -26,8 +26,6 @@ class Mismatch:
 
     step: int
     ranks: tuple[int, ...] = ()
-    is_out_of_step: bool = False
-    """Whether they have also run different numbers of collectives."""
 
     def record(self, action: str) -> Record:
         """The entry for the event log."""
@@ -102,8 +100,7 @@ class Replicas:
             return []
         self._accepted = mismatch
         self.suspect = None
-        warning = OUT_OF_STEP if mismatch.is_out_of_step else DIFFER
-        lines = [] if self._has_warned else [Announce(f"warning: {warning.format(step=mismatch.step)}")]
+        lines = [] if self._has_warned else [Announce(f"warning: {DIFFER.format(step=mismatch.step)}")]
         self._has_warned = True
         return [mismatch.record("continued"), *lines]
 

@@ -10,6 +10,7 @@ would trigger a decision.
 
 from __future__ import annotations
 
+from collections.abc import Set
 from dataclasses import replace
 
 from holdfast.proto.ids import NO_STEP
@@ -32,8 +33,11 @@ class Retention:
         """The newest step that any rank has reported."""
         self._durability = Durability(fallback=fallback)
 
-    def record(self, rank: int, holds: SnapshotReport) -> RetentionDecision | None:
-        """Record that a rank is past a step. Returns a new decision once all ranks are past an undecided step."""
+    def record(self, rank: int, holds: SnapshotReport, mixed: Set[int] = frozenset()) -> RetentionDecision | None:
+        """Record that a rank is past a step. Returns a new decision once all ranks are past an undecided step.
+
+        The `mixed` snapshots are shares of replicas that differ, so they must not replace an earlier one.
+        """
         before = self._reports.get(rank)
         self._reports[rank] = holds
         self.newest = max(self.newest, holds.step)
@@ -42,10 +46,12 @@ class Retention:
             self._behind -= 1
         if holds.last:
             self._asking.add(rank)
-        return self._decide() if self._behind == 0 or len(self._asking) == self._ranks else None
+        return self._decide(mixed) if self._behind == 0 or len(self._asking) == self._ranks else None
 
-    def _decide(self) -> RetentionDecision:
+    def _decide(self, mixed: Set[int]) -> RetentionDecision:
         reports = [self._reports[rank] for rank in sorted(self._reports)]
+        if mixed:
+            reports = [replace(holds, steps=holds.steps - mixed) for holds in reports]
         self._decided = decided = min(holds.step for holds in reports)
         self._behind = sum(holds.step == decided for holds in reports)
         self._asking.clear()

@@ -128,8 +128,9 @@ class Verifier:
         """The steps of the snapshots that the ranks retain."""
         self.replicas_differ = False
         """Whether ranks that share their snapshots have had different states."""
+        self.mixed: dict[int, int] = {}
+        """The steps whose snapshots would combine shares of different states, with the generation that found that."""
         self._record: dict[int, dict[int, Fingerprint]] = {}
-        self._mixed: set[int] = set()  # steps whose snapshot would combine shares of different states
         self._ranks = 0
         self._awaited: dict[int, int] = {}  # step -> ranks that have not recomputed it yet
         self._redone = NO_STEP  # the newest step that was recomputed only to verify it
@@ -148,31 +149,28 @@ class Verifier:
 
     def accepts(self, earlier: int) -> bool:
         """Whether resuming from `earlier` keeps the promises made to the ranks, and leads to a comparison."""
-        return earlier >= max(1, self.safe_step) and earlier not in self._mixed and bool(self._comparable(earlier))
+        return earlier >= max(1, self.safe_step) and bool(self._comparable(earlier))
 
     def formed(self, ranks: Collection[int], step: int, newest: int) -> None:
         """Begin a generation of these ranks that resumes from `step`, and could have resumed from `newest`."""
         self._invalid = 0
         if len(ranks) != self._ranks or not step:
-            self._record, self._mixed = {}, self._mixed & {step}
+            self._record = {}
         self._ranks = len(ranks)
         self.verified = []
         self.difference = None
         self.noise = None
         self._redone = newest if step < newest else self._redone
         self._awaited = dict.fromkeys(self._comparable(step)[:COMPARED_STEPS], len(ranks))
-        if step in self._mixed:
-            cause = "the replicas differed when this step was snapshotted, and each had stored only its own shard"
-            self.difference = Difference(step, 0, (WEIGHTS,), cause)
 
     def invalid_from(self, step: int) -> None:
         """Ignore `step` and all later ones in this generation. Their state is not finite, so a redo should differ."""
         self._invalid = first = min(self._invalid or step, step)
         self._record = {one: recorded for one, recorded in self._record.items() if one < first}
         self._awaited = {one: ranks for one, ranks in self._awaited.items() if one < first}
-        if any(one >= first for one in self._mixed):
-            self._mixed = {one for one in self._mixed if one < first}
-            self.replicas_differ = bool(self._mixed)
+        if any(one >= first for one in self.mixed):
+            self.mixed = {one: found for one, found in self.mixed.items() if one < first}
+            self.replicas_differ = bool(self.mixed)
 
     def record(self, rank: int, new: Fingerprint) -> Difference | None:
         """Record a fingerprint of the current generation. Returns the difference, if this is the first to show one."""
@@ -182,7 +180,7 @@ class Verifier:
         if len(self._record) > RECORDED_STEPS:
             del self._record[min(step for step in self._record if not self._follows_snapshot(step))]
         if DIVERGED in new.parts:
-            self.note_mixed(new.step)
+            self.note_mixed(new.generation, new.step)
             return None
         old = recorded.get(rank)
         recorded[rank] = new
@@ -245,18 +243,13 @@ class Verifier:
             if other is None or other.generation != new.generation:
                 continue
             if _different_parts(other, new) & {WEIGHTS, OPTIMIZER_STATE, REPLICATED}:
-                self.note_mixed(new.step)
+                self.note_mixed(new.generation, new.step)
 
-    def is_out_of_step(self, new: Fingerprint) -> bool:
-        """Whether a replica has run another number of collectives up to the same step."""
-        others = [self._record.get(new.step, {}).get(peer) for peer in new.peers]
-        return any(one and one.generation == new.generation and one.collectives != new.collectives for one in others)
-
-    def is_mixed(self, step: int) -> bool:
-        """Whether a snapshot of `step` would combine shares of different states."""
-        return step in self._mixed
-
-    def note_mixed(self, step: int) -> None:
+    def note_mixed(self, generation: int, step: int) -> None:
         """Record that the replicas which share the snapshot of `step` differ."""
         self.replicas_differ = True
-        self._mixed = {step, *(self._mixed & self._record.keys())}
+        self.mixed[step] = generation
+
+    def forget_mixed_before(self, generation: int) -> None:
+        """Call once `generation` trains, because it takes new snapshots of those steps."""
+        self.mixed = {step: found for step, found in self.mixed.items() if found >= generation}

@@ -139,7 +139,6 @@ _DATA: Final = (
 )
 
 _DATA_PARALLEL: Final = (
-    Use((PROTECT,), "torch.distributed:ProcessGroup", "_get_sequence_number_for_group"),
     Use(
         (PROTECT,),
         _DDP,

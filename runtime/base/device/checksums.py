@@ -25,7 +25,7 @@ ROW_WORDS: Final = 1 << 16
 def checksums(tensors: Sequence[torch.Tensor], device: torch.device) -> list[int]:
     """Compute a checksum of each non-empty tensor on the current stream of `device`, and wait for them.
 
-    Host tensors are uploaded piece by piece. Raises torch.OutOfMemoryError if the device has no room for three pieces.
+    Other tensors are moved piece by piece. Raises torch.OutOfMemoryError if the device has no room for three pieces.
     """
     keys = upload(torch.from_numpy(np.random.PCG64(0).random_raw(ROW_WORDS).view(np.int64) | 1), device)
     sums = [torch.cat([_row_sums(piece, keys) for piece in pieces_of(tensor.detach())]) for tensor in tensors]
@@ -34,7 +34,7 @@ def checksums(tensors: Sequence[torch.Tensor], device: torch.device) -> list[int
 
 
 def _row_sums(piece: torch.Tensor, keys: torch.Tensor) -> torch.Tensor:
-    data = piece.to(keys.device, non_blocking=True).resolve_conj().resolve_neg().contiguous()
+    data = piece.to(keys.device, non_blocking=not keys.is_cpu).resolve_conj().resolve_neg().contiguous()
     data = data.as_strided((data.numel(),), (1,)).view(torch.uint8)
     if (padding := -len(data) % (4 * ROW_WORDS)) or data.storage_offset() % 4:
         data = torch.cat([data, data.new_zeros(padding)])

@@ -10,7 +10,8 @@ the snapshots of other ranks it asks the manager, which knows whether another pr
 them. Metadata is verified before the owner sees it, because loading it runs user code.
 
 proto/recovery/resume_step.py chooses the step and the source. Invariant: restore() returns only if all loaded data was
-verified and did not change meanwhile. Otherwise the owner is left without a state.
+verified, did not change meanwhile, and has no shares of replicas that differ. Otherwise the owner is left without a
+state.
 """
 
 from __future__ import annotations
@@ -34,10 +35,13 @@ from holdfast.ckpt.pieces import Piece
 from holdfast.ckpt.snapshot_metadata import SnapshotMetadata
 from holdfast.proto.errors import ConfigError, PeerLost, SnapshotCorrupt, SnapshotError, SnapshotIncomplete
 from holdfast.proto.lease import Phase
+from holdfast.proto.messages.fingerprint import DIVERGED, Fingerprint
 from holdfast.proto.messages.rank import Fetched, Form
+from holdfast.proto.messages.replicas import disagree
 from holdfast.proto.planning.plan import Partition
 
 from ..rank.session import Session
+from ..snapshot.replica_check import sums_of_share
 from ..snapshot.writer import Snapshots
 from ..state.owner import MODEL_STATES, Region, StateOwner, mark_of
 from ..state.tensor_views import tensor_of
@@ -52,6 +56,8 @@ class Memory:
     """This host's snapshots as sources of one owner's state. Main thread only."""
 
     def __init__(self, owner: StateOwner, snapshots: Snapshots, session: Session) -> None:
+        self.mixed_steps: set[int] = set()
+        """The steps whose shares this process has refused, because their replicas differed."""
         self._owner = owner
         self._snapshots = snapshots
         self._session = session
@@ -83,6 +89,7 @@ class Memory:
             try:
                 since_ns = time.monotonic_ns()
                 buffers, tensors, metadata = self._read(kept, formed.kept.number, distant, opened)
+                self._require_equal_replicas(kept, buffers)
                 try:
                     owner.load(step, tensors, over(metadata))
                 finally:  # if load() fails because of damaged data, the damage is the error to report
@@ -93,6 +100,13 @@ class Memory:
         if any(buffer.is_decoded and buffer.was_read for buffer in distant):
             kind = "parity"
         return [Fetched(kind, tensors.nbytes, len(tensors))]
+
+    def _require_equal_replicas(self, step: int, buffers: Iterable[StoredKeeper]) -> None:
+        """A failure may come before the ranks have compared their checksums. The next generation avoids the step."""
+        if disagree(sums_of_share(buffer.table.metadata) for buffer in buffers):
+            self.mixed_steps.add(step)
+            self._session.send(Fingerprint(self._session.generation, step, {DIVERGED: 1}))
+            raise SnapshotIncomplete("the snapshots are shares of replicas that differ", step=step)
 
     def discard(self, step: int) -> None:
         """Discard this rank's snapshots of `step`, because its state after that step changes."""

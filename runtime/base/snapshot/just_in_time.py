@@ -31,6 +31,7 @@ from holdfast.proto.recovery.remote_replicas import remote_replicas
 
 from ..device.backend import Device
 from ..rank.session import Session
+from .buffer import CopyJob
 from .deferred import DeferredSnapshot
 from .divergence import DivergenceWatch
 from .local_state import LocalStateClient
@@ -58,6 +59,8 @@ class JustInTime:
         self.status = ReplicaStatus(announces=not session.identity.rank, is_restart=bool(session.identity.incarnation))
         self.saw_nan = False
         """Whether a sample in this generation has had one."""
+        self.stamp: Callable[[CopyJob], CopyJob] = lambda job: job
+        """Adds the checksums to the snapshot of a lost replica."""
         self._session = session
         self._device = device
         self._submit = submit
@@ -94,6 +97,12 @@ class JustInTime:
         page.set(Word.LIVE_STEP, step + 1)
         if self._over:  # Read last, because another thread may set it at any time.
             page.set(Word.LIVE_STEP, 0)
+
+    def why_not_spread(self) -> str:
+        """Why this rank's state must not stand in for that of a replica, whose samples are all that it can compare."""
+        if self._session.identity.audit_every:
+            return "--audit-every trusts only replicas that were compared completely"
+        return "the replicas differ" if self.decision.replicas_differ else ""
 
     def _begin_record(self, deferred: DeferredSnapshot, *, recorded: bool) -> Callable[[], Label | None] | None:
         """On the CPU the record is complete on return. On a device it waits for the step, which the loop must not."""
@@ -207,7 +216,7 @@ class JustInTime:
                 if awaits_update and self.status.is_protected:
                     reason = "it has no free buffer, or its state has changed or is not finite"
                     log.warning("the last step cannot be saved just in time: %s", reason)
-            elif label is not None and (own := label()) is not None:
+            elif label is not None and not self.why_not_spread() and (own := label()) is not None:
                 self._save_lost(deferred, own, REMOTE_S + 2 * (time.monotonic() - began_s))
         except (PeerLost, SnapshotError) as error:
             log.info("cannot snapshot the last step of a lost rank: %s", error)
@@ -226,6 +235,7 @@ class JustInTime:
             deferred=deferred,
             own=own,
             decision=self.decision,
+            stamp=self.stamp,
         ).save(remote, patience_s)
 
     def await_save(self, timeout_s: float) -> None:

@@ -13,7 +13,7 @@ import contextlib
 import logging
 import threading
 import time
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -53,6 +53,7 @@ class LostReplicas:
     deferred: DeferredSnapshot
     own: Label
     decision: RetentionDecision
+    stamp: Callable[[CopyJob], CopyJob]
 
     def save(self, remote: Collection[int], patience_s: float) -> None:
         """Save the dead replicas here, and the `remote` ones unless their host does so within `patience_s`."""
@@ -123,6 +124,8 @@ class LostReplicas:
             index = free_buffer(steps, self.decision)
             if index is None or len({buffer.partition for buffer in there.values()}) > 1:
                 raise SnapshotError("both of its snapshots are still needed")
+            with self.device.after(job.mark):
+                job = self.stamp(job)
             nbytes = arena_bytes([arena_entry(entry) for entry in job.entries], job.metadata)
             with contextlib.closing(SnapshotBuffer(manager.arena(rank, index, nbytes), self.device)) as buffer:
                 buffer.write(job, self.session.identity.incarnation, WriteTracker(), lambda: None)

@@ -248,6 +248,9 @@ class Snapshots:
             status.unprotected(TOO_LARGE)
         elif len(deferred.replicas) == 1:
             status.unreplicated()
+        elif recorded and (reason := self.just_in_time.why_not_spread()):
+            status.unprotected(reason)
+            recorded = False
         elif not recorded:
             status.protected(covers_hosts=len(set(map(self._session.hosts.get, deferred.replicas))) > 1)
         self._session.lease.on_stop_request = self._stopped

@@ -42,7 +42,7 @@ BOOKKEEPING: Final = frozenset(
         "early",
         "separate",
         "shared",
-        "collectives",
+        "replica_groups",
         "checksums",
         "part",
         "pipeline",

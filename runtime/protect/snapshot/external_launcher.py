@@ -205,10 +205,15 @@ class ExternalLauncher:
         sealed, before, saving = due or NO_STEP, NO_STEP, NO_STEP
         snapshot_report = SnapshotReport(0, NO_STEP, frozenset())
         differ = False
+        sums: dict[str, int] = {}  # the step of each key that this rank has compared
+        mixed: set[int] = set()
         try:
             while True:
-                snapshot_report = self._next_report()
-                held, wanted = self._count(snapshot_report, held=due in snapshot_report.steps)
+                snapshot_report = self._next_report(sums, mixed)
+                held, wanted = self._count(snapshot_report, held=due in snapshot_report.steps - mixed)
+                for key in [key for key, step in sums.items() if step <= snapshot_report.step]:
+                    self._store.delete_key(key)
+                    del sums[key]
                 sealed = due if held else sealed
                 durability = Durability(
                     sealed, due=wanted, every=self._store.add("every", 0) if snapshot_report.every else 0
@@ -225,12 +230,17 @@ class ExternalLauncher:
             log.info("lost contact with the other ranks: %s", error)
             self.on_retention(RetentionDecision(0, snapshot_report.step, snapshot_report.steps, sealed))
 
-    def _next_report(self) -> SnapshotReport:
+    def _next_report(self, sums: dict[str, int], mixed: set[int]) -> SnapshotReport:
         """Wait for the next report of a step, and meanwhile compare checksums with the first of their groups."""
         while isinstance(report := self._reports.get(), ReplicaSums):
             for group, checksum in report.sums.items():
-                first = self._store.compare_set(f"sum {report.step} {group}", "", str(checksum))
-                if int(first) != checksum and self._store.add("differ", 1) == 1:
+                key = f"sum {report.step} {group}"
+                sums[key] = report.step
+                if int(self._store.compare_set(key, "", str(checksum))) == checksum:
+                    continue
+                if report.is_shared:
+                    mixed.add(report.step)
+                if self._store.add("differ", 1) == 1:
                     _notify(DIFFER.format(step=report.step))
         return report
 

@@ -140,8 +140,7 @@ class Reporter:
         sums: Callable[[], tuple[float, ...]] = tuple
         if sampled is None and self.comparison.has_noise:
             sums = self._fingerprinter.sums(state.listed)
-        collectives = sum(filter(None, state.collectives().values())) if neighbours else 0
-        return lambda: Fingerprint(generation, step, parts(), neighbours, self._passive, sums(), collectives)
+        return lambda: Fingerprint(generation, step, parts(), neighbours, self._passive, sums())
 
     def _in_order(self, send: Callable[[], None]) -> None:
         if self._thread is None:

@@ -1,7 +1,7 @@
 """Checks that a script's declared replicas are equal, by complete checksums.
 
-    a snapshot for a checkpoint ── in the copy thread ──┬─▶ its metadata ──▶ the saver (ckpt/saver/replica_gate.py)
-    an audited step, the last step ── at the commit ────┴─▶ ReplicaSums ──▶ launcher/coordinator/script/replicas.py
+    a share, or a checkpoint's snapshot ── in the copy thread ──┬─▶ its metadata ──▶ the saver, a restore
+    an audited step, the last step ── at the commit ────────────┴─▶ ReplicaSums ──▶ coordinator/script/replicas.py
     a restored state ──▶ one all-reduce in each group
 
 Invariant: only a restore runs a collective, because ranks that train may be at different steps.
@@ -10,21 +10,18 @@ Invariant: only a restore runs a collective, because ranks that train may be at 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Iterable, Sequence
 
 import torch
 import torch.distributed as dist
 
-from holdfast.ckpt.memory import metadata as blob
+from holdfast.proto.errors import SnapshotError
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.lease import Word
-from holdfast.proto.messages.replicas import OUT_OF_STEP, ReplicaSums
+from holdfast.proto.messages.replicas import ReplicaSums
 
 from ...base.rank.session import Session
 from ...base.snapshot.buffer import CopyJob
-from ...base.snapshot.replica_check import replica_checksum
-from ...base.snapshot.replica_shards import marked
+from ...base.snapshot.replica_check import replica_checksum, stamped
 from ...base.snapshot.writer import Snapshots
 from ...base.state.owner import Entry
 from ..state.replica_groups import ReplicaGroup
@@ -51,6 +48,7 @@ class ReplicaCheck:
         self._committed = 0
         self._pending: ReplicaSums | None = None
         snapshots.before_copy = self._stamped
+        snapshots.just_in_time.stamp = self._stamped_for_lost_replica
         snapshots.after_copy = self._report_copy
 
     def begin_generation(self) -> None:
@@ -64,22 +62,15 @@ class ReplicaCheck:
             differing = [self._check_restored(group, sums, seeds) for group in state.groups]
             if differing:
                 state.generators.keep_shared([not any(each) for each in zip(*differing, strict=True)])
-        state.count_collectives_from_here()
+        elif len(state.peers()) > 1:
+            # After a failure, loading a kernel that has never run may wait for a collective whose peer is lost.
+            self._sums(entry for entry in state.entries() if not entry.tensor.is_cpu)
 
     def _check_restored(self, group: ReplicaGroup, sums: dict[str, int], seeds: Sequence[int | None]) -> list[bool]:
         """Return for each of the `seeds` whether it differs in the group."""
-        state = self._state
-        stored = state.restored_from
-        snapshotted = stored.get("checksums", {"sums": {}})["sums"] if stored.get("shared") else {}
-        known = [values.get(group.name) for values in (sums, stored.get("collectives", {}), snapshotted)]
-        differ, out_of_step, was_mixed, *seeds_differ = _differ_in(group, [*known, *seeds])
-        if differ and out_of_step:
-            self._session.fail(f"cannot resume: {OUT_OF_STEP.format(step=state.step)}")
+        differ, *seeds_differ = _differ_in(group, [sums.get(group.name), *seeds])
         if differ:
-            self._send(ReplicaSums(self._session.generation, state.step, sums, trainer=self._trainer))
-        elif was_mixed:
-            cause = "each had snapshotted only its share, so the restored state combines them"
-            self._session.inexact(state.step, f"the replicas differed after step {state.step}, and {cause}")
+            self._send(ReplicaSums(self._session.generation, self._state.step, sums, trainer=self._trainer))
         return seeds_differ
 
     def committing(self, step: int, *, is_copied: bool) -> None:
@@ -103,25 +94,25 @@ class ReplicaCheck:
             self._send(self._report(step, self._state.entries(), is_shared=is_shared))
 
     def _is_wanted(self, job: CopyJob) -> bool:
-        """Shares of replicas are also compared if that is cheap or there may be no later snapshot (any thread)."""
+        """Whether to compare replicas that each snapshot all of their state (any thread)."""
+        if not self._state.groups or self.are_known_to_differ:
+            return False
+        if job.is_late and self._compared == NO_STEP and job.mark is not None:  # Its kernels may never have run.
+            return False
         snapshots = self._snapshots
         is_due = bool(self._session.identity.checkpoints) and snapshots.saver.may_want(job.step, snapshots.durability)
-        if not job.replicas:
-            return bool(self._state.groups) and not self.are_known_to_differ and (is_due or self._audit_every > 0)
-        is_stopping = bool(self._session.lease.page.get(Word.STOP_REQUEST))
-        is_rare = snapshots.schedule.auto or self._compared == NO_STEP
-        return is_due or is_stopping or is_rare or self._audit_every > 0
+        return is_due or self._audit_every > 0
 
     def _stamped(self, job: CopyJob) -> CopyJob:
-        """Add the checksums to a snapshot's metadata (copy thread)."""
+        """Add the checksums to a snapshot's metadata (copy thread). Raises SnapshotError for a share without them."""
         self._pending = None
-        # After a failure, a kernel that has never run may wait for a collective whose peer is lost.
-        if (job.is_late and self._compared == NO_STEP and job.mark is not None) or not self._is_wanted(job):
+        if not (job.replicas or self._is_wanted(job)):
             return job
-        report = self._pending = self._report(job.step, job.all_entries, is_shared=bool(job.replicas))
-        stamp, _ = blob.encode({"checksums": {"sums": report.sums, "must_agree": report.must_agree}})
-        metadata = blob.merged([blob.unmarked(job.metadata), stamp])
-        return replace(job, metadata=marked(metadata, replicated=bool(job.replicas)))
+        self._pending = self._report(job.step, job.all_entries, is_shared=bool(job.replicas))
+        return _with_sums(job, self._pending)
+
+    def _stamped_for_lost_replica(self, job: CopyJob) -> CopyJob:
+        return _with_sums(job, self._report(job.step, job.all_entries, is_shared=True)) if job.replicas else job
 
     def _report_copy(self) -> None:
         """Only a complete copy shows that the state did not change while it was read (copy thread)."""
@@ -133,7 +124,7 @@ class ReplicaCheck:
         must_agree = self._audit_every > 0 and self._state.has_equal_replicas and not self.are_known_to_differ
         return ReplicaSums(self._session.generation, step, self._sums(entries), is_shared, must_agree, self._trainer)
 
-    def _sums(self, entries: Sequence[Entry]) -> dict[str, int]:
+    def _sums(self, entries: Iterable[Entry]) -> dict[str, int]:
         stored = [entry for entry in entries if not entry.shared]
         weights_only = not self._state.has_replicated_optimizers
         try:
@@ -144,6 +135,12 @@ class ReplicaCheck:
         except torch.OutOfMemoryError:
             log.warning("the replicas are not compared, because the device has no memory for their checksums")
             return {}
+
+
+def _with_sums(job: CopyJob, report: ReplicaSums) -> CopyJob:
+    if report.is_shared and not report.sums:
+        raise SnapshotError("the replicas could not be compared")
+    return stamped(job, report.sums, is_share=report.is_shared, must_agree=report.must_agree)
 
 
 def _differ_in(group: ReplicaGroup, values: Sequence[int | None]) -> list[bool]:

@@ -15,7 +15,6 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from ...base import torch_compat
 from ...base.state.dtensor import is_sharded
 from ...base.state.owner import Entry
 from .parameters import Parameters
@@ -52,10 +51,6 @@ class ReplicaGroup:
                     yield entry
             elif not weights_only and (is_replicated or (entry.state == "step" and entry.name in self.sharded)):
                 yield entry
-
-    def collectives(self) -> int:
-        """The number of collectives that this process has issued in the group."""
-        return sum(map(torch_compat.collectives_issued, self.groups))
 
 
 def declared_by_torch(found: Parameters, wrappers: Sequence[Any]) -> Iterator[Declared]:

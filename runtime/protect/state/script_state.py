@@ -72,7 +72,6 @@ KEEPS_INITIAL_WEIGHTS: Final = "the resumed checkpoint lacks weights"
 
 MIRRORED_BYTES: Final = 3 << 20
 """Ranks that share a snapshot mirror their other tensors to other hosts. Above this size, parity costs less."""
-_OF_REPLICAS: Final = ("shared", "collectives", "checksums")
 
 
 def _digest(value: object) -> str:
@@ -140,11 +139,7 @@ class ScriptState:
         self._changes = ParameterChanges()
         self._early: set[str] = set()
         self._thawed = False
-        self._has_local_updates = False
         self._separate = bool(self._uneven) and parity  # whether the replicas were seen to differ
-        self.restored_from: Mapping[str, Any] = {}
-        """What the metadata of the loaded state says about its replicas."""
-        self._collectives_before: dict[str, int] = {}
         self._register()
         role = role_of(rank, world_size, self._named, self.pipeline)
         role = replace(role, is_declared=role.is_declared or not self.has_plain_weights)
@@ -206,27 +201,6 @@ class ScriptState:
         """Whether no hook, optimizer or update outside one is known that could make the replicas differ."""
         is_plain = self.objects.only_torch_optimizers and not self._found.has_comm_hooks()
         return is_plain and not (self._changes.moving or self._thawed)
-
-    def collectives(self) -> dict[str, int | None]:
-        """How many collectives this rank has run in each of its groups.
-
-        gloo counts sends too, so its number is None if the replicas may differ without a skipped batch.
-        """
-        may_differ = self._has_local_updates or self._changes.moving or self._found.has_comm_hooks()
-        return {
-            group.name: None
-            if may_differ and group.device.type == "cpu"
-            else group.collectives() - self._collectives_before.get(group.name, 0)
-            for group in self.groups
-        }
-
-    def note_reduction(self) -> None:
-        """Call before an update, to record whether it follows a pass under DDP's no_sync(), as in local SGD."""
-        self._has_local_updates |= not all(wrapper.require_forward_param_sync for wrapper in self.replicated)
-
-    def count_collectives_from_here(self) -> None:
-        """Leave those of the setup out of collectives()."""
-        self._collectives_before = {group.name: group.collectives() for group in self.groups}
 
     def _settle(self) -> None:
         """Recompute the ranks with identical state, the plan digest and the origin."""
@@ -473,7 +447,7 @@ class ScriptState:
             "switches": self.modes.capture(),
         }
         if self.groups:
-            metadata["collectives"] = self.collectives()
+            metadata["replica_groups"] = [group.name for group in self.groups]
             metadata["shared"] = len(self._peers) > 1
         if self.metrics[0] == self.step and self.metrics[1]:
             metadata["metrics"] = self.metrics[1]
@@ -557,7 +531,6 @@ class ScriptState:
             modules = list(zip(self._named.paths, self._named.modules, strict=True))
             metadata |= cast("SnapshotMetadata", settings.by_position(modules, list(self._found.by_name)))
         launch.restored(metadata["origin"])
-        self.restored_from = {key: value for key, value in metadata.items() if key in _OF_REPLICAS}
         self._initial.restored = metadata["origin"]
         for record in [other for other in self.others.values() if isinstance(other, FrameworkRecord)]:
             record.stored_facts = json.loads(metadata.get("framework", {}).get("facts", "{}"))

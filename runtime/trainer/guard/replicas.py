@@ -5,34 +5,30 @@
                                   snapshots all of its state
 
 No replica is taken for the right one, because the other's wrong weights have entered the gradients of both.
-A step is compared before it is snapshotted. A checkpoint that the ranks cannot foresee, as at a stop, is left to the
-saver, which compares the checksums in their snapshots (ckpt/saver/replica_gate.py).
+Each share of the state is snapshotted with the checksums of all of it. The next step's barrier compares those, and so
+do the saver and a restore. A step that is due for a checkpoint or an audit is compared before it is snapshotted.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping
-from dataclasses import replace
 from typing import Final
 
-from torch import nn
-
-from holdfast.ckpt.memory import metadata as blob
 from holdfast.proto.errors import PeerLost
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.lease import Phase, Word
+from holdfast.proto.lease import Phase
 from holdfast.proto.log import terminal
 from holdfast.proto.messages.replicas import DIFFER, ReplicaSums
 
 from ...base.rank.session import Session
 from ...base.snapshot.buffer import CopyJob
-from ...base.snapshot.replica_check import replica_checksum
-from ...base.snapshot.replica_shards import marked
+from ...base.snapshot.replica_check import replica_checksum, stamped
 from ...base.snapshot.writer import Snapshots
 from ...base.state.owner import Entry
 from ..comm.group import allgather_json
 from ..engine import Engine
+from ..parallel.step_barrier import HASHED, BarrierResult
 from .state_check import StateCheck
 
 UNEQUAL: Final = "differ between ranks"
@@ -58,20 +54,28 @@ class ReplicaCheck:
         self._finite = finite
         self._on_disk = on_disk
         self._equal_step = NO_STEP
+        self._equal_shares = NO_STEP  # the last step whose shares a barrier has found equal
         self._unequal_step = NO_STEP  # until they are equal after a later step, since a redo omits the loop's body
         self._undoing = ""  # the finding, until a recovery has undone it
         self._layers: set[int] = set()
+        self._peers: tuple[int, ...] = ()
         self._shares_snapshots = False
         self._may_be_mixed = False
         snapshots.before_copy = self._stamped
 
-    def restored(self, source: str, *, is_complete: bool) -> None:
-        """Follow the generation's plan, and compare the state from `source` if that `is_complete`. Collective."""
+    def restored(self, source: str, *, is_complete: bool, mixed: Collection[int]) -> None:
+        """Follow the generation's plan, and compare the state from `source` if that `is_complete`. Collective.
+
+        `mixed` are the steps whose shares have differed.
+        """
         engine = self._engine
-        self._layers = {
-            layer for layer in engine.plan.worked(engine.rank) if not _rescales(engine.state.modules[layer])
-        }
-        self._shares_snapshots = len(engine.peers()) > 1
+        engine.share_balance = 0
+        self._equal_shares = NO_STEP
+        if source == "peer" and engine.step in mixed:
+            self._report_spread()
+        self._layers = {layer for layer in engine.plan.worked(engine.rank) if not engine.rescales(layer)}
+        self._peers = engine.peers()
+        self._shares_snapshots = len(self._peers) > 1
         self._may_be_mixed = self._shares_snapshots and source in ("snapshot", "parity", "peer")
         if is_complete:
             self.compare()
@@ -80,6 +84,15 @@ class ReplicaCheck:
         """Make the first comparison, so that a recovery knows what the script means. Collective, like compare()."""
         if self._engine.step == _FIRST_STEP and self._engine.layout.replicas > 1:
             self.compare()
+
+    def shares_differ(self, gathered: BarrierResult) -> bool:
+        """Take note of the barrier of the step that was just applied. All ranks agree."""
+        self._engine.share_balance = 0
+        if gathered.shares_differ:
+            self._equal_step = max(self._equal_step, self._equal_shares)
+        elif gathered.sealed == self._engine.step - 1:
+            self._equal_shares = gathered.sealed
+        return gathered.shares_differ
 
     def is_due(self, *, is_last: bool) -> bool:
         """Whether the step that was just applied may get a checkpoint, or borders on an audit. All ranks agree."""
@@ -159,23 +172,22 @@ class ReplicaCheck:
         if not (session.managed or engine.rank):
             terminal.warning(DIFFER.format(step=engine.step))
         if self._may_be_mixed:
-            engine.lossy.began(engine.step + 1)
-            session.inexact(engine.step, f"the replicas differ, and rank {engine.rank} was restored from another one")
+            self._report_spread()
+
+    def _report_spread(self) -> None:
+        engine = self._engine
+        engine.lossy.began(engine.step + 1)
+        self._session.inexact(engine.step, f"the replicas differ, and rank {engine.rank} was restored from another one")
 
     def _stamped(self, job: CopyJob) -> CopyJob:
-        """Mark a share that has been compared, or add its checksums if it may become a checkpoint (copy thread)."""
-        snapshots = self._snapshots
-        if not self._shares_snapshots or not self._session.identity.checkpoints:
+        """Add its checksums to a share, or none if its step has been compared (copy thread)."""
+        if not self._shares_snapshots:
             return job
-        is_stopping = self._session.lease.page.get(Word.STOP_REQUEST)
-        if job.step == self._equal_step:
-            sums = {}
-        elif is_stopping or snapshots.schedule.auto or snapshots.saver.may_want(job.step, snapshots.durability):
-            sums = dict(self._checksums(job.all_entries))
-        else:
-            return job
-        stamp, _ = blob.encode({"checksums": {"sums": sums, "must_agree": True}})
-        return replace(job, metadata=marked(blob.merged([blob.unmarked(job.metadata), stamp]), replicated=True))
+        engine = self._engine
+        sums = {} if job.step == self._equal_step else dict(self._checksums(job.all_entries))
+        first, *others = self._peers
+        engine.share_balance = sum(sums.values()) * (len(others) if engine.rank == first else -1) & HASHED
+        return stamped(job, sums, is_share=True, must_agree=True)
 
     def _checksums(self, entries: Iterable[Entry]) -> list[tuple[str, int]]:
         """The checksums of what other ranks may have too, each with its name (any thread)."""
@@ -195,11 +207,6 @@ class ReplicaCheck:
         if entry.state == "buffer" or (entry.frozen and not self._shares_snapshots):
             return False
         return not self._engine.config.zero or (entry.state == "weight" and entry.whole is None)
-
-
-def _rescales(layer: nn.Module) -> bool:
-    """With `max_norm`, each replica's forward pass changes the rows that its own microbatches use."""
-    return any(isinstance(part, (nn.Embedding, nn.EmbeddingBag)) and part.max_norm for part in layer.modules())
 
 
 def _difference(checksums: Mapping[int, Iterable[tuple[str, int]]]) -> str:

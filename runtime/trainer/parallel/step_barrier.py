@@ -114,6 +114,8 @@ class BarrierValues:
     """The most optimizers on a rank whose script has step hooks (trainer/step_hooks.py)."""
     buffers: int = field(default=0, kw_only=True)
     """A sum of checksums that is 0 if the replicas' buffers agree (replica_buffers.py)."""
+    shares: int = field(default=0, kw_only=True)
+    """The same for the states in the replicas' last snapshots (guard/replicas.py)."""
     fewest_targets: float = field(default=math.inf, kw_only=True)
     most_targets: float = field(default=-math.inf, kw_only=True)
     """The bounds over the microbatches whose loss is not weighted by its targets."""
@@ -136,6 +138,7 @@ class BarrierValues:
             exact((*self.squares, *other.squares)),
             hooked=max(self.hooked, other.hooked),
             buffers=(self.buffers + other.buffers) & HASHED,
+            shares=(self.shares + other.shares) & HASHED,
             fewest_targets=min(self.fewest_targets, other.fewest_targets),
             most_targets=max(self.most_targets, other.most_targets),
             custom_rank=min(self.custom_rank, other.custom_rank),
@@ -156,6 +159,7 @@ class BarrierValues:
             *data.least,
             *data.most,
             self.buffers,
+            self.shares,
             self.fewest_targets,
             self.most_targets,
             self.custom_rank,
@@ -168,11 +172,11 @@ class BarrierValues:
         values = vector.tolist()
         width = len(Holdings._fields)
         held = tuple(Holdings(*map(int, values[i : i + width])) for i in (0, width))
-        rank, rate, trains, hooked, balance, whole, *edges, buffers, fewest, most, custom_rank = values[
-            2 * width : 2 * width + 14
+        rank, rate, trains, hooked, balance, whole, *edges, buffers, shares, fewest, most, custom_rank = values[
+            2 * width : 2 * width + 15
         ]
         data = DataRead(int(balance), int(whole), (edges[0], edges[1]), (edges[2], edges[3]))
-        sums = [tuple(values[i : i + PARTS]) for i in range(2 * width + 14, len(values), PARTS)]
+        sums = [tuple(values[i : i + PARTS]) for i in range(2 * width + 15, len(values), PARTS)]
         return BarrierValues(
             held,
             int(rank),
@@ -182,6 +186,7 @@ class BarrierValues:
             *sums,
             hooked=int(hooked),
             buffers=int(buffers),
+            shares=int(shares),
             fewest_targets=fewest,
             most_targets=most,
             custom_rank=custom_rank,
@@ -217,6 +222,8 @@ class BarrierResult:
     """See BarrierValues."""
     divisor: float = 1.0
     """What the losses were divided by before their backward passes. It equals `count` if that was predicted."""
+    shares_differ: bool = False
+    """Whether the checksums of the replicas' last snapshots differ, or only some of them have one."""
 
     @property
     def sealed(self) -> int:
@@ -235,6 +242,7 @@ class BarrierResult:
             all_ranks.rate,
             all_ranks.held,
             all_ranks.data.whole,
+            shares_differ=bool(all_ranks.shares),
         )
 
 

@@ -82,7 +82,7 @@ def main():
     import holdfast
 
     parser = argparse.ArgumentParser()
-    parser.add_argument("kind", choices=["flip", "flip once", "skip", "skip backward", "local"])
+    parser.add_argument("kind", choices=["flip", "flip once", "skip backward", "local"])
     parser.add_argument("--buffers", action="store_true")
     parser.add_argument("--sends", action="store_true")
     parser.add_argument("--mesh", action="store_true")
@@ -111,13 +111,11 @@ def main():
     steps = holdfast.protect(wrapped, optimizer, **saving).steps(until=STEPS)
     for done in with_messages(steps) if arguments.sends else steps:
         step = done + 1
-        if kind.startswith("skip") and step == FAULT_STEP - 1:
+        if kind == "skip backward" and step == FAULT_STEP - 1:
             await_checkpoint(60)
         elif step > 10 and arguments.awaits_checkpoint:
             await_checkpoint(2)
         is_faulty = (rank, step) == (1, FAULT_STEP)
-        if is_faulty and kind == "skip":
-            continue
         if not (is_faulty and kind == "skip backward"):
             with wrapped.no_sync() if kind == "local" else contextlib.nullcontext():
                 loss_of(wrapped, step, rank).backward()

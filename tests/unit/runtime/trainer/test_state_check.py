@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 from typing import Any
 
 import pytest
 import torch
 from torch import nn
 
-from holdfast.proto.errors import JobFailed
+from holdfast.proto.errors import JobFailed, SnapshotIncomplete
+from holdfast.proto.messages.fingerprint import DIVERGED
+from holdfast.proto.messages.rank import Form, Participant, Source
 from holdfast.proto.messages.replicas import ReplicaSums, disagree
 from holdfast.proto.recovery.resume_step import Resume
 
@@ -208,16 +211,46 @@ def test_replicas_that_differ_by_design_are_reported_once_and_each_recovers_its_
     assert [(engine.peers(), engine.lossy.since) for engine in job.engines] == [((0,), 0), ((1,), 0)]
 
 
-def test_a_recovery_that_has_combined_replicas_which_differ_is_not_exact(host: Host) -> None:
-    job = threaded(1, 2, manager_socket=host.manager_socket)
-    job.train(3)
+def flip_each_layer_in_the_update(job: ThreadedJob, step: int) -> None:
+    job.train(step - 1)
     for layer in range(2):
         flip(job, 1, f"{layer}.weight")
+    job.train(step)
+
+
+def test_the_next_barrier_finds_shares_of_replicas_that_differ(host: Host) -> None:
+    job = threaded(1, 2, manager_socket=host.manager_socket)
+    flip_each_layer_in_the_update(job, 4)
     job.train(5)
     job.leave()
+    before = weights(job)
     job.dead = {1}
     assert resumed_step(job) == 5
-    assert job.engines[1].lossy.since == 6
+    assert weights(job) == before != before[::-1]
+    assert job.engines[1].lossy.since == 0
+
+
+def test_an_audited_job_returns_to_the_last_shares_that_were_equal(host: Host) -> None:
+    job, plain = threaded(1, 2, manager_socket=host.manager_socket, audit_every=100), threaded(1, 1)
+    flip_each_layer_in_the_update(job, 5)
+    job.train(6)
+    assert resumed_step(job) == 4
+    job.train(6)
+    plain.train(6)
+    assert_equal(job, plain)
+
+
+def test_a_restore_refuses_shares_of_replicas_that_differ(host: Host) -> None:
+    job = threaded(1, 2, manager_socket=host.manager_socket)
+    flip_each_layer_in_the_update(job, 4)
+    job.leave()
+    worker = job.workers[1]
+    formed = Form(2, tuple(Participant(rank, 0, 0, Source("snapshot")) for rank in (0, 1)), 4)
+    with pytest.raises(SnapshotIncomplete, match="replicas that differ"):
+        worker.memory.restore(formed)
+    assert (worker.session.sent[-1].step, list(worker.session.sent[-1].parts)) == (4, [DIVERGED])
+    worker.memory.restore(replace(formed, resume_step=3))
+    assert worker.engine.step == 3
 
 
 def test_tied_weights_are_compared_between_stages() -> None:
@@ -236,3 +269,4 @@ def test_an_embedding_that_rescales_its_rows_may_differ() -> None:
     job.train(1)
     assert resumed_step(job) == 1
     assert not torch.equal(*(engine.state.modules[0].weight for engine in job.engines))
+    assert [engine.peers() for engine in job.engines] == [(0,), (1,)]

@@ -24,6 +24,7 @@ from holdfast.proto.messages.rank import (
     ScriptJoin,
     SnapshotReport,
 )
+from holdfast.proto.messages.replicas import ReplicaSums
 from holdfast.runtime.base.device.backend import CpuDevice
 from holdfast.runtime.base.snapshot.double_buffer import free_buffer
 from holdfast.runtime.base.snapshot.fingerprints import Fingerprinter, StateSampler
@@ -410,16 +411,42 @@ def test_a_doubt_about_the_data_outside_a_recovery_is_announced_once():
     ]
 
 
-def test_replicas_that_differ_stop_sharing_and_their_mixed_snapshot_is_never_called_exact():
+def test_replicas_that_differ_stop_sharing_and_their_mixed_snapshot_is_never_restored():
     job = Script()
     job.step(5, peers=True)
     assert not job.keep(4).replicas_differ
     job.step(6, ranks=[0], peers=True)
     job.step(6, ranks=[1], peers=True, weights=0)
     assert job.keep(5).replicas_differ
-    job.restart(6)
+    assert job.restart(5, 6) == 5
+    job.step(6)
     job.step(7)
-    assert job.events()[0]["outcome"] == "differs"
+    assert job.restart(6) == 6, "the step has been snapshotted again"
+
+
+def compare_shares(job, step, *sums):
+    generation = job.coordinator.membership.generation
+    for rank in RANKS:
+        job.coordinator.recoveries.on_replica_sums(rank, ReplicaSums(generation, step, {"all": sums[rank]}, True))
+
+
+def test_the_last_equal_snapshot_is_retained_while_a_later_one_is_mixed():
+    job = Script()
+    generation = job.coordinator.membership.generation
+    compare_shares(job, 5, 1, 1)
+    compare_shares(job, 6, 2, 3)
+    report = SnapshotReport(generation, 6, frozenset({5, 6}))
+    _, keep = (job.coordinator.recoveries.on_holds(rank, report, 0, -1) for rank in RANKS)
+    assert (keep.sealed, keep.steps) == (5, {5})
+
+
+@pytest.mark.parametrize(("disk", "resumed"), [([2], 2), ([], 0)])
+def test_mixed_snapshots_count_as_missing(disk, resumed):
+    job = Script()
+    job.step(6)
+    for step in (5, 6):
+        compare_shares(job, step, 2, 3)
+    assert job.restart(5, 6, disk=disk) == resumed
 
 
 def test_ranks_that_ask_for_no_decision_still_learn_at_once_that_they_differ():

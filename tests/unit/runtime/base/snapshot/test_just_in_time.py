@@ -3,6 +3,7 @@
 import atexit
 import queue
 import threading
+from dataclasses import replace
 
 import pytest
 import torch
@@ -132,6 +133,14 @@ def test_a_rank_that_died_one_commit_ahead_still_has_the_record_of_the_survivors
     assert held(survivor)[1] == [PERIODIC, LAST]
 
 
+def test_an_audited_job_never_lets_a_survivor_stand_in_for_a_lost_replica(host, dead):
+    survivor, _ = trained(host)
+    survivor.session.identity = replace(survivor.session.identity, audit_every=100)
+    dead.add(1)
+    survivor.snapshots.save_just_in_time(wait=True)
+    assert held(survivor) == {0: [PERIODIC, LAST], 1: [PERIODIC]}
+
+
 DOUBTS = [
     "alive",
     "did not commit",
@@ -243,6 +252,5 @@ def test_the_coordinator_hears_of_replicas_only_when_their_records_differ(host):
     second.snapshots.just_in_time.reset()
     verifier = Verifier()
     verifier.record(1, report)
-    verifier.formed((0, 1), LAST, LAST)
     assert verifier.replicas_differ
-    assert verifier.difference.step == LAST
+    assert list(verifier.mixed) == [LAST]
