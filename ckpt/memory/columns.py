@@ -43,6 +43,8 @@ class Columns:
     def __init__(self, items: list[Any], values_max: int, convert: Callable[[Any], Any] | None = None) -> None:
         self._left = values_max
         self._convert = convert
+        self.has_text = False
+        """Whether there is a string among the values or the keys."""
         self.dicts: list[dict[Any, Any]] = []
         self.lists: list[list[Any]] = []
         """With `dicts`, everything in the items that can change in place."""
@@ -56,6 +58,7 @@ class Columns:
 
     def _column(self, values: list[Any], depth: int) -> list[Any]:
         kinds = set(map(type, values))
+        self.has_text |= str in kinds
         if kinds <= _JSON_TYPES:
             return ["json", values]
         if len(kinds) > 1:
@@ -83,6 +86,7 @@ class Columns:
         if len(set(map(tuple, values))) > 1:
             return self._mixed(values, map(tuple, values), depth)
         keys = list(values[0])
+        self.has_text |= str in map(type, keys)
         self._count(len(keys) * len(values))
         self.dicts += values
         columns = [self._column(list(map(itemgetter(key), values)), depth + 1) for key in keys]
@@ -107,6 +111,7 @@ class Decoded:
 
     def __init__(self, chunk: bytes) -> None:
         self.chunk = chunk
+        self.has_text = True  # It is not searched.
         self.dicts: list[dict[Any, Any]] = []
         self.lists: list[list[Any]] = []
         try:

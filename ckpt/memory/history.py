@@ -91,6 +91,7 @@ class Work:
     compared: int = 0
     """The values that every call has to read one by one: those of nested lists, and those of a dict's history."""
     nbytes: int = 0
+    has_text: bool = False
 
 
 class _Encoded:
@@ -98,6 +99,7 @@ class _Encoded:
 
     def __init__(self, items: list[Any], columns: Columns | Decoded) -> None:
         self.chunk = columns.chunk
+        self.has_text = columns.has_text
         self.nested = sum(map(len, columns.lists))
         self._items = items
         self._watch = ContainerWatch(columns.dicts, columns.lists)
@@ -191,6 +193,7 @@ class Histories:
             self.work.items += stop - start
             self.work.compared += encoded.nested
             self.work.nbytes += len(encoded.chunk)
+            self.work.has_text |= encoded.has_text
             self._current[key] = encoded
             chunks.append(encoded.chunk)
         return chunks

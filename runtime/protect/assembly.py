@@ -33,6 +33,7 @@ from ..base.repeat import setup
 from ..base.requirements import torch_classes_in
 from ..base.snapshot.commit_decision import SuddenEnds
 from ..base.snapshot.writer import Snapshots
+from ..base.state import sealing
 from ..base.state.model_configs import for_export
 from ..base.state.optimizer_wrappers import layers_of
 from . import global_batch, startup
@@ -186,7 +187,13 @@ class _Assembly:
     def _use_checkpoints(self, disk: CheckpointRequest) -> None:
         session = self.session
         session.identity = disk.applied_to(session.identity, _launch_of(session))
-        if folder := session.identity.checkpoints:
+        identity = session.identity
+        sealing.use_keys(
+            token=identity.token if identity.agent else "",
+            folder=identity.checkpoints,
+            resumed=identity.resume.partition(":")[2],
+        )
+        if folder := identity.checkpoints:
             setup.checkpoints_to(folder)
             session.notify_agent(checkpoints=[folder, disk.interval, disk.compression])
 

@@ -24,8 +24,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
 from holdfast.proto.errors import ConfigError
-
-from ...exclusive import await_content, create_from
+from holdfast.proto.exclusive import await_content, create_from
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

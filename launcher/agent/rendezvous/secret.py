@@ -2,7 +2,7 @@
 
     --token-file  >  HOLDFAST_TOKEN  >  HOLDFAST_TOKEN_FILE  >  a file beside --rdzv-file  >  a file in the home folder
 
-Holdfast creates the last two. Hosts that start at the same time all read the same complete secret (exclusive.py).
+Holdfast creates the last two. Hosts that start at the same time all read the same complete secret (proto/exclusive.py).
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ import os
 import re
 import secrets
 import stat
-import tempfile
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -21,9 +20,8 @@ from typing import Final, Literal
 
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError, refusal_for
+from holdfast.proto.exclusive import create_secret, state_folder
 from holdfast.proto.inputs.values import parse_path
-
-from ...exclusive import await_content, create_from
 
 MAX_BYTES: Final = 4096
 _RANDOM_KEY: Final = re.compile(rb"[0-9a-f]{32,}")
@@ -85,8 +83,7 @@ def folder_secret(rendezvous: Path) -> Secret:
 def home_secret(environment: Mapping[str, str]) -> Secret:
     """The user's own secret, which is created if it is missing. Without a usable home it is one that no host shares."""
     try:
-        state = environment.get("XDG_STATE_HOME") or Path(environment.get("HOME") or Path.home()) / ".local/state"
-        folder = Path(state) / "holdfast"
+        folder = state_folder(environment)
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         return _kept(folder / "secret", "home")
     except (OSError, RuntimeError) as error:  # RuntimeError: the user has no home
@@ -94,12 +91,7 @@ def home_secret(environment: Mapping[str, str]) -> Secret:
 
 
 def _kept(path: Path, origin: Literal["folder", "home"]) -> Secret:
-    if not path.exists():
-        with tempfile.NamedTemporaryFile("w", prefix=f"{path.name}.", dir=path.parent) as aside:  # mode 0600
-            print(secrets.token_hex(32), file=aside, flush=True)
-            os.fsync(aside.fileno())
-            create_from(Path(aside.name), path)  # another host may be first
-    await_content(path)
+    create_secret(path)
     key, info = _read(path)
     planted = f"{path} belongs to another user" if info.st_uid not in (0, os.geteuid()) else ""
     return Secret(key, origin, str(path), planted or _exposure(path, info))

@@ -10,9 +10,9 @@ import json
 import tempfile
 from pathlib import Path
 
+from holdfast.proto.exclusive import await_content, create_from
 from holdfast.proto.messages.agent import Term
 
-from ...exclusive import await_content, create_from
 from ..state.tie_break import Claim, Verdict, excludes
 
 

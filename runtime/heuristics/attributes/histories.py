@@ -41,6 +41,7 @@ class AttributeHistories:
             work = self._histories.work = Work()
             described = PlainValue(value, self._elsewhere, self._history_of)
             if described.is_complete and (not work.items or self._is_log(place, work)):
+                described.has_text |= work.has_text
                 return described
             self._data.add(place)
         return PlainValue(value, self._elsewhere)

@@ -60,6 +60,8 @@ class PlainValue:
         """By their place in the value, such as "[0]"."""
         self.nbytes = 0
         self.is_complete = True
+        self.has_text = False
+        """Whether it has strings or bytes. The caller that passes `history_of` adds those of the histories."""
         self._elsewhere = elsewhere
         self._items = 0
         try:
@@ -73,7 +75,9 @@ class PlainValue:
     def _describe(self, value: Any, place: str, depth: int) -> Any:
         kind = type(value)
         if kind in SCALARS:
-            self.nbytes += len(value) if kind in (str, bytes) else 8
+            is_text = kind in (str, bytes)
+            self.nbytes += len(value) if is_text else 8
+            self.has_text |= is_text and len(value) > 0
             return value
         if is_numpy_scalar(value):
             return "number", value

@@ -27,6 +27,7 @@ from ...base.objects.protection import Protection
 from ...base.repeat import launch
 from ...base.state.inspection import is_of, slots_of
 from ...base.state.plain_data import MUTABLE_CONTAINERS, are_like_arrays, refill
+from ...base.state.sealing import CannotUnseal, Sealer, unsealed_value
 from ...protect.frameworks.interface import Training
 from ...protect.frameworks.save_hooks import HookVariables
 from ...protect.state.adapters import Implicit, trained_bytes
@@ -82,6 +83,7 @@ class ProgramAttributes(Implicit):
         )
         self._copy_bytes = sum(2 * trained_bytes(model.parameters()) for model in objects.models)
         self._flags = ProgramFlags(objects, holders, training)
+        self._sealer = Sealer()
         self._room = GROWTH_BYTES
         self._searches = 0  # consecutive complete ones
         self._stopper = training.stopper if training else str
@@ -161,11 +163,25 @@ class ProgramAttributes(Implicit):
         of_flags = self._flags.state_dict(flags)
         self._set_aside(holders, changes, is_complete=active is None)
         stored = {name: self._stored(name, holders[name], found) for name, found in changes.items()}
+        self._seal(stored, changes, of_flags)
         # A step may create one of torch's losses for itself. Its settings are not state that a restore could miss.
         layers = [name for name in stored if name not in self._initial and of_framework(type(holders[name].thing))]
         if stopper := self._stopper():
             of_flags["stopper"] = stopper
         return {"objects": stored, **of_flags, "layers": layers} if holders or self._initial else {}
+
+    def _seal(
+        self, stored: Mapping[str, Any], changes: Mapping[str, Mapping[str, PlainValue]], of_flags: dict[str, Any]
+    ) -> None:
+        """Replace the values that have text, which nobody has asked to store."""
+        for name, records in stored.items():
+            for key, record in records.items():
+                if "tree" in record and changes[name][key].has_text:
+                    record["tree"] = self._sealer.sealed_value(record["tree"])
+        for number, (name, key, value) in enumerate(of_flags.get("settings", ())):
+            if type(value) in (str, bytes):
+                of_flags["settings"][number] = name, key, self._sealer.sealed_value(value)
+        self._sealer.sweep()
 
     def _set_aside(self, holders: Mapping[str, Holder], changed: Collection[str], *, is_complete: bool) -> None:
         """After a complete search, watch the untouched holders. While that saves nothing, try it less often."""
@@ -216,6 +232,7 @@ class ProgramAttributes(Implicit):
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restore the attributes, and undo other changes to them."""
         state = state if "needs" in state else _from_earlier_release(state)
+        state, without_key = _with_unsealed_settings(state)
         holders = self._objects.search()
         own: set[str] = set()
         if launch.is_new():
@@ -232,7 +249,7 @@ class ProgramAttributes(Implicit):
         self.left_alone |= {(id(holders[name].thing), key) for name, key in state.get("reset", ()) if name in holders}
         self.missing = flags.missing
         self._harmful_flags = flags.missing
-        self.lost = flags.lost
+        self.lost = [*flags.lost, *without_key]
         done: set[str] = set()
         while waiting := {name: holder for name, holder in holders.items() if name not in done}:
             self._restore(waiting, stored, flags.untouched | own)
@@ -348,6 +365,18 @@ def _saves_itself(thing: Any) -> bool:
     return {of_framework(kind) for kind in kinds} == {True, False} and not is_of(thing, torch.nn.Module)
 
 
+def _with_unsealed_settings(state: Mapping[str, Any]) -> tuple[Mapping[str, Any], list[str]]:
+    """Also returns the names of the settings for which this process has no key."""
+    settings = []
+    without_key = []
+    for name, key, value in state.get("settings", ()):
+        try:
+            settings.append((name, key, unsealed_value(value)))
+        except CannotUnseal:
+            without_key.append(f"{name}.{key}")
+    return {**state, "settings": settings}, without_key
+
+
 def _is_data(record: Mapping[str, Any]) -> bool:
     return "tree" in record and not (type(record["tree"]) is tuple and record["tree"][0] == "object")
 
@@ -358,8 +387,8 @@ def _rebuilt_values(records: Mapping[str, Any], holder: Holder) -> dict[str, Any
     for key, record in records.items():
         there = holder.values.get(key) or PlainValue(None)
         if "tree" in record:
-            with suppress(CannotRebuild):
-                found[key] = rebuilt(record["tree"], record["tensors"], there.value)
+            with suppress(CannotRebuild, CannotUnseal):
+                found[key] = rebuilt(unsealed_value(record["tree"]), record["tensors"], there.value)
         elif there.value is not None and there.outline() == record["outline"]:
             found[key] = there.value
     return found

@@ -9,7 +9,7 @@ Invariant: nothing is written into the user's objects unless a position is loade
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, Final
 
@@ -19,11 +19,13 @@ import torch
 from ... import registry
 from ...base.data.generators import States, changed
 from ...base.data.stream import CPU
+from ...base.state.sealing import Sealer
 from .dataset_observer import ONLY_DECLARED, DatasetObserver, Fetch, unpacked
 from .declared_observer import DeclaredObserver
 from .declared_state import DECLARED, EPOCH
 from .introspection import SAMPLERS, DatasetObjects
 from .rng_log import OPENING
+from .sealed_states import sealed_states, with_workers
 
 WORKERS: Final = OPENING - 1
 """Number of the record of the moment at which the workers have copied the dataset."""
@@ -48,6 +50,7 @@ class DatasetState:
         self._pending: States | None = None  # What restore() will set.
         self._sources: States | None = None  # Set while the last two are still in their stored form.
         self._tensors: dict[bytes, torch.Tensor] = {}
+        self._sealer = Sealer()
         self._is_loaded = False
         self._is_only_declared = False  # Whether the loaded position was taken without heuristics.
         self._left_samplers = False  # Whether the loaded position has states of samplers that do not fit.
@@ -155,9 +158,10 @@ class DatasetState:
         stored = self.observer.stored
         known = self._tensors
         self._tensors = {}
+        self._sealer.sweep()
 
         def packed(states: States) -> dict[str, bytes | torch.Tensor]:
-            return {name: self._packed(state, known) for name, state in states.items()}
+            return {name: self._packed(state, known) for name, state in self._sealed(states).items()}
 
         return {
             "now": packed(stored(now)),
@@ -165,6 +169,19 @@ class DatasetState:
             "sources": packed(self.observer.sources()),
             **self.observer.notes(),
         }
+
+    def _sealed(self, states: States) -> States:
+        return sealed_states(states, self._sealer)
+
+    def with_sealed_workers(self, position: dict[str, Any]) -> dict[str, Any]:
+        """Return a loader's position as a snapshot stores it."""
+        return with_workers(position, self._sealed)
+
+    def note_left_out(self, names: Collection[str]) -> list[str]:
+        """The position that was just loaded lacks these states. Returns their titles."""
+        self._left_samplers |= any(name.startswith(SAMPLERS) for name in names)
+        objects = self.observer.objects
+        return objects.titles([name for name in names if objects.holder_of(name) is not None])
 
     def _packed(self, state: bytes, known: Mapping[bytes, torch.Tensor]) -> bytes | torch.Tensor:
         if len(state) <= _INLINE_BYTES:

@@ -26,6 +26,7 @@ from .declared_state import (
 )
 from .encoded_values import ASSIGNED, STEP_COST_MAX, cost_of, decode, encode
 from .introspection import SAMPLERS, DatasetObjects, has_fixed_order
+from .sealed_states import with_workers
 
 _ATTRIBUTES: Final = ("dataset", "collator", SAMPLERS)
 _SOURCES: Final = ("read ", "first ", "check ")
@@ -162,11 +163,7 @@ class DeclaredObserver(DatasetObserver):
             self._expected = {
                 name: state for name, state in omitted.items() if _has_value(state) and not name.startswith(SAMPLERS)
             }
-        workers = position.get("workers")
-        if isinstance(workers, dict):
-            position["workers"] = {number: declared_part(states) for number, states in workers.items()}
-        elif workers is not None:  # A wrapper's position has their seed too.
-            position["workers"] = workers[0], {number: declared_part(states) for number, states in workers[1].items()}
+        position = with_workers(position, declared_part)
         self._dropped = dropped(self.objects.titles(inferred))
         return position
 

@@ -51,6 +51,7 @@ from .iterable import Streamed
 from .legacy_position import Reseeded, is_legacy
 from .map_style import Indexed, TaskReader
 from .position import LoaderLayout, Sharding, with_order_only
+from .sealed_states import unsealed_position
 from .substitutes import Origin
 
 _ALL: Final = 1 << 62
@@ -392,6 +393,7 @@ class Batches:
         if not is_legacy(position):
             position |= {"announced": self._announced, "generators": self._generators.get()}
             position["path"] = self._dataset_state.state_dict()
+            position = self._dataset_state.with_sealed_workers(position)
         sharding = self._sharding
         ended = sharding.counts_samples and self.taken >= sharding.batch_count
         samples = _ALL if ended else sharding.used(self.taken - self._first, self._start)
@@ -405,6 +407,7 @@ class Batches:
                 attributes that only the heuristics restore.
         """
         self._loaded, self._given, self._left_at, self.report = state, None, {}, ResumeReport()
+        state, without_key = unsealed_position(state)
         state = self._dataset_state.observer.usable_part(state)
         self._reads = {}
         if "foreign" in state:
@@ -442,6 +445,7 @@ class Batches:
         fits = not self.moved and before == now
         has_shard = replace(before, batch_size=now.batch_size) == now
         self._unrestored = self._dataset_state.load_state_dict(state.get("path"), fits=fits, has_shard=has_shard)
+        self._unrestored = [*self._unrestored, *self._dataset_state.note_left_out(without_key)]
         if not self.moved:
             self._source.load_state_dict(state if fits else state | {"drawn": (0, 0)})
             self._begin_at(saved["start"])

@@ -6,6 +6,7 @@ import json
 from array import array
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from enum import Enum
 from typing import Any
 
@@ -18,6 +19,7 @@ from ... import registry
 from ...base.objects.protection import Protection
 from ...base.state.inferred import dropped
 from ...base.state.inspection import attributes_of
+from ...base.state.sealing import CannotUnseal, unsealed_value
 from ..state.adapters import Implicit
 from ..state.values import Packer, Unpacker, has_state
 from .held_objects import HeldObjects
@@ -70,8 +72,10 @@ class NoAttributes(Implicit):
         names = []
         for name, key, record in _stored_values(state):
             there = attributes_of(owners.get(name)).get(key, self)
-            if not _is_stored(there, record["tree"], record.get("tensors", ())):
-                names.append(f"{name}.{key}")
+            with suppress(CannotUnseal):
+                if _is_stored(there, unsealed_value(record["tree"]), record.get("tensors", ())):
+                    continue
+            names.append(f"{name}.{key}")
         self.lost = dropped(names)
 
 

@@ -8,7 +8,10 @@ from __future__ import annotations
 
 import contextlib
 import os
+import secrets
+import tempfile
 import time
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
@@ -39,3 +42,19 @@ def await_content(path: Path) -> None:
     with contextlib.suppress(OSError):  # the caller's read reports it
         while not path.stat().st_size and time.monotonic() < deadline_s:
             time.sleep(_POLL_S)
+
+
+def create_secret(path: Path) -> None:
+    """Make sure that `path` exists. A new file is private, and has 64 random hexadecimal digits. Raises OSError."""
+    if not path.exists():
+        with tempfile.NamedTemporaryFile("w", prefix=f"{path.name}.", dir=path.parent) as aside:  # mode 0600
+            print(secrets.token_hex(32), file=aside, flush=True)
+            os.fsync(aside.fileno())
+            create_from(Path(aside.name), path)  # another host may be first
+    await_content(path)
+
+
+def state_folder(environment: Mapping[str, str]) -> Path:
+    """Where the user's secrets are. Raises RuntimeError if the user has no home."""
+    state = environment.get("XDG_STATE_HOME") or Path(environment.get("HOME") or Path.home()) / ".local/state"
+    return Path(state) / "holdfast"
