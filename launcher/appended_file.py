@@ -12,6 +12,7 @@ from concurrent.futures import Future
 from functools import partial
 from pathlib import Path
 
+from holdfast.proto.inputs.records import record_lines
 from holdfast.proto.log import job_log
 from holdfast.proto.slow_storage import WAIT_S, StorageQueue
 
@@ -46,9 +47,8 @@ class AppendedFile:
         missing = dict.fromkeys(lines)
         with contextlib.suppress(OSError):
             if self._path.is_file():
-                with self._path.open("rb") as file:
-                    for line in file:
-                        missing.pop(line, None)
+                for line in record_lines(self._path):
+                    missing.pop(line, None)
                 for line in missing:
                     self._write(line)
 

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
 import time
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
-from holdfast.proto.redaction import redacted
+from holdfast.proto.inputs.records import json_of, record_lines
+from holdfast.proto.inputs.typed import as_type
+from holdfast.proto.log import without_secrets
 from holdfast.proto.slow_storage import QUEUED_BYTES_MAX
 
 from .appended_file import AppendedFile
@@ -37,7 +38,7 @@ class EventLog:
         """Append one event, stamped with wall clock and monotonic time."""
         if self._file is None:
             return
-        stamped = {"time": round(time.time(), 6), "monotonic_ns": time.monotonic_ns(), **redacted(event, os.environ)}
+        stamped = {"time": round(time.time(), 6), "monotonic_ns": time.monotonic_ns(), **without_secrets(event)}
         line = json.dumps(stamped, separators=(",", ":")).encode() + b"\n"
         if self._local is not None and event.get("event") in ("fence", "formed"):
             _append_or_remove(self._local / _GENERATIONS, line)
@@ -61,10 +62,14 @@ def _append_or_remove(path: Path, line: bytes) -> None:
         path.unlink()
 
 
+def _lines_with(path: Path, *words: bytes) -> Iterator[bytes]:
+    """The complete lines that have one of the words. A file that cannot be read has none."""
+    with contextlib.suppress(OSError, ValueError):
+        yield from (line for line in record_lines(path) if line.endswith(b"\n") and any(map(line.__contains__, words)))
+
+
 def _late_lines(local: Path) -> list[bytes]:
-    with contextlib.suppress(OSError), (local / _LATE).open("rb") as file:
-        return [line for line in file if line.endswith(b"\n")]
-    return []
+    return list(_lines_with(local / _LATE, b'"event"'))
 
 
 def add_late_events(path: Path, local: Path) -> None:
@@ -75,10 +80,13 @@ def add_late_events(path: Path, local: Path) -> None:
 
 def generation_lines(path: Path, local: Path | None) -> list[str]:
     """The lines from which a restarted coordinator learns the last generation: its own copy, or else the log's."""
-    with contextlib.suppress(OSError):
-        if local is not None and has_formed(lines := (local / _GENERATIONS).read_text().splitlines()):
-            return lines
-    return path.read_text().splitlines() if path.exists() else []
+
+    def lines_in(file: Path) -> list[str]:
+        return [line.decode(errors="replace") for line in _lines_with(file, b'"fence"', b'"formed"')]
+
+    if local is not None and has_formed(lines := lines_in(local / _GENERATIONS)):
+        return lines
+    return lines_in(path)
 
 
 def last_generation(lines: Iterable[str]) -> tuple[int, dict[int, int]]:
@@ -89,11 +97,12 @@ def last_generation(lines: Iterable[str]) -> tuple[int, dict[int, int]]:
     """
     generation, members = 0, dict[int, int]()
     for event in _parsed(lines):
-        if event.get("event") == "fence":
-            generation, members = int(event["generation"]), {}
-        elif event.get("event") == "formed":
-            generation = int(event["generation"])
-            members = {int(rank): int(incarnation) for rank, incarnation in event["members"].items()}
+        with contextlib.suppress(KeyError, ValueError):
+            if event.get("event") in ("fence", "formed"):
+                ranks = as_type(event["members"], dict[str, int]) if event["event"] == "formed" else {}
+                numbered = {int(rank): incarnation for rank, incarnation in ranks.items()}
+                generation = as_type(event["generation"], int)
+                members = numbered
     return generation, members
 
 
@@ -105,7 +114,7 @@ def has_formed(lines: Iterable[str]) -> bool:
 def _parsed(lines: Iterable[str]) -> Iterator[dict[str, Any]]:
     for line in lines:
         with contextlib.suppress(ValueError):
-            yield json.loads(line)
+            yield as_type(json_of(line), dict)
 
 
 def records_folder(events: Path) -> Path:
@@ -114,28 +123,25 @@ def records_folder(events: Path) -> Path:
 
 
 def _owner(path: Path) -> object:
-    """The job that a log names first, or None. Raises OSError."""
-    with path.open("rb") as file:
-        first = next((line for line in file if b'"job":' in line), b"")  # the saver may write before the coordinator
-    with contextlib.suppress(ValueError, AttributeError):
-        return json.loads(first).get("job")
+    """The job that a log names first, or None. The saver may write before the coordinator."""
+    with contextlib.suppress(ValueError):
+        return as_type(json_of(next(_lines_with(path, b'"job":'), b"")), dict).get("job")
     return None
 
 
 def is_log_of(path: Path, job: str) -> bool:
     """False if another job has claimed the log since, and with it the run's folder."""
-    with contextlib.suppress(OSError):
-        return _owner(path) in (job, None)
-    return True
+    return _owner(path) in (job, None)
 
 
 def claim(path: Path, job: str, *, fresh: bool) -> None:
     """Make `path` the event log of `job`. A log of another job, or with `fresh` any log, is renamed and kept."""
     beside = records_folder(path)
-    if not beside.exists() and (not path.exists() or not path.stat().st_size):
+    if not beside.exists() and (not path.is_file() or not path.stat().st_size):
         return
-    path.open("ab").close()  # a host that never led has steps, but no events
-    if _owner(path) == job and not fresh:
+    if not path.exists():
+        path.touch()  # a host that never led has steps, but no events
+    if not fresh and _owner(path) == job:
         return  # hosts on a shared file system write to one log
     number = 1
     while (older := path.with_name(f"{path.name}.{number}")).exists() or records_folder(older).exists():

@@ -22,6 +22,7 @@ from pathlib import Path
 
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.inputs.records import load_record
 
 from .processes import start_ticks
 
@@ -105,8 +106,8 @@ def publish(name: str, coordinator: str, token: str, events: Path | None, saver_
 def read(path: Path) -> JobEntry | None:
     """The entry in a file, or None if the file is unreadable or invalid."""
     try:
-        return JobEntry(**json.loads(path.read_text()))
-    except (OSError, ValueError, TypeError):
+        return load_record(path, JobEntry)
+    except (OSError, ValueError):
         return None
 
 

@@ -6,11 +6,13 @@ import contextlib
 import logging
 import os
 import sys
+from collections.abc import Callable
 from functools import partial
-from typing import Final, TextIO
+from typing import Any, Final, TextIO
 
 from . import env
 from .inputs.terminal import printable
+from .redaction import redactor
 from .slow_storage import StorageQueue
 from .unfinished_line import line_break, watch_pipe
 
@@ -22,6 +24,27 @@ def level() -> int:
     return LEVELS.get(os.environ.get(env.LOG_LEVEL, "").lower(), logging.INFO)
 
 
+def own_redactor() -> Callable[[Any], Any]:
+    """without_secrets() for many values."""
+    variables = {name: os.environ.get(name, "") for name in os.environ}  # Another thread may be removing one.
+    return redactor(variables, list(map(str, sys.argv[1:])))
+
+
+def without_secrets(value: Any) -> Any:
+    """Redact a text or a JSON value, knowing this process's variables and arguments.
+
+    Every line, page and JSON file that Holdfast writes for people passes through this.
+    """
+    return own_redactor()(value)
+
+
+class RedactingFormatter(logging.Formatter):
+    """For the log of a daemon."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        return str(without_secrets(super().format(record)))
+
+
 class Terminal(logging.Logger):
     """Writes to stderr, whatever logging configuration the user's script has."""
 
@@ -29,7 +52,7 @@ class Terminal(logging.Logger):
         return wanted >= level()
 
     def handle(self, record: logging.LogRecord) -> None:
-        text = printable(record.getMessage(), keep="\n\t")
+        text = printable(without_secrets(record.getMessage()), keep="\n\t")
         _write(f"{self.name} {text}\n")
 
 
@@ -42,7 +65,7 @@ class _ModuleLines(logging.Handler):
             if any(record.levelno >= handler.level for handler in others):
                 _write("")
         elif record.levelno >= logging.WARNING or level() == logging.DEBUG:
-            _write(f"{self.format(record)}\n")
+            _write(f"{without_secrets(self.format(record))}\n")
 
 
 def _write(text: str) -> None:

@@ -6,7 +6,8 @@ No list of spellings is complete, so a file that must keep a script's arguments 
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from itertools import pairwise
 from typing import Any, Final
 
@@ -34,13 +35,13 @@ _USER: Final = re.compile(r"://(?:[^\s/]*|[^\s/:\[]*:(?!\d+/)[^\s@]*)@")
 _QUERY: Final = re.compile(r"(://[^\s?]*\?)\S+")
 
 
-def redacted(value: Any, environment: Mapping[str, str], arguments: Sequence[str] = ()) -> Any:
-    """Copy a JSON value without the secrets in `environment` and `arguments`, credentials, and the queries of URLs."""
+def redactor(environment: Mapping[str, str], arguments: Sequence[str] = ()) -> Callable[[Any], Any]:
+    """A function that copies a JSON value without the secrets in these two, credentials, and the queries of URLs."""
     pairs = [*pairwise(arguments), *(word.partition("=")[::2] for word in arguments)]
     options = [(name, text) for name, text in pairs if re.fullmatch(_NAME, name, re.IGNORECASE) and text[:2] != "--"]
     variables = [(name, text) for name, text in environment.items() if _VARIABLE.search(name)]
     secrets = [text for name, text in (*variables, *options) if not _is_setting(name, text)]
-    return _without(value, sorted(secrets, key=len, reverse=True))  # One secret may contain another.
+    return partial(_without, secrets=sorted(secrets, key=len, reverse=True))  # One secret may contain another.
 
 
 def _is_setting(name: str, text: str) -> bool:
@@ -54,7 +55,8 @@ def _without(value: Any, secrets: Sequence[str]) -> Any:
     if isinstance(value, dict):
         return {key: _without(item, () if key in _IDENTIFIERS else secrets) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return [_without(item, secrets) for item in value]
+        words = redacted_arguments(value, MASK) if all(type(item) is str for item in value) else value
+        return [_without(item, secrets) for item in words]
     if not isinstance(value, str):
         return value
     for secret in secrets:

@@ -24,7 +24,7 @@ from collections.abc import Iterator, Mapping
 from typing import Final, NoReturn
 
 from holdfast.proto import linux
-from holdfast.proto.log import terminal
+from holdfast.proto.log import RedactingFormatter, terminal
 
 _STOPPING: Final = {signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2}
 """Signals that users and schedulers send to stop a job or to warn that its time limit is near."""
@@ -59,7 +59,9 @@ def begin(arguments: argparse.Namespace, name: str) -> str:
     token = os.environ.pop(arguments.token_env, "")
     if not token:
         fail(2, f"{arguments.token_env} is not set; the agent sets it")
-    logging.basicConfig(stream=sys.stderr, level=logging.INFO, format=f"%(asctime)s {name} %(levelname)s %(message)s")
+    handler = logging.StreamHandler(sys.stderr)
+    handler.setFormatter(RedactingFormatter(f"%(asctime)s {name} %(levelname)s %(message)s"))
+    logging.basicConfig(level=logging.INFO, handlers=[handler])
     with contextlib.suppress(PermissionError):  # already a session leader
         os.setsid()
     os.chdir("/")

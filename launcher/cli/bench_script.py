@@ -20,7 +20,7 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.faults import CORRUPTIONS, FaultKind, ScriptedFault
 from holdfast.proto.inputs.terminal import printable
 from holdfast.proto.inputs.values import duration_argument, path_argument
-from holdfast.proto.log import job_log
+from holdfast.proto.log import job_log, without_secrets
 from holdfast.proto.recovery.fallback import MODES
 
 from ..check.leftovers import Leftovers
@@ -192,7 +192,7 @@ def main(argv: Sequence[str]) -> int:
         return INTERRUPTED
     finally:
         job.leftovers.report()
-    text = json.dumps(result.as_json(), indent=1)
+    text = json.dumps(without_secrets(result.as_json()), indent=1)
     print(text if arguments.json == "-" else "\n".join(map(printable, result.lines())), flush=True)
     for path in filter(None, (folder / "bench.json", json_file)):
         path.write_text(text + "\n")

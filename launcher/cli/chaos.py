@@ -27,6 +27,7 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.inputs.terminal import printable
 from holdfast.proto.inputs.text import parse_json
 from holdfast.proto.inputs.values import parse_path, path_argument
+from holdfast.proto.log import without_secrets
 
 from ..agent.forkserver.standby_pool import early_arguments
 from ..chaos.history import History, other_end, position_of, restores_nothing
@@ -349,7 +350,7 @@ def _reference(path: Path | None) -> History:
 
 def _log(line: str) -> None:
     """Print one line in a single write, because the job prints to the same stream."""
-    print(f"[chaos] {printable(line)}\n", end="", file=sys.stderr, flush=True)
+    print(f"[chaos] {printable(without_secrets(line))}\n", end="", file=sys.stderr, flush=True)
 
 
 def main(argv: Sequence[str]) -> int:
@@ -358,7 +359,7 @@ def main(argv: Sequence[str]) -> int:
     arguments = parser.parse_args(list(argv))
     report = Campaign(arguments, given_options(parser, argv)).run()
     if arguments.json:
-        arguments.json.write_text(json.dumps(report, indent=1) + "\n")
+        arguments.json.write_text(json.dumps(without_secrets(report), indent=1) + "\n")
     for span, values in report["spans_ms"].items():
         _log(f"{span:<8}" + "".join(f"  {name} {value:6.0f} ms" for name, value in values.items()))
     for violation in report["violations"]:

@@ -24,7 +24,7 @@ from holdfast.proto import exit_codes as exits
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.inputs.terminal import printable
 from holdfast.proto.inputs.values import duration_argument, path_argument
-from holdfast.proto.log import job_log
+from holdfast.proto.log import job_log, without_secrets
 
 from ..check.compare import commits, compare_recovered, compare_unbroken, step_count
 from ..check.kills import KILLS_MAX, kills_after_events, plan_kills, steps_needed, unfired
@@ -246,5 +246,8 @@ def main(argv: Sequence[str]) -> int:
     except KeyboardInterrupt:
         job_log.warning("interrupted: no result")
         return INTERRUPTED
-    print(json.dumps(verdict.as_json(), indent=2) if arguments.json else "\n".join(map(printable, verdict.lines())))
+    if arguments.json:
+        print(json.dumps(without_secrets(verdict.as_json()), indent=2))
+    else:
+        print("\n".join(map(printable, verdict.lines())))
     return exits.DONE if verdict.passed else exits.FAILED

@@ -24,7 +24,7 @@ from holdfast.proto import exit_codes as exits
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.inputs.terminal import printable
 from holdfast.proto.inputs.values import size_argument
-from holdfast.proto.log import terminal
+from holdfast.proto.log import terminal, without_secrets
 
 from ..agent.gpus import gpu_count
 from ..agent.rendezvous.secret import given_secret
@@ -152,7 +152,8 @@ def main(argv: Sequence[str]) -> int:
         return 130
     counts = Counter(check.status for check in checks)
     if arguments.json:
-        print(json.dumps({"passed": not counts["fail"], "checks": [asdict(check) for check in checks]}, indent=2))
+        result = {"passed": not counts["fail"], "checks": [asdict(check) for check in checks]}
+        print(json.dumps(without_secrets(result), indent=2))
     else:
         print(f"{counts['pass']} passed, {counts['skip']} skipped, {counts['fail']} failed")
     return exits.FAILED if counts["fail"] else exits.DONE

@@ -12,6 +12,7 @@ from typing import Final
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.inputs.terminal import printable
 from holdfast.proto.inputs.values import path_argument
+from holdfast.proto.log import without_secrets
 
 from ..observe.report import report_path, write_report
 from ..records.experiment import joined
@@ -50,7 +51,7 @@ def main(argv: Sequence[str]) -> int:
     ]
     if arguments.json:
         for model in models:
-            print(json.dumps(asdict(summarize(model, time.time()))))
+            print(json.dumps(without_secrets(asdict(summarize(model, time.time())))))
         return 0
     path = arguments.out or (Path("comparison.html") if arguments.other else report_path(runs[0].events[0], models[0]))
     refuse_overwriting({"--out": path}, [events for run in runs for events in run.events])

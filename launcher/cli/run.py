@@ -35,7 +35,7 @@ from holdfast.proto import exit_codes as exits
 from holdfast.proto.errors import ConfigError, HoldfastError
 from holdfast.proto.inputs import limits
 from holdfast.proto.inputs.terminal import discard, printable
-from holdfast.proto.log import LEVELS, apply_level, job_log
+from holdfast.proto.log import LEVELS, apply_level, job_log, without_secrets
 from holdfast.proto.unfinished_line import line_break
 from holdfast.runtime import registry
 from holdfast.runtime.base.compat import features
@@ -494,7 +494,7 @@ def _signals(names: str, run: LocalRun) -> Iterator[None]:
 
 def _print_error(error: str, label: str = "error: ") -> None:
     """Print the error, if any. A closed pipe must not change the exit code: a scheduler's signal also kills a `tee`."""
-    error = printable(error, keep="\n\t")
+    error = printable(without_secrets(error), keep="\n\t")
     for stream, text in ((sys.stdout, ""), (sys.stderr, error and f"{line_break()}holdfast: {label}{error}\n")):
         try:
             print(text, end="", file=stream, flush=True)

@@ -11,6 +11,7 @@ from typing import Any, Final
 from holdfast.ckpt.saver.shared_page import newest_checkpoint
 from holdfast.proto.errors import ConfigError, PeerLost
 from holdfast.proto.inputs.terminal import printable
+from holdfast.proto.log import without_secrets
 from holdfast.proto.messages.slow_ranks import COMPUTE, PHASES
 
 from .. import job_registry as registry
@@ -45,7 +46,7 @@ def main(argv: Sequence[str]) -> int:
 def as_json(events: str, state: dict[str, Any]) -> str:
     """Format a status reply as JSON (see docs/reference/events.md). JSON has no NaN, so a non-finite loss is null."""
     unknown = {} if math.isfinite(state.get("loss", 0.0)) else {"loss": None}
-    return json.dumps(state | unknown | {"events": events or None})
+    return json.dumps(without_secrets(state) | unknown | {"events": events or None})
 
 
 def describe(job: str, events: str, state: dict[str, Any]) -> list[str]:

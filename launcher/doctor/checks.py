@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from holdfast.ckpt.memory.memfd import room
-from holdfast.proto.redaction import redacted
+from holdfast.proto.log import without_secrets
 from holdfast.runtime.base.compat import features
 
 from ..agent import memlock, oom_group
@@ -105,7 +105,7 @@ def examine_with_others(options: Sequence[str], wait_s: float, settings: Setting
             count = len(lines)
         if code != 0 or not count:
             what = "a host left before the checks were complete" if count else "not all hosts arrived (--host-wait)"
-            result = redacted(jobs.failed(what, log), os.environ)
+            result = without_secrets(jobs.failed(what, log))
             if (folder / LOST).exists():
                 result["error"] = f"{what}: {(folder / LOST).read_text()}"
             yield Check("hosts", "fail", result["error"], HOSTS_REMEDY, [result])

@@ -9,8 +9,8 @@ from functools import partial
 from pathlib import Path
 
 from holdfast.proto import env
+from holdfast.proto.log import without_secrets
 from holdfast.proto.net.address import join
-from holdfast.proto.redaction import redacted
 
 from ..agent.rendezvous.loopback import bound_store
 from .jobs import run_to_end
@@ -42,7 +42,7 @@ def measure(peers: Peers, folder: Path, timeout_s: float) -> list[Result]:
         place = str(int(peers.index > partner)), stores[min(partner, peers.index)]["endpoint"], address
         command = [sys.executable, "-m", "holdfast.runtime.trainer.comm.pair_rate", *place, str(out)]
         failed = run_to_end(f"an all-reduce with host {partner}", command, folder / "pair.log", timeout_s)
-        result = redacted(failed, os.environ) | {"gb_per_s": 0.0} if failed else json.loads(out.read_text())
+        result = without_secrets(failed) | {"gb_per_s": 0.0} if failed else json.loads(out.read_text())
         pairs.append({"partner": partner, **result})
 
     for partners in rounds(peers.count):

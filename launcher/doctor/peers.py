@@ -12,8 +12,8 @@ from typing import Any, Final
 
 from holdfast.proto import env
 from holdfast.proto.errors import HoldfastError, PeerLost
+from holdfast.proto.log import without_secrets
 from holdfast.proto.net.address import join
-from holdfast.proto.redaction import redacted
 
 from ..agent.rendezvous.admission import seal, unseal
 from ..agent.rendezvous.store_deadlines import deadline
@@ -44,7 +44,7 @@ class Peers:
         except (HoldfastError, OSError) as error:
             own = {"error": str(error) or type(error).__name__}
         if "error" in own:
-            own = redacted(own, os.environ)  # the store is not encrypted
+            own = without_secrets(own)  # the store is not encrypted
         own = {"host": self._name, **own}
         if self._store is None:
             return [own]

@@ -18,6 +18,7 @@ from typing import Any, Final, TextIO
 
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.lease import StepCommit
+from holdfast.proto.log import own_redactor
 
 from ..records.model import SPANS, RunModel
 from ..records.steps import Commits
@@ -45,8 +46,10 @@ def write_csv(model: RunModel, portions: Iterable[Commits], file: TextIO) -> Non
 def write_trace(model: RunModel, portions: Iterable[Commits], file: TextIO) -> None:
     """Write steps, recovery spans, and rank and host lifetimes. Times are microseconds since the run began."""
     file.write('{"displayTimeUnit":"ms","traceEvents":[\n')
+    redacted = own_redactor()
     for count, event in enumerate(_Trace(model).events(portions)):
-        file.write((",\n" if count else "") + json.dumps(event, separators=(",", ":")))
+        shown = event if event["tid"] == STEPS else redacted(event)  # The many steps have no text.
+        file.write((",\n" if count else "") + json.dumps(shown, separators=(",", ":")))
     file.write("\n]}\n")
 
 

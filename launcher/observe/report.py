@@ -5,11 +5,12 @@
 page/plotly-basic.min.js is the unmodified file of npm's plotly.js-basic-dist-min. It has scatter, bar and pie traces.
 
 Invariants: the file size is bounded regardless of the run's length, the page states what it omits, and text from the
-records is escaped.
+records is redacted and escaped.
 """
 
 from __future__ import annotations
 
+import json
 import math
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
@@ -18,6 +19,8 @@ from typing import Any, Final
 
 import jinja2
 import numpy as np
+
+from holdfast.proto.log import own_redactor
 
 from ..records.files import EVENTS, replacing
 from ..records.model import KEPT, SPANS, Lane, RunModel
@@ -55,9 +58,15 @@ def write_report(models: Sequence[RunModel], path: Path, now: float) -> None:
 def write_page(template: str, path: Path, **values: Any) -> None:
     """Fill a template in page/, which may embed the files beside it, and write it atomically. Raises OSError."""
     folder = Path(__file__).with_name("page")
+    redacted = own_redactor()
     templates = jinja2.Environment(
-        loader=jinja2.FileSystemLoader(folder), autoescape=True, undefined=jinja2.StrictUndefined, trim_blocks=True
+        loader=jinja2.FileSystemLoader(folder),
+        autoescape=True,
+        undefined=jinja2.StrictUndefined,
+        trim_blocks=True,
+        finalize=lambda value: redacted(value) if type(value) is str else value,  # Markup is the page's own.
     )
+    templates.policies["json.dumps_function"] = lambda value, **options: json.dumps(redacted(value), **options)
     templates.filters |= {"duration": duration, "number": number, "counted": counted, "verdicts": verdicts}
     templates.filters["date"] = _date
     page = templates.get_template(f"{template}.html").render(

@@ -10,6 +10,8 @@ import math
 from dataclasses import replace
 from pathlib import Path
 
+from holdfast.proto.errors import ConfigError
+
 from .files import EVENTS, LOGS, RunRecords
 from .model import Launch, RunModel
 
@@ -21,12 +23,18 @@ def experiment_of(events: Path) -> Path | None:
 
 
 def launches_of(newest: RunRecords) -> list[RunRecords]:
-    """Read the launches of a run's experiment, oldest first. Any other run is its only launch. Raises ConfigError."""
+    """Read the launches of a run's experiment, oldest first. Any other run is its only launch."""
     if experiment_of(newest.events[0]) is None:
         return [newest]
     paths = [path for path in newest.events[0].parent.glob(f"{EVENTS}.*") if path.suffix[1:].isdecimal()]
-    earlier = [RunRecords([path]) for path in paths]
-    recorded = [records for records in earlier if records.refresh().wall_s]
+    recorded = []
+    for path in paths:
+        records = RunRecords([path])
+        try:
+            if records.refresh().wall_s:
+                recorded.append(records)
+        except ConfigError:  # A damaged log of one launch must not cost all later ones their report.
+            newest.model.damaged += 1
     return [*sorted(recorded, key=lambda records: records.model.start), newest]
 
 

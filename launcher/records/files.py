@@ -15,7 +15,6 @@ from __future__ import annotations
 import contextlib
 import heapq
 import io
-import json
 import os
 import secrets
 import time
@@ -28,13 +27,14 @@ import numpy as np
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.inputs.causes import cause_of
 from holdfast.proto.inputs.limits import RECORD_BYTES, TEXT_BYTES, InputError
+from holdfast.proto.inputs.records import json_of, load_record
 from holdfast.proto.inputs.text import read_text
 from holdfast.proto.inputs.values import parse_path
 
 from .. import job_registry as registry
 from ..event_log import records_folder
 from .losses import awaited, mapped, with_losses
-from .model import HostState, RankState, RunModel
+from .model import HostState, RunModel
 from .steps import STEP, Commits
 
 EVENTS: Final = "events.jsonl"
@@ -45,6 +45,7 @@ PORTION: Final = 1 << 16
 """Number of commits held in memory at a time."""
 LAST_TIME: Final = 1e11
 """Upper bound on a plausible timestamp, in seconds since the epoch."""
+_TEXT: Final[dict[str, Any]] = {"encoding": "utf-8", "errors": "backslashreplace"}
 RUN_HELP: Final = "experiment, run folder, event record or job name (default: the running job, or the newest run)"
 
 
@@ -72,10 +73,10 @@ class RunRecords:
                 self.model.add_event(event)
             for path in self.files("host-*.json"):
                 # A network file system may show it missing while it is replaced; a power cut may leave it empty.
-                with contextlib.suppress(OSError, ValueError, TypeError, KeyError):
-                    state = json.loads(path.read_bytes())
-                    ranks = tuple(RankState(**row | {"layers": tuple(row["layers"])}) for row in state["ranks"])
-                    self.model.add_state(HostState(**state | {"ranks": ranks}))
+                with contextlib.suppress(OSError, ValueError):
+                    state = load_record(path, HostState)
+                    if 0 < state.time < LAST_TIME:
+                        self.model.add_state(state)
         except OSError as error:
             raise ConfigError(f"cannot read {error.filename}: {error.strerror}") from None
         return self.model
@@ -104,7 +105,7 @@ class RunRecords:
 
     def files(self, pattern: str) -> list[Path]:
         """Return the record files with matching names, from all hosts, ordered by name."""
-        found = (path for events in self.events for path in records_folder(events).glob(pattern))
+        found = (path for events in self.events for path in records_folder(events).glob(pattern) if path.is_file())
         return sorted(found, key=lambda path: path.name)
 
     def _events(self, path: Path) -> Iterator[dict[str, Any]]:
@@ -152,9 +153,9 @@ def _valid(commits: Commits) -> Commits:
 def _event(line: bytes) -> dict[str, Any]:
     """Parse one event. Returns an empty dict if the line is not an event."""
     try:
-        event: dict[str, Any] = json.loads(line)
+        event: dict[str, Any] = json_of(line)
         return event if 0 < event["time"] < LAST_TIME else {}
-    except (ValueError, TypeError, KeyError, RecursionError):
+    except (ValueError, TypeError, KeyError):
         return {}
 
 
@@ -203,13 +204,13 @@ def _within(path: Path) -> list[Path]:
 def replacing(path: Path, mode: int = 0o666) -> Iterator[TextIO]:
     """Open a temporary text file that replaces `path` on success and is removed on failure. Raises OSError."""
     if path.exists() and not path.is_file():  # a pipe or a device is written to, not replaced
-        with path.open("w", encoding="utf-8") as file:
+        with path.open("w", **_TEXT) as file:
             yield file
         return
     path = path.resolve()
     aside = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
     try:
-        with open(aside, "x", encoding="utf-8", opener=lambda name, flags: os.open(name, flags, mode)) as file:
+        with open(aside, "x", **_TEXT, opener=lambda name, flags: os.open(name, flags, mode)) as file:
             yield file
         aside.replace(path)
     finally:

@@ -13,6 +13,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from holdfast.proto.inputs.typed import as_type
 from holdfast.proto.messages.slow_ranks import describe_straggler
 
 from .steps import Commits, StepHistory
@@ -323,7 +324,7 @@ class RunModel:
             for part in (self._membership, self._training, self._stalls, self._protection, self._hardware):
                 part(event["event"], time, event)
             self._saw(time)
-        except (KeyError, TypeError, ValueError, AttributeError):
+        except (KeyError, TypeError, ValueError, AttributeError, OverflowError):
             self.damaged += 1
 
     def _saw(self, time: float) -> None:
@@ -430,13 +431,13 @@ class RunModel:
         causes = sorted(event["causes"], key=lambda cause: bool(cause.get("planned"))) or [{"reason": "unknown"}]
         more = f" and {len(causes) - 3} more" if len(causes) > 3 else ""
         outage = Outage(
-            time - float(event.get("verify_ms", 0)) / 1e3,
+            time - as_type(event.get("verify_ms", 0), float) / 1e3,
             int(event["generation"]),
             trainer,
             int(event["resume_step"]),
             kind_of(causes[0]),
             "; ".join(map(_in_words, causes[:3])) + more,
-            tuple(float(event[f"{span}_ms"]) / 1e3 for span in SPANS),
+            tuple(as_type(event[f"{span}_ms"], float) / 1e3 for span in SPANS),
             tuple(map(str, event["sources"])),
             bool(event["exact"]),
             str(event.get("outcome", "")),

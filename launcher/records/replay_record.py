@@ -10,6 +10,7 @@ Only its owner can read the command, because other arguments may be secrets too.
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import json
 import os
@@ -20,6 +21,7 @@ from typing import Final
 
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.inputs.records import load_record, record_bytes
 from holdfast.proto.lease import VALUES, StepValues
 from holdfast.proto.redaction import redacted_arguments, redacted_word
 
@@ -75,21 +77,24 @@ def numerics_name(trainer: int) -> str:
 
 def read_numerics(records: RunRecords, trainer: int) -> str:
     """Return a trainer's numerics identity, or an empty string if the run did not record it."""
-    return next((path.read_text("utf-8", "replace") for path in records.files(numerics_name(trainer))), "")
+    for path in records.files(numerics_name(trainer)):
+        with contextlib.suppress(ValueError):
+            return record_bytes(path).decode(errors="replace")
+    return ""
 
 
 def read_command(records: RunRecords) -> RecordedCommand | None:
     """Return the run's command, or None if it was not recorded. Raises ConfigError if the record is damaged."""
     for path in records.files(COMMAND):
         try:
-            stored = json.loads(path.read_bytes())
+            stored = load_record(path, dict)
             found = RecordedCommand(stored["argv"], stored["is_module"], stored["cwd"], stored["script_digest"])
             variables = {name: value for name, value in stored["variables"].items() if name in VARIABLES}
             texts = [found.argv[0], found.cwd, *found.argv, *variables.values()]
             if isinstance(found.argv, list) and "\0" not in "".join(texts) and int(variables["WORLD_SIZE"]) > 0:
                 return replace(found, variables=variables)
             reason = "a value is invalid"
-        except (ValueError, LookupError, TypeError, AttributeError) as error:
+        except (ValueError, LookupError, TypeError, AttributeError, OverflowError) as error:
             reason = f"{type(error).__name__}: {error}"
         raise ConfigError(f"{path} is damaged ({reason}): move it away, and pass the script after --")
     return None

@@ -116,7 +116,9 @@ def too_deep(value: Any) -> bool:
     for _ in range(limits.NESTING + 1):
         groups = (item.values() if isinstance(item, dict) else item for item in level if isinstance(item, (dict, list)))
         level = [inner for group in groups for inner in group if isinstance(inner, (dict, list))]
-    return bool(level)
+        if not level:
+            return False
+    return True
 
 
 def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:

@@ -58,6 +58,7 @@ def test_ray_restarts_the_actor_of_the_coordinators_lost_node_on_a_new_one(
     cluster: Cluster, training: Training
 ) -> None:
     with driver(cluster, training) as process:
+        training.wait(lambda: training.step() > 4, "a later snapshot than that of step 0, which needs no parity")
         training.goes_on()
         coordinator = psutil.Process(training.events("coordinator_started")[0]["pid"])
         (lost,) = (node for node in cluster.worker_nodes if coordinator in processes_of(node))

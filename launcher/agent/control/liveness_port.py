@@ -42,6 +42,13 @@ def refuses(address: str, timeout_s: float, message: str = "") -> bool:
     return False
 
 
+def accepts(address: str, timeout_s: float) -> bool:
+    """Whether the port accepts connections, which proves that its process exists."""
+    with contextlib.suppress(OSError), socket.create_connection(split(address), timeout_s):
+        return True
+    return False
+
+
 class LivenessPort:
     """The listening side. It runs in the loop thread."""
 

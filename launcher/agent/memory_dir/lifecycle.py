@@ -11,6 +11,7 @@ from typing import Final
 from holdfast.ckpt.remote.location import Location
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.inputs.records import load_record
 from holdfast.proto.log import job_log
 
 from ...processes import as_typed
@@ -115,7 +116,7 @@ def load_from_disk(memory: MemoryFolder, folder: Path) -> None:
     """
     hosts = memory.hosts
     with contextlib.suppress(FileNotFoundError, ValueError):
-        hosts = int((folder / HOST_COUNT_FILE).read_text())
+        hosts = load_record(folder / HOST_COUNT_FILE, int)
     if any(_disk_folder(folder, host).is_dir() for host in range(memory.hosts, hosts)):
         raise ConfigError(
             f"{folder} has checkpoint parts of {hosts} hosts: resume on {hosts} hosts, not {memory.hosts}"

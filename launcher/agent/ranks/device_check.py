@@ -17,7 +17,7 @@ from typing import Final
 
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.linux import memory_file
-from holdfast.proto.log import job_log
+from holdfast.proto.log import job_log, without_secrets
 
 from ...processes import kill_group
 from ..preemption import CANNOT_RUN
@@ -73,7 +73,8 @@ class _Child:
     def lines(self) -> list[str]:
         """The last lines that it has written."""
         start = max(0, os.fstat(self._output).st_size - OUTPUT_BYTES)
-        return os.pread(self._output, OUTPUT_BYTES, start).decode(errors="replace").strip().splitlines()
+        text: str = without_secrets(os.pread(self._output, OUTPUT_BYTES, start).decode(errors="replace"))
+        return text.strip().splitlines()
 
     def close(self) -> None:
         """Kill it if it still runs. `subprocess` reaps it later."""

@@ -19,8 +19,10 @@ from urllib.parse import quote
 
 from holdfast.proto import env
 from holdfast.proto.ids import NO_STEP
+from holdfast.proto.inputs.records import load_record
+from holdfast.proto.inputs.typed import as_type
 from holdfast.proto.lease import Word
-from holdfast.proto.log import job_log
+from holdfast.proto.log import job_log, without_secrets
 from holdfast.proto.messages.bad_device import PLACE, BadDevice
 from holdfast.proto.slow_storage import StorageQueue
 
@@ -60,10 +62,10 @@ class HostDevices:
                 if (path := self._path(device)) is None or not os.path.lexists(path):
                     continue
                 try:
-                    saved = json.loads(path.read_text())
+                    saved = load_record(path, dict)
                     reason, error = str(saved["reason"]), str(saved["error"])
-                    step = int(saved.get("step", NO_STEP))
-                except (OSError, ValueError, KeyError, TypeError, OverflowError) as problem:
+                    step = as_type(saved.get("step", NO_STEP), int)
+                except (OSError, ValueError, KeyError) as problem:
                     job_log.warning(f"warning: ignoring {path}, which cannot be read: {problem!r}")
                     continue
                 found[place] = self._recorded[device] = BadDevice(device, place, reason=reason, error=error, step=step)
@@ -85,7 +87,7 @@ class HostDevices:
         if bad.suspected or bad.device in self._recorded:
             return
         self._recorded[bad.device] = bad
-        failure = {"reason": bad.reason, "error": bad.error, "step": bad.step}
+        failure = without_secrets({"reason": bad.reason, "error": bad.error, "step": bad.step})
         text = json.dumps({"host": self.host, "device": bad.device, **failure})
 
         def write(path: Path) -> None:

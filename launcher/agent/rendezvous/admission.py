@@ -25,6 +25,7 @@ from typing import Any, Final
 
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.inputs.records import json_of
 from holdfast.proto.log import job_log
 
 from .identity import JobIdentity, difference
@@ -53,7 +54,7 @@ def seal(key: str, purpose: str, value: Any) -> str:
 def unseal(key: str, purpose: str, text: str | bytes) -> tuple[Any, bool]:
     """The value in `text`, and whether it was sealed with `key`. Raises ConfigError if `text` has another form."""
     try:
-        found = json.loads(text)
+        found = json_of(text)
         return found["value"], hmac.compare_digest(found["mac"], _mac(key, purpose, json.dumps(found["value"])))
     except (ValueError, TypeError, KeyError):
         raise _foreign() from None

@@ -34,7 +34,7 @@ from holdfast.proto.net.address import join, split
 
 from ...coordinator_client import ControlClient
 from ...options import JobOptions
-from ..control.liveness_port import refuses
+from ..control.liveness_port import accepts, refuses
 from ..run_context import RunningHost
 from .admission import Admission, OtherJob
 from .bootstrap import CONNECT_S, Bootstrap, own_address
@@ -156,6 +156,8 @@ class FileRendezvous:
 
     def _is_stale(self, found: Round) -> bool:
         silent = time.monotonic() - self._seen[1] > STALE_LEASES * self._options.host_lease_s
+        if found.is_damaged:
+            return silent
         # The lobby closes once the file names the next port, so refusals count only if the file is still unchanged.
         return silent or (all(refuses(door, CONNECT_S / 4) for door in found.doors) and self._read() == found)
 
@@ -225,7 +227,11 @@ class FileRendezvous:
         notice = self._admission.notice()
         new = Round(name=secrets.token_hex(16), run_id=self._run_id, notice=notice, lobby=where, doors=[where])
         with contextlib.closing(Lobby(listener, new.name)) as lobby:
-            if not self._file.begin(new, stale) or not self._gather(lobby, new, least, most, last_call_s):
+            if not self._file.begin(new, stale):
+                return None
+            if stale is not None and stale.bootstrap:
+                new = self._await_end(stale, new)
+            if not self._gather(lobby, new, least, most, last_call_s):
                 return None
             # torch's rendezvous shares this server, so the port is never released in between.
             self._store = TCPStore(address, 0, is_master=True, wait_for_workers=False, multi_tenant=True)
@@ -237,6 +243,20 @@ class FileRendezvous:
             self._file.write(self._round)
             lobby.seat(seat)
         return seat
+
+    def _await_end(self, stale: Round, new: Round) -> Round:
+        """Wait for the hosts that have outlived their job, such as a spare. They hold its checkpoint folder.
+
+        Such a host exits once it sees the new round. Returns that round with its latest beat.
+        """
+        until = time.monotonic() + STALE_LEASES * self._options.host_lease_s
+        for door in stale.doors:
+            while time.monotonic() < until and accepts(door, CONNECT_S / 4) and not self._closed.wait(BEAT_S / 4):
+                new = replace(new, beat=new.beat + 1)
+                self._file.write(new)
+        if new.beat:  # A host closes its port just before it tells its saver to end.
+            self._closed.wait(BEAT_S)
+        return new
 
     def _gather(self, lobby: Lobby, new: Round, least: int, most: int, last_call_s: float) -> bool:
         """Wait for enough hosts. Returns False if the others took this host for dead and started another round."""

@@ -3,6 +3,7 @@
     gathering ──▶ running ──▶ ended         one round; a job that restarts from disk has a new one
     PATH                                    the current round, replaced atomically by the host that writes for the job
     .PATH.after-ROUND                       created exclusively by the host that starts the round after ROUND
+    .PATH.used                              shows that an unreadable PATH is a damaged round, and no unrelated file
     .PATH.ties-ROUND/                       decides between two halves of the job (coordinator/rpc/tie_log.py)
 
 Invariants:
@@ -22,9 +23,14 @@ import tempfile
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
+from typing import Final
 
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.exclusive import await_content, create_from
+from holdfast.proto.inputs.records import load_record
+from holdfast.proto.net.address import split
+
+_DAMAGED: Final = "damaged"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -47,12 +53,24 @@ class Round:
     exit_code: int | None = None
     """Set when the job has ended."""
 
+    @property
+    def is_damaged(self) -> bool:
+        """Whether it stands for a file that cannot be read. Its job may still be alive."""
+        return self.name.startswith(_DAMAGED)
+
+    def is_valid(self) -> bool:
+        """Whether its name can be part of a file's. Raises ValueError for a malformed address."""
+        for address in filter(None, (self.lobby, *self.doors)):
+            split(address)
+        return self.name.isalnum() and len(self.name.encode()) <= 64
+
 
 class RendezvousFile:
     """Reads and writes the rounds at `path`."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
+        self._mark = path.with_name(f".{path.name}.used")
 
     def read(self) -> Round | None:
         """The newest round, or None if there is none. Raises OSError, or ConfigError for an unrelated file."""
@@ -67,6 +85,10 @@ class RendezvousFile:
         with self._written(new) as aside:
             if not create_from(aside, self.path if after is None else self._after(after)):
                 return False
+        self._mark.touch(0o600)
+        if after is not None and after.is_damaged:
+            with contextlib.suppress(OSError):  # The file may have become the user's.
+                os.link(self.path, f"{self.path}.{after.name}")
         self.write(new)
         if after is not None:
             self.remove_ties(after)
@@ -105,17 +127,15 @@ class RendezvousFile:
         finally:
             Path(name).unlink(missing_ok=True)
 
-    @staticmethod
-    def _read(path: Path) -> Round | None:
+    def _read(self, path: Path) -> Round | None:
         await_content(path)
         try:
-            found = Round(**json.loads(path.read_bytes()))
+            with contextlib.suppress(ValueError):
+                found = load_record(path, Round)
+                if found.is_valid():
+                    return found
+            if path.is_file() and (path != self.path or self._mark.exists()):
+                return Round(name=f"{_DAMAGED}{path.stat().st_mtime_ns:x}")
         except FileNotFoundError:
             return None
-        except (ValueError, TypeError):
-            found = None
-        if found is None or not str(found.name).isalnum():
-            raise ConfigError(
-                f"--rdzv-file {path} is not a Holdfast rendezvous file: give a path that does not exist yet"
-            )
-        return found
+        raise ConfigError(f"--rdzv-file {path} is not a Holdfast rendezvous file: give a path that does not exist yet")

@@ -26,6 +26,7 @@ from typing import Any, Final
 from holdfast.ckpt.ipc.launch import NewsPipe, start_daemon
 from holdfast.proto import exit_codes
 from holdfast.proto.errors import ConfigError, JobFailed, TryAgain
+from holdfast.proto.inputs.records import open_record
 from holdfast.proto.linux import ProcessHandle
 from holdfast.proto.log import job_log
 
@@ -41,6 +42,7 @@ ASK_S: Final = 1.0
 ASKS: Final = 3  # health checks within a daemon's patience
 CHECK_MOST_S: Final = 1.5  # how long a health check may take
 GOODBYE_S: Final = 3.0
+_TAIL_BYTES: Final = 1 << 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -281,8 +283,9 @@ class Child:
 
     def _last_line(self) -> str:
         """Return the log's last line without Holdfast's prefix. For a failed process this is its error."""
-        with contextlib.suppress(OSError):
-            lines = self._log.read_text(errors="replace").strip().splitlines()
+        with contextlib.suppress(OSError, ValueError), open_record(self._log) as file:
+            file.seek(max(0, os.fstat(file.fileno()).st_size - _TAIL_BYTES))
+            lines = file.read(_TAIL_BYTES).decode(errors="replace").strip().splitlines()
             if lines:
                 return lines[-1].removeprefix("holdfast: error: ")
         return ""

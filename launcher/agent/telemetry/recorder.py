@@ -24,7 +24,7 @@ from typing import Final
 
 from holdfast.proto import env
 from holdfast.proto.lease import COMMIT, PAGE_BYTES, RING, VALUES, LeasePage, Word
-from holdfast.proto.log import job_log
+from holdfast.proto.log import job_log, without_secrets
 from holdfast.proto.slow_storage import StorageQueue, paused_s
 
 from ...event_log import is_log_of, records_folder
@@ -261,7 +261,7 @@ class Recorder:
         ranks = tuple(one.state() for one in self._ranks.values())
         state = HostState(self._job, index, self._name, time.time(), every_s, self._outcome, ranks, self._stop_time)
         with replacing(path) as file:
-            file.write(json.dumps(asdict(state)))
+            file.write(json.dumps(without_secrets(asdict(state))))
         self._wants_stacks = wanted = path.with_suffix(".stack").exists()
         if wanted:
             path.with_suffix(".stack").unlink()

@@ -11,9 +11,11 @@ import tempfile
 from pathlib import Path
 
 from holdfast.proto.exclusive import await_content, create_from
+from holdfast.proto.inputs.records import load_record
+from holdfast.proto.inputs.typed import as_type
 from holdfast.proto.messages.agent import Term
 
-from ..state.tie_break import Claim, Verdict, excludes
+from ..state.tie_break import Claim, Stamp, Verdict, excludes
 
 
 def append(folder: Path, claim: Claim) -> Verdict:
@@ -24,7 +26,7 @@ def append(folder: Path, claim: Claim) -> Verdict:
         position = 0
         while not create_from(aside, entry := folder / str(position)):
             await_content(entry)
-            if excludes(_decoded(entry.read_text()), claim):
+            if excludes(_read(entry), claim):
                 return Verdict.REFUSED
             position += 1
     return Verdict.GRANTED
@@ -35,7 +37,12 @@ def _encoded(claim: Claim) -> str:
     return json.dumps([sorted(claim.side), stamps])
 
 
-def _decoded(text: str) -> Claim:
-    side, stamps = json.loads(text)
-    stamp, known = ((Term(number, leader), epoch) for number, leader, epoch in stamps)
-    return Claim(frozenset(side), stamp, known)
+def _read(entry: Path) -> Claim:
+    side, stamps = load_record(entry, list)
+    stamp, known = map(_stamp_of, as_type(stamps, list[list[object]]))
+    return Claim(frozenset(as_type(side, list[str])), stamp, known)
+
+
+def _stamp_of(fields: list[object]) -> Stamp:
+    number, leader, epoch = fields
+    return Term(as_type(number, int), as_type(leader, str)), as_type(epoch, int)

@@ -18,10 +18,9 @@ from types import TracebackType
 from typing import Any, Final
 
 from holdfast.proto.errors import DeviceFault, is_device_error, with_causes
-from holdfast.proto.log import terminal
+from holdfast.proto.log import terminal, without_secrets
 from holdfast.proto.lost_peer import news_patience_s
 from holdfast.proto.messages.bad_device import error_kind
-from holdfast.proto.redaction import redacted
 
 OURS: Final = str(Path(os.path.abspath(__file__)).parents[3]) + os.sep
 LINE_LIMIT: Final = 300
@@ -49,8 +48,9 @@ def describe_error(error: BaseException) -> dict[str, str]:
     place = "".join(f" at {os.path.basename(frame.filename)}:{frame.lineno}" for frame in (users or frames)[-1:])
     what = f"{name}: {lines[0]}" if lines else name
     # The line reaches other hosts, which lack this one's variables. Cutting it first could leave part of a secret.
-    what = redacted(what[:TRACE_LIMIT], os.environ, sys.argv[1:])
-    found = {"what": what[:LINE_LIMIT], "where": name + place, "trace": "".join(exception.format())[-TRACE_LIMIT:]}
+    what = without_secrets(what[:TRACE_LIMIT])
+    trace = without_secrets("".join(exception.format())[-2 * TRACE_LIMIT :])
+    found = {"what": what[:LINE_LIMIT], "where": name + place, "trace": trace[-TRACE_LIMIT:]}
     found["origin"] = "".join(f"{frame.filename}:{frame.lineno}" for frame in frames[-1:])
     if (cause := _device_error(error)) is not None:
         found["device"] = "yes"

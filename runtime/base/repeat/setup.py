@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from holdfast.proto import env
+from holdfast.proto.log import without_secrets
 from holdfast.proto.lost_peer import news_patience_s
 
 from ... import registry
@@ -253,4 +254,4 @@ def describe(error: BaseException) -> str:
     place = "".join(f" at {os.path.basename(one.filename)}:{one.lineno}" for one in (users or frames)[-1:])
     if isinstance(error, SystemExit):
         return f"sys.exit(){place}"
-    return ": ".join([type(error).__name__ + place, *str(error).strip().splitlines()[:1]])[:NOTE_LIMIT]
+    return ": ".join([type(error).__name__ + place, *without_secrets(str(error).strip().splitlines()[:1])])[:NOTE_LIMIT]

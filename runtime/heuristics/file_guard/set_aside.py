@@ -27,6 +27,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from holdfast.proto import env
+from holdfast.proto.inputs.records import load_record
 from holdfast.proto.log import terminal
 from holdfast.proto.slow_storage import StoragePaused, StorageQueue, paused_s, promptly
 
@@ -132,7 +133,7 @@ class SetAside:
         if self._is_out_of_reach():
             return None
         with contextlib.suppress(OSError, ValueError):
-            return dict(json.loads(self._note_file(kind, path, os.lstat(path)).read_text()))
+            return _read_note(self._note_file(kind, path, os.lstat(path)))
         return None
 
     @contextlib.contextmanager
@@ -158,7 +159,7 @@ class SetAside:
         found = []
         for file in self.folder.glob(f"notes/{kind.name}-*"):
             with contextlib.suppress(OSError, ValueError):
-                found.append(json.loads(file.read_text()))
+                found.append(_read_note(file))
         return sorted(found, key=lambda note: note["path"])
 
     def add_edit(self, path: str, descriptor: int, data: bytes, length: int | None) -> None:
@@ -350,6 +351,15 @@ def entries_below(path: str) -> list[str]:
     if not is_folder(path):
         return [path] if os.path.lexists(path) else []
     return [path, *(os.path.join(root, name) for root, folders, files in os.walk(path) for name in folders + files)]
+
+
+def _read_note(file: Path) -> dict[str, Any]:
+    """Raises OSError, or ValueError if it is damaged."""
+    note: dict[str, Any] = {"source": "", "modified_ns": 0} | load_record(file, dict)
+    for key, kind in {"path": str, "source": str, "inode": int, "mode": int, "modified_ns": int}.items():
+        if type(note.get(key)) is not kind:
+            raise ValueError(f"it has no {key}")
+    return note
 
 
 def files_below(path: str) -> list[str]:

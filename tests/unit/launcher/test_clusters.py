@@ -149,6 +149,20 @@ def test_a_round_with_an_open_port_is_replaced_only_after_writes_stop(comer: Any
         assert comer(host_lease_s=0.02).meet(1, 2, 0.0, spare=False).hosts == 1
 
 
+def test_a_new_round_starts_only_after_the_hosts_that_outlived_the_last_one(comer: Any, tmp_path: Path) -> None:
+    listener, liveness_port = listen("127.0.0.1")
+    file = RendezvousFile(tmp_path / "file")
+    host = comer(host_lease_s=60.0)
+    host._is_stale = lambda found: True
+    with ThreadPoolExecutor() as pool:
+        with listener:
+            file.begin(Round(name="old", bootstrap="running", doors=[liveness_port]), None)
+            meeting = pool.submit(host.meet, 1, 1, 0.0, spare=False)
+            wait_for(lambda: meeting.done() or file.read().beat, 60.0)
+            assert not meeting.done()
+        assert meeting.result().hosts == 1
+
+
 def test_a_pause_of_the_storage_does_not_make_a_live_round_stale(
     comer: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -208,6 +222,14 @@ def test_an_unrelated_file_is_left_alone(comer: Any, tmp_path: Path, text: str) 
     with pytest.raises(ConfigError, match="is not a Holdfast rendezvous file"):
         comer().meet(2, 2, 0.0, spare=False)
     assert (tmp_path / "file").read_text() == text
+
+
+@pytest.mark.parametrize("text", ["[" * 100_000, '{"name": "a", "doors": [7]}'], ids=["nested", "wrong type"])
+def test_a_damaged_round_is_kept_and_followed_by_a_new_one(comer: Any, tmp_path: Path, text: str) -> None:
+    assert RendezvousFile(tmp_path / "file").begin(Round(name="first"), None)
+    (tmp_path / "file").write_text(text)
+    assert comer(host_lease_s=0.1).meet(1, 2, 0.0, spare=False).hosts == 1
+    assert [path.read_text() for path in tmp_path.glob("file.damaged*")] == [text]
 
 
 def test_a_lobby_counts_neither_strangers_nor_hosts_that_have_left() -> None:

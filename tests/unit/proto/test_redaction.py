@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from holdfast.proto.redaction import MASK, redacted, redacted_arguments
+from holdfast.proto.redaction import MASK, redacted_arguments, redactor
 from holdfast.runtime.base.rank.excepthook import LINE_LIMIT, describe_error
 
 
@@ -27,14 +27,14 @@ from holdfast.runtime.base.rank.excepthook import LINE_LIMIT, describe_error
 )
 def test_a_secret_is_removed_from_arguments_and_from_an_error_that_quotes_them(words):
     assert "MADEUP" not in str(redacted_arguments(words, MASK))
-    assert "MADEUP" not in str(redacted([f"Command {words} failed", " ".join(words)], {}))
+    assert "MADEUP" not in str(redactor({})([f"Command {words} failed", " ".join(words), words]))
 
 
 def test_settings_and_the_fields_by_which_a_log_is_read_stay():
     words = ["--eos-token", "</s>", "pad_token=<pad>", "--text-key", "content", "http://a.invalid:80/model@main"]
     assert redacted_arguments(words, MASK) == words
     event = {"event": "formed", "job": "seventh", "reason": "llama3-8b has an unknown token: 7", "words": words}
-    assert redacted(event, {"RUN_KEY": "seventh", "SORT_KEY": "formed", "TOKENIZER": "llama3-8b"}, words) == event
+    assert redactor({"RUN_KEY": "seventh", "SORT_KEY": "formed", "TOKENIZER": "llama3-8b"}, words)(event) == event
 
 
 @pytest.mark.parametrize(
