@@ -165,14 +165,17 @@ def decide_retention(
 
     A snapshot is retained for as long as its parity makes progress on any host, however many steps that takes. With
     `must`, the next step is the resume step or the last one, which may overwrite a snapshot without parity.
+
+    Invariant: both of a rank's buffers are retained only while some step is on all ranks. Otherwise neither parity nor
+    the saver could ever free one, as after a recovery from a checkpoint that only some ranks have in memory.
     """
     sealed = durability.sealed
     protected = durability.protected
     found = {protected} if protected != NO_STEP else {sealed}
-    if must and durability.fallback != NO_STEP and durability.fallback in held:
+    awaits_parity = bool(durability.placement) and sealed != NO_STEP and not (must or durability.stalled)
+    if (must or sealed == NO_STEP) and durability.fallback != NO_STEP and durability.fallback in held:
         found = {durability.fallback}
-    given_up = must or (sealed != NO_STEP and durability.stalled)
-    if durability.placement and not given_up:
+    if awaits_parity:
         found.add(sealed)
         if protected == NO_STEP:
             found.update(held)  # parity may be in progress for any of them
