@@ -236,6 +236,9 @@ class Saver:
     # ---- the manager ----------------------------------------------------------------------------------
 
     def _need_client(self) -> ManagerClient:
+        if self._client is not None and self._client.is_lost:
+            self._client.close()
+            self._client = None
         if self._client is None:
             self._client = self._connect()
         return self._client

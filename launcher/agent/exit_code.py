@@ -48,7 +48,7 @@ def unsaved_steps(disk: OnDisk, trained: int) -> str:
         return ""
     return (
         f"warning: {trained - saved} steps are lost, because step {saved} is the last with a complete snapshot. "
-        f"Step {trained} can be saved only with --snapshot-every 1, or with auto until the weights change again: "
+        f"Between snapshots, step {trained} can be saved only until the weights change again: "
         "under protect(), call run.commit() before an evaluation or a `break`, and run.end() after the `break`"
     )
 

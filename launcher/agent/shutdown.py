@@ -16,6 +16,7 @@ from functools import partial
 from typing import Final
 
 from holdfast.ckpt.memory.deadlines import allowance_s
+from holdfast.ckpt.saver.step_selection import holdings
 from holdfast.ckpt.universal.errors import CheckpointError
 from holdfast.proto.errors import TransientError
 from holdfast.proto.faults import parse_faults
@@ -139,7 +140,12 @@ class HostShutdown:
             self._begin_grace()
         if stopped and not self._handed_over and supervisor.watcher.running() and (session := self._parts.session):
             session.send(PlannedEnd())
-        are_killed = supervisor.watcher.settle(grace_s * SETTLE_FRACTION, number, others=stopped and self._site.several)
+        are_killed = supervisor.watcher.settle(
+            grace_s * SETTLE_FRACTION,
+            number,
+            stored=lambda: holdings(self._parts.daemons.manager.buffers()),
+            others=stopped and self._site.several,
+        )
         self._stopped_at = max((slot.live_step for slot in supervisor.watcher.running()), default=NO_STEP)
         self.awaits_ranks = stopped and not self._handed_over
         saver = self._parts.daemons.saver

@@ -57,7 +57,7 @@ class BarrierRetention:
         commit = Commit(
             can_snapshot=snapshots.enabled and not self._is_incomplete(step),
             is_in_drill=snapshots.paused and not must,
-            is_automatic=snapshots.schedule.auto,
+            keeps_last_step=snapshots.schedule.keeps_last_step,
             is_scheduled=snapshots.is_scheduled(step),
             is_required=must,
             is_stopping=snapshots.poll_stop(),
@@ -78,7 +78,7 @@ class BarrierRetention:
             has_started = snapshots.submit(snapshots.describe(snapshots.capture(step)), decision)
             if not (has_started or snapshots.has_spare):
                 snapshots.count_skipped()
-        if commit.is_automatic:
+        if commit.keeps_last_step:
             deferred = snapshots.take_deferred(step) if action in DEFERS else None
             snapshots.defer(step, deferred, decision, recorded=self._needs_records())
 
@@ -94,9 +94,9 @@ class BarrierRetention:
             snapshots.save_just_in_time(wait=True)
 
     def _needs_records(self) -> bool:
-        """Whether the replicas have state of their own. Otherwise a lost rank gets all of it from a live peer."""
+        """Whether replicas save each other's own state. Without any, a lost rank gets everything from a live peer."""
         owner = self._snapshots.owner
-        return owner.replicas() != owner.peers()
+        return self._snapshots.schedule.auto and owner.replicas() != owner.peers()
 
     def record(self, holdings: Sequence[Holdings]) -> None:
         """Record what every rank reported at a barrier."""

@@ -23,7 +23,7 @@ from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages.agent import RankExited, StopJob
 from holdfast.proto.messages.rank import Fence, Form, Hello, Join
 from holdfast.proto.recovery.durability import newest_common
-from holdfast.runtime.base.snapshot.double_buffer import choose_buffer
+from holdfast.runtime.base.snapshot.double_buffer import buffer_for_stop
 
 from support.variants import sample_size
 
@@ -244,7 +244,7 @@ class World:
 
     def snapshot(self, process: Process, rank: int, keep: int) -> None:
         buffers = self.buffers[rank]
-        buffer = choose_buffer(buffers, keep)
+        buffer = buffer_for_stop(buffers, max(buffers), keep)
         step, buffers[buffer] = process.live, NO_STEP
         process.copying = step
 
@@ -300,7 +300,7 @@ def _fails(seed: int) -> bool:
 def test_the_simulation_detects_a_wrong_choice_of_the_buffer_to_overwrite(
     rule: Callable[[list[int], int], int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sys.modules[__name__], "choose_buffer", rule)
+    monkeypatch.setattr(sys.modules[__name__], "buffer_for_stop", lambda buffers, _, keep: rule(buffers, keep))
     assert any(_fails(seed) for seed in range(400))
 
 

@@ -26,9 +26,11 @@ from enum import Enum
 from pathlib import Path
 from typing import Final
 
+from holdfast.ckpt.saver.step_selection import Holdings
 from holdfast.proto import exit_lock
 from holdfast.proto.faults import FaultKind
 from holdfast.proto.gen import control_pb2 as pb
+from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import MAY_EXIT, MUST_WAIT, ON_CPU, ON_GPU, PAGE_BYTES, LeasePage, Phase, Word
 from holdfast.proto.linux import ProcessHandle, memory_file
 from holdfast.proto.messages.agent import Beat, RankExited
@@ -528,12 +530,15 @@ class Watcher:
                     f"{before_ns / 1e9:.1f} s"
                 )
 
-    def settle(self, patience_s: float, number: signal.Signals, *, others: bool = False) -> bool:
+    def settle(
+        self, patience_s: float, number: signal.Signals, *, stored: Callable[[], Holdings], others: bool = False
+    ) -> bool:
         """On a stop, let the ranks snapshot their last reported step, then kill those that do not handle the signal.
 
         torch signals the remaining ranks: scripts with their own handler, and all ranks on Ctrl-C, which Python raises
-        as an exception. `others` is whether the job has ranks on other hosts. The main thread calls this after it has
-        frozen the supervisor. Returns whether there were ranks, and all were killed.
+        as an exception. `stored` lists the snapshot manager's steps, and `others` is whether the job has ranks on other
+        hosts. The main thread calls this after it has frozen the supervisor. Returns whether there were ranks, and all
+        were killed.
         """
         over = (SlotState.FINISHED, SlotState.RETIRED)
         slots = [slot for slot in self.slots.values() if slot.state not in over]
@@ -544,8 +549,15 @@ class Watcher:
             lives = slot.state is SlotState.RUNNING and slot.proc.poll() is None
             return Standing.of(slot.page.lease) if lives else LOST
 
+        def is_stored() -> bool:
+            """Until a restarted manager has been offered a rank's buffers, they would vanish with the rank."""
+            held = stored()
+            training = [slot for slot in slots if not standing(slot).recovers]
+            copied = {slot.rank: slot.page.lease.get(Word.SNAPSHOT_STEP) - 1 for slot in training}
+            return all(max(held.get(rank, ()), default=NO_STEP) >= step for rank, step in copied.items())
+
         deadline = time.monotonic() + patience_s
-        while not settled([standing(slot) for slot in slots], others=others) and time.monotonic() < deadline:
+        while time.monotonic() < deadline and not (settled([*map(standing, slots)], others=others) and is_stored()):
             time.sleep(SETTLE_POLL_S)
         parked = [
             slot.page.lease for slot in slots if standing(slot) is not LOST and not slot.page.lease.get(Word.OWN_END)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import ctypes
 import os
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from typing import Final
 
@@ -80,8 +81,15 @@ def used_here(tensor: torch.Tensor) -> torch.Tensor:
     return tensor
 
 
+def polling_thread(name: str, device: torch.device) -> ThreadPoolExecutor:
+    """Return one thread for work that waits for the device."""
+    return ThreadPoolExecutor(1, name, prepare_polling_thread, (device,))
+
+
 def prepare_polling_thread(device: torch.device) -> None:
     """Keep this thread's queries from creating a context on GPU 0, and from invalidating a CUDA graph capture."""
+    if device.type == "cpu":
+        return
     torch.accelerator.set_device_index(device)
     for library, function in CAPTURE_MODE_SETTERS.items():
         with suppress(OSError, AttributeError):  # this process uses another driver

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
+import threading
 import time
 from collections.abc import Iterator
 from functools import partial
@@ -34,6 +35,7 @@ from .replica_shards import capture
 log = logging.getLogger(__name__)
 
 _TIMEOUT_S = 10.0
+_RETRY_S = 0.02
 _PARALLEL_BYTES = 16 << 20
 _POSTPONED_S = 30.0
 
@@ -72,6 +74,7 @@ class Arenas:
         self.host_bytes = 0
         """Size of all snapshots and parity on this host. Deadlines grow with it."""
         self._client: ManagerClient | None = None
+        self._connecting = threading.Lock()  # A stop connects from the heartbeat's thread.
         self._buffers: dict[int, SnapshotBuffer] = {}
         self._awaits_admission = False
         self.pending_bytes = 0
@@ -85,8 +88,12 @@ class Arenas:
 
     def connect(self) -> ManagerClient:
         """Return the connection to the manager. A restarted one is first offered the buffers. Raises PeerLost."""
-        if self._client is not None and not self._client.is_lost:
-            return self._client
+        with self._connecting:
+            if self._client is not None and not self._client.is_lost:
+                return self._client
+            return self._connect_again()
+
+    def _connect_again(self) -> ManagerClient:
         self._disconnect()
         client = self._client = connect_manager(self._session, self._session.trainer)
         for index, buffer in list(self._buffers.items()):
@@ -97,6 +104,15 @@ class Arenas:
             self.table.record(index, NO_STEP)
             self._unmap(index)
         return client
+
+    def await_manager(self) -> None:
+        """Give the agent time to restart a manager that has died, because no later step will get a snapshot."""
+        deadline_s = time.monotonic() + _TIMEOUT_S
+        while time.monotonic() < deadline_s:
+            with contextlib.suppress(PeerLost):
+                self.connect()
+                return
+            time.sleep(_RETRY_S)
 
     def _disconnect(self) -> None:
         client = self._client

@@ -48,8 +48,8 @@ class Commit(NamedTuple):
     """False with snapshots off, and after a step that only accumulates gradients or leaves the state incomplete."""
     is_in_drill: bool = False
     """A drill is going to return to the newest snapshot."""
-    is_automatic: bool = False
-    """The interval is "auto"."""
+    keeps_last_step: bool = False
+    """See Schedule."""
     is_scheduled: bool = False
     """The interval has passed, or a checkpoint is due."""
     is_required: bool = False
@@ -88,7 +88,7 @@ def decide(commit: Commit) -> Action:
 def _needs_copy(commit: Commit) -> bool:
     if commit.is_scheduled or commit.is_required or commit.needs_nan_check:
         return True
-    if not commit.is_automatic:
+    if not commit.keeps_last_step:
         return False
     # A recovery avoids an epoch's last step, so the updates before and after it get a snapshot.
     precedes_epoch_end = commit.steps_left is not None and 0 < commit.steps_left <= commit.stride
@@ -97,7 +97,7 @@ def _needs_copy(commit: Commit) -> bool:
 
 def wants_deferral(commit: Commit) -> bool:
     """Whether the step is deferred, if its size allows that. An epoch's last step is copied when the epoch ends."""
-    return commit.is_automatic and (not commit.count_only_agreed or commit.steps_left == 0)
+    return commit.keeps_last_step and (not commit.count_only_agreed or commit.steps_left == 0)
 
 
 @dataclass(slots=True, kw_only=True)

@@ -96,8 +96,13 @@ def handed_over(held: Sequence[tuple[int, int]], now: int, step: int, otherwise:
     return next(found, otherwise)
 
 
-def choose_buffer(steps: Sequence[int], keep: int) -> int:
-    """Return the buffer to overwrite: the older one, unless it holds `keep`, the newest step that all ranks hold."""
+def buffer_for_stop(steps: Sequence[int], decided: int, keep: int) -> int | None:
+    """Return the buffer that a stop overwrites with the last step: the older one, unless it holds `keep`.
+
+    None until both steps are `decided`. The other ranks could otherwise choose a different step to keep.
+    """
+    if max(steps) > decided:
+        return None
     free = [buffer for buffer, step in enumerate(steps) if step == NO_STEP or step != keep]
     return min(free, key=lambda buffer: steps[buffer])
 

@@ -19,7 +19,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Mapping
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from typing import Any, Final
 
 from holdfast.ckpt.memory.records import Label
@@ -30,6 +30,7 @@ from holdfast.proto.messages.rank import RetentionDecision
 from holdfast.proto.recovery.remote_replicas import remote_replicas
 
 from ..device.backend import Device
+from ..device.streams import polling_thread
 from ..rank.session import Session
 from .buffer import CopyJob
 from .deferred import DeferredSnapshot
@@ -66,7 +67,7 @@ class JustInTime:
         self._submit = submit
         self._records = LocalStateClient(session.identity, session.trainer, device)
         self._process = linux.this_process()
-        self._thread = ThreadPoolExecutor(1, "holdfast-records")
+        self._thread = polling_thread("holdfast-records", device.device)
         self._changed = threading.Condition()
         self._deferred: DeferredSnapshot | None = None
         self._label: Callable[[], Label | None] | None = None  # waits for the record of `_deferred`

@@ -146,8 +146,10 @@ def _forecast(every: int, step_s: float, *, is_saved_by_replica: bool, has_repli
 class Schedule:
     """One rank's snapshot schedule. Main thread only, unless noted."""
 
-    def __init__(self, every: Every) -> None:
+    def __init__(self, every: Every, *, has_checkpoints: bool = False) -> None:
         self.auto = every == AUTO
+        self.keeps_last_step = self.auto or (has_checkpoints and every != 1)
+        """Whether a step between two snapshots can get one just in time. With a fixed interval, only for a stop."""
         self.every = every if isinstance(every, int) else 0
         """The interval that all ranks follow. 0 until a new process has learned it."""
         self.is_deferring = True
@@ -178,8 +180,8 @@ class Schedule:
 
     @property
     def proposal(self) -> int:
-        """The interval that this rank would choose; 0 if it is fixed or unknown."""
-        return (self._proposal or self.every) if self.auto else 0
+        """The interval that this rank would choose; 0 if it is unknown, or if the steps between need no reports."""
+        return (self._proposal or self.every) if self.keeps_last_step else 0
 
     @property
     def step_s(self) -> float:

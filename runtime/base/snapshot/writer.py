@@ -33,7 +33,7 @@ import torch
 
 from holdfast.ckpt.memory.arena import BUFFERS, SPARES, arena_bytes
 from holdfast.ckpt.parity.replica_delivery import ParityWork
-from holdfast.proto.errors import PeerLost, SnapshotError
+from holdfast.proto.errors import ConfigError, PeerLost, SnapshotError
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import JUST_IN_TIME_S, MAY_EXIT, MUST_WAIT, Word
 from holdfast.proto.log import terminal
@@ -42,6 +42,7 @@ from holdfast.proto.recovery.durability import HELD_FOR_SAVER, Durability, Holdi
 from holdfast.proto.recovery.interval import Every
 
 from ..device.backend import Device
+from ..device.streams import prepare_polling_thread
 from ..device.write_tracking import WriteTracker
 from ..rank.session import Session
 from ..state.owner import StateOwner
@@ -49,7 +50,7 @@ from ..state.tensor_views import arena_entry
 from .arenas import Arenas
 from .buffer import CopyJob
 from .deferred import DEFERRED_BYTES, DeferredSnapshot, Deferrer, Listing
-from .double_buffer import SaverReservation, choose_buffer, choose_spare, free_buffer, handed_over
+from .double_buffer import SaverReservation, buffer_for_stop, choose_spare, free_buffer, handed_over
 from .just_in_time import JustInTime
 from .parity_client import ParityClient
 from .replica_shards import LiveState, capture, images_of
@@ -80,7 +81,7 @@ class Snapshots:
         self._device = device
         self.exact = exact
         self._slot = identity.rank
-        self.schedule = Schedule(identity.snapshot_every or every)
+        self.schedule = Schedule(identity.snapshot_every or every, has_checkpoints=bool(identity.checkpoints))
         self._competes = _competes(device, identity.local_ranks)
         self.arenas = Arenas(owner, session, device, has_spare_core=not self._competes)
         self.enabled = self.arenas.enabled
@@ -104,17 +105,18 @@ class Snapshots:
         self._jobs: SimpleQueue[CopyJob | None] = SimpleQueue()
         self._lock = threading.RLock()  # makes the choice of a buffer and the start of its copy atomic
         self._waiting: CopyJob | None = None
+        self._decided = NO_STEP  # of the newest decision that the waiting job was given
         self._given_up: dict[int, int] = {}
         self._copies = 0  # jobs that the copy thread has not finished
         self._idle = threading.Event()
         self._idle.set()
         self.submitted = NO_STEP
         """The newest step whose snapshot has been started in this generation, or that it resumed from."""
-        self.defers_steps = self.schedule.auto
+        self.defers_steps = self.schedule.keeps_last_step
         """Whether steps without a snapshot are captured, so that they can get one just in time."""
         self.deferrer = Deferrer(owner, device)
         self.is_ending = False
-        """With automatic snapshots, whether a stop or a planned change is about to end the generation."""
+        """If the schedule keeps the last step, whether a stop or a planned change is about to end the generation."""
         self.on_exit: Callable[[], None] = lambda: None
         self._scanned_nan = False
         self._resumed: int | None = None  # The resume step, while copies of other hosts' snapshots may be needed.
@@ -130,7 +132,14 @@ class Snapshots:
         capture(owner, self._slot)  # reject unsupported state now, not when the first snapshot is due
         if self.enabled:
             session.injector.drop_snapshots = self._drop_all
-            threading.Thread(target=self._copy_loop, name="holdfast-snapshot", daemon=True).start()
+            self._start_thread(self._copy_loop, "holdfast-snapshot")
+
+    def _start_thread(self, work: Callable[[], None], name: str) -> None:
+        def run() -> None:
+            prepare_polling_thread(self._device.device)
+            work()
+
+        threading.Thread(target=run, name=name, daemon=True).start()
 
     @property
     def safe_step(self) -> int:
@@ -160,7 +169,7 @@ class Snapshots:
         """Record what all ranks hold. Once they share a step, the former partition's buffer is free."""
         self.durability = durability
         self.schedule.agree(durability.every)
-        self._session.snapshot_every = durability.every
+        self._session.snapshot_every = durability.every if self.schedule.auto else 0
         if durability.sealed != NO_STEP:
             self._table.former = None
         if durability.protected != NO_STEP:
@@ -175,19 +184,20 @@ class Snapshots:
         self.is_ending = self._scanned_nan = False
         self._resumed = step
         self._session.lease.on_planned_end = self._on_planned_end
+        self._session.lease.on_stop_request = self._stopped
         self.submitted = step if not step or step in self.arenas.steps() else NO_STEP
 
     @property
     def needs_nan_check(self) -> bool:
         """Whether a sample has had a NaN, so that a snapshot must check the state. Once, since it may be by design."""
-        return self.just_in_time.saw_nan and not self._scanned_nan
+        return self.schedule.auto and self.just_in_time.saw_nan and not self._scanned_nan
 
     def poll_stop(self) -> bool:
         """Look for a stop request, and return `is_ending`."""
         page = self._session.lease.page
         request = page.get(Word.STOP_REQUEST)
         if request == MUST_WAIT or (request == MAY_EXIT and page.get(Word.OWN_END)):
-            self.is_ending = self.schedule.auto
+            self.is_ending = self.schedule.keeps_last_step
         return self.is_ending
 
     def is_scheduled(self, step: int) -> bool:
@@ -243,6 +253,15 @@ class Snapshots:
         """See JustInTime.defer(). Call it after submit(), if a snapshot is due."""
         self._follow(decision)
         self.defers_steps = deferred is not None
+        if self.schedule.auto:
+            self._note_status(deferred, recorded=recorded)
+        self.just_in_time.defer(
+            step, deferred, recorded=recorded and deferred is not None and len(deferred.replicas) > 1
+        )
+        if self.is_ending:  # The news may have arrived during this commit.
+            self.just_in_time.save_own()
+
+    def _note_status(self, deferred: DeferredSnapshot | None, *, recorded: bool) -> None:
         status = self.just_in_time.status
         if deferred is None:
             status.unprotected(TOO_LARGE)
@@ -253,12 +272,6 @@ class Snapshots:
             recorded = False
         elif not recorded:
             status.protected(covers_hosts=len(set(map(self._session.hosts.get, deferred.replicas))) > 1)
-        self._session.lease.on_stop_request = self._stopped
-        self.just_in_time.defer(
-            step, deferred, recorded=recorded and deferred is not None and len(deferred.replicas) > 1
-        )
-        if self.is_ending:  # The news may have arrived during this commit.
-            self.just_in_time.save_own()
 
     def pass_over(self, step: int, decision: RetentionDecision) -> None:
         """Call instead of defer() for a step that is not worth deferring. A stop then waits for a later commit."""
@@ -269,14 +282,18 @@ class Snapshots:
     def _follow(self, decision: RetentionDecision) -> None:
         with self._lock:
             self.just_in_time.decision = decision
-            if self.settled:  # a restarted manager must not wait an entire interval for the buffers
-                with suppress(PeerLost, SnapshotError):
+            self._offer_buffers()
+
+    def _offer_buffers(self) -> None:
+        """A restarted manager must not wait for the next copy to get the buffers (any thread)."""
+        with self._lock:
+            if self._idle.is_set():
+                with suppress(PeerLost, SnapshotError, ConfigError):
                     self.arenas.connect()
 
     def defer_paused(self, live: LiveState, decision: RetentionDecision) -> None:
         """Defer a step that is committed while snapshots are paused."""
         self.just_in_time.decision = decision
-        self._session.lease.on_stop_request = self._stopped
         self.just_in_time.defer(live.step, self.deferrer.of_captured(live), recorded=False)
 
     def unpause(self) -> None:
@@ -301,9 +318,7 @@ class Snapshots:
         with self._lock:
             self._waiting = job
             self.has_spare = False
-            if not (started := self._start_if_free(decision)):
-                self._session.lease.on_stop_request = self._stopped
-            return started
+            return self._start_if_free(decision)
 
     def apply(self, decision: RetentionDecision) -> bool:
         """Follow a later decision (any thread). Returns whether the waiting job has got a main buffer."""
@@ -317,6 +332,7 @@ class Snapshots:
 
     def _start_if_free(self, decision: RetentionDecision) -> bool:
         job = self._waiting
+        self._decided = decision.decided
         if job is None or (
             decision.replicas_differ and job.replicas
         ):  # shares of differing replicas restore none of them
@@ -337,9 +353,9 @@ class Snapshots:
         self._on_planned_end()
         with self._lock:
             job = self._waiting
-            sealed = self.durability.sealed
-            if job is not None and NO_STEP < sealed == max(steps := self._reported_steps()):
-                buffer = choose_buffer(steps, self.saver.fallback(steps, self.durability))
+            steps = self._reported_steps()
+            buffer = buffer_for_stop(steps, self._decided, self.saver.fallback(steps, self.durability))
+            if job is not None and buffer is not None:
                 self._given_up[buffer] = steps[buffer]
                 self._start(buffer, job)
                 self._waiting = None
@@ -426,13 +442,14 @@ class Snapshots:
             if wait:
                 save()
             else:
-                threading.Thread(target=save, name="holdfast-just-in-time", daemon=True).start()
+                self._start_thread(save, "holdfast-just-in-time")
         if wait:
             self.just_in_time.await_save(JUST_IN_TIME_S)
 
     def _on_planned_end(self) -> None:
-        self.is_ending = self.schedule.auto
+        self.is_ending = self.schedule.keeps_last_step
         self.just_in_time.save_own()
+        self._offer_buffers()
 
     def _submit_once(self, deferred: DeferredSnapshot) -> None:
         with self._lock:
@@ -492,6 +509,8 @@ class Snapshots:
 
     def _copy(self, job: CopyJob) -> ParityWork | None:
         """Fill a main buffer or a spare. Returns the parity to compute next."""
+        if self.is_ending or self._session.lease.page.get(Word.STOP_REQUEST):
+            self.arenas.await_manager()
         delivered = job.buffer in BUFFERS and self.redundancy.keep(job.protected)
         work = self.redundancy.announce(self._slot, job.step) if delivered and job.delivers_parity else None
         for spare, step in list(self._table.spares.items()):
@@ -514,7 +533,8 @@ class Snapshots:
         midway = partial(self._session.injector.at, "snapshot", job.step)
         buffer.write(job, self._session.identity.incarnation, self._tracker, midway)
         self.after_copy()
-        self.arenas.connect().copied(self._slot, job.buffer, job.step)
+        with suppress(PeerLost):  # The next manager finds the step in the buffer that it is offered.
+            self.arenas.connect().copied(self._slot, job.buffer, job.step)
         self._table.record(job.buffer, job.step)
         self._copy_error = ""
         self._session.lease.snapshot(job.step, self.skipped)

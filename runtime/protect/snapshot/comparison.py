@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -25,6 +24,7 @@ from holdfast.proto.messages.rank import Form
 
 from ...base.device.backend import Device
 from ...base.device.determinism import is_repeatable
+from ...base.device.streams import polling_thread
 from ...base.objects.findings import DoubtedState
 from ...base.objects.protection import Protection
 from ...base.rank.session import Session
@@ -54,7 +54,7 @@ class StepComparison:
         identity = session.identity
         self._notes = StepNotes(session.lease.page, (session.trainer, identity.rank, identity.world_size))
         waits = self._notes_data and device.mark() is not None
-        self._thread = ThreadPoolExecutor(1, "holdfast-notes") if waits else None
+        self._thread = polling_thread("holdfast-notes", device.device) if waits else None
         self._hooks: list[RemovableHandle] = []
         self._protection: Callable[[], Protection] = Protection
         self._doubted = DoubtedState()

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable
-from concurrent.futures import Future, ThreadPoolExecutor, wait
+from concurrent.futures import Future, wait
 from dataclasses import replace
 from typing import Any
 
@@ -18,6 +18,7 @@ from holdfast.proto.messages.fingerprint import COMPARED_STEPS, INDICES, REPLICA
 from holdfast.proto.messages.rank import SnapshotReport
 
 from ...base.device.backend import Device
+from ...base.device.streams import polling_thread
 from ...base.rank.session import Session
 from ...base.snapshot.fingerprints import Digests, Fingerprinter, sample_batch
 from ...base.snapshot.state_samples import Sample
@@ -57,7 +58,7 @@ class Reporter:
         self._updates = 0  # Since the last snapshot.
         self._read_step = 0  # The last step whose first batch was noted.
         waits = self.verifies and device.mark() is not None
-        self._thread = ThreadPoolExecutor(1, "holdfast-reporter") if waits else None
+        self._thread = polling_thread("holdfast-reporter", device.device) if waits else None
         self._latest: Future[None] | None = None
 
     def has_sent(self, timeout_s: float) -> bool:

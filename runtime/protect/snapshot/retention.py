@@ -99,7 +99,7 @@ class ScriptRetention:
         is_deferring = snapshots.schedule.is_deferring
         # The replies carry the interval and the due checkpoint, and free a buffer for a just-in-time snapshot.
         may_have_news = is_deferring or precedes_snapshot or not (self._quiet.is_withholding and step % LOOK_STEPS)
-        report = self._report(step - 1) if snapshots.schedule.auto and may_have_news else None
+        report = self._report(step - 1) if snapshots.schedule.keeps_last_step and may_have_news else None
         # The coordinator must notice replicas that differ before they save shares of their states.
         sample = deferred.sample if deferred is not None and len(deferred.peers) > 1 else None
         if sample is not None and self._reporter.verifies and snapshots.just_in_time.watches_replicas():

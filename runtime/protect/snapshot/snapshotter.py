@@ -101,7 +101,7 @@ class Snapshotter:
         commit = Commit(
             can_snapshot=updated and snapshots.enabled,
             is_in_drill=snapshots.paused,
-            is_automatic=self._schedule.auto,
+            keeps_last_step=self._schedule.keeps_last_step,
             is_scheduled=not is_quiet and snapshots.is_scheduled(step),
             is_required=must,
             is_stopping=is_stopping,
@@ -169,7 +169,7 @@ class Snapshotter:
         if snapshots.needs_nan_check:  # Deferring has just sampled the state, so decide again.
             self.commit(step)
             return
-        self._retention.report_update(step, deferred, precedes_snapshot=precedes_snapshot)
+        self._retention.report_update(step, deferred if schedule.auto else None, precedes_snapshot=precedes_snapshot)
         if deferred is not None:
             schedule.charge_deferral(time.perf_counter() - began_s)
         elif not schedule.is_deferring and self._retention.has_nothing_to_report:
@@ -197,7 +197,7 @@ class Snapshotter:
             deferred = self._deferrer.take(step, step_s=self._schedule.step_s, complete=action in COPIES)
         if deferred is None:
             self._state.gradients.probes = False
-        self._snapshots.defer(step, deferred, self._retention.decision, recorded=True)
+        self._snapshots.defer(step, deferred, self._retention.decision, recorded=self._schedule.auto)
         return deferred
 
     def _capture(self, step: int) -> LiveState:
@@ -246,7 +246,8 @@ class Snapshotter:
         self._retention.forget_withheld()
         self._just_in_time.save_own()
         if self._snapshots.enabled:
-            is_missing = self._snapshots.submitted != step if self._schedule.auto else step % self._schedule.every
+            schedule = self._schedule
+            is_missing = self._snapshots.submitted != step if schedule.keeps_last_step else step % schedule.every
             if is_missing and not self._state.gradients.has_uncommitted_update:
                 self.commit(step, must=True)
             if self._snapshots.submitted == step and not self._state.gradients.has_uncommitted_update:
@@ -275,7 +276,7 @@ class Snapshotter:
         self._snapshots.redundancy.interrupt()
         if not self._session.fenced:
             return
-        can_save_replica = len(self._state.replicas()) > 1 and self._schedule.is_deferring
+        can_save_replica = self._schedule.auto and len(self._state.replicas()) > 1 and self._schedule.is_deferring
         if can_save_replica or self._snapshots.is_ending:
             self._snapshots.save_just_in_time(wait=False)
         else:  # Without the lost rank's shard, this one's would only delay the restart.

@@ -96,7 +96,7 @@ def test_a_stopped_script_whose_handler_only_sets_a_flag_runs_on_to_its_own_exit
         page.set(Word.STOP_REQUEST, 1)
     for thread in between_steps:
         thread.start()
-    supervisor.watcher.settle(1.0, signal.SIGTERM)
+    supervisor.watcher.settle(1.0, signal.SIGTERM, stored=dict)
     assert killed == [0]
     between_steps[1].join(60)
     assert [thread.is_alive() for thread in between_steps] == [True, False]

@@ -81,8 +81,8 @@ def test_the_decision_and_its_forecast_do_not_wait_for_a_distant_snapshot():
 )
 def test_the_action_of_a_commit(facts, fixed, automatic, agreed):
     assert decide(Commit(**facts)) is Action[fixed]
-    assert decide(Commit(is_automatic=True, **facts)) is Action[automatic]
-    assert decide(Commit(is_automatic=True, count_only_agreed=True, **facts)) is Action[agreed]
+    assert decide(Commit(keeps_last_step=True, **facts)) is Action[automatic]
+    assert decide(Commit(keeps_last_step=True, count_only_agreed=True, **facts)) is Action[agreed]
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ from holdfast.ckpt.parity.store import CompleteParity as ParityBuffer
 from holdfast.ckpt.parity.store import choose_buffer as choose_parity_buffer
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.recovery.durability import STALL_S, Durability, Holdings, ParityProgress, newest_common
-from holdfast.runtime.base.snapshot.double_buffer import barrier_decision, choose_buffer, free_buffer
+from holdfast.runtime.base.snapshot.double_buffer import barrier_decision, buffer_for_stop, free_buffer
 
 NO = NO_STEP
 
@@ -100,8 +100,10 @@ def test_the_protected_step_is_never_overwritten_and_the_common_step_only_when_g
 @given(st.lists(st.integers(NO, 30), min_size=2, max_size=2, unique=True), st.data())
 def test_without_parity_the_newest_step_that_all_hold_stays(steps: list[int], data: st.DataObject) -> None:
     keep = data.draw(st.sampled_from([*steps, NO]))
-    assert steps[choose_buffer(steps, keep)] in (NO, *(step for step in steps if step != keep))
-    assert free_buffer(steps, barrier_decision(steps, max(steps) + 1, Durability(keep))) == choose_buffer(steps, keep)
+    chosen = buffer_for_stop(steps, max(steps), keep)
+    assert steps[chosen] in (NO, *(step for step in steps if step != keep))
+    assert free_buffer(steps, barrier_decision(steps, max(steps) + 1, Durability(keep))) == chosen
+    assert buffer_for_stop(steps, max(steps) - 1, keep) is None
 
 
 # ---- reports at the barrier --------------------------------------------------------------------------------

@@ -193,7 +193,7 @@ def test_weights_that_were_swapped_through_data_are_not_saved_and_a_stop_waits_f
     rank.snapshots.wait_for_copy()
     assert held(rank) == {0: [PERIODIC]}
     assert Standing.of(rank.session.lease.page).owes
-    assert decide(Commit(is_automatic=True, is_stopping=rank.snapshots.poll_stop())) in COPIES
+    assert decide(Commit(keeps_last_step=True, is_stopping=rank.snapshots.poll_stop())) in COPIES
 
 
 def test_a_large_own_part_is_neither_held_nor_recorded(host, dead):
