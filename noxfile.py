@@ -517,6 +517,7 @@ part(
     lambda: campaign("resume_matrix", *sized("--sources DP=2~x~PP=2~ZeRO-1 --targets PP=3~uneven DP=3")),
 )
 part("combinations", (30, 180), lambda: campaign("combinations", "--random", *sized("0", "500")))
+part("protection", (10, 60), lambda: campaign("protection", *sized("--count 3")))
 part("hosts", (6, 120), lambda: campaign("host_losses", *sized("--codes 2+2 --sample 4")))
 part("chaos", (15, 90), lambda: long_tests(*sized("-n 3"), *CHAOS_TESTS))
 part("soak", (8, 60), lambda: [HOLDFAST, "bench", "soak", *sized("--minutes 1 --layouts 2x2")])

@@ -17,6 +17,7 @@ from collections import Counter
 from support.simhosts.play import simulate
 from support.simhosts.random_scenarios import (
     anything,
+    checkpointed,
     dwindling,
     growing_and_dwindling,
     halved,
@@ -28,7 +29,17 @@ from support.simhosts.random_scenarios import (
 
 SCENARIOS = {
     one.__name__: one
-    for one in (anything, promised, dwindling, growing_and_dwindling, troubled, rough_start, halved, unreplaced)
+    for one in (
+        anything,
+        promised,
+        dwindling,
+        growing_and_dwindling,
+        troubled,
+        rough_start,
+        halved,
+        unreplaced,
+        checkpointed,
+    )
 }
 
 

@@ -25,11 +25,12 @@ from holdfast.proto.messages.rank import Fence, Form
 from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition
 from holdfast.proto.recovery.durability import Durability
 
-from .process import UNTIL
 from .services import LEASE_NS
 
 if TYPE_CHECKING:
+    from .disk import Disk
     from .layers import Layers
+    from .liveness import Liveness
     from .machine import Machine, Parity
     from .process import Process
     from .scenario import Scenario
@@ -47,6 +48,8 @@ class Oracle:
     now_ns: int
     size: int
     layers: Layers
+    disk: Disk
+    liveness: Liveness
     scenario: Scenario
     fired: list[str]
 
@@ -105,6 +108,7 @@ class Oracle:
     def note_fault(self, what: str) -> None:
         """Record a fault or a repair."""
         self.fired.append(what)
+        self.liveness.disturbed()
         self.quiet_ns = self.now_ns
 
     def check_progress(self) -> None:
@@ -191,7 +195,7 @@ class Oracle:
         placement = next((one for one in job.parity.recent if one.number == kept.placement), None)
         tolerated = min(survivable(placement, set()).values(), default=0) if placement is not None else 0
         # A snapshot after a stall, and the job's last one, overwrite the buffer without parity (decide_retention).
-        late = kept.placement and (self.stalled_at == kept.sealed or self.newest_step == UNTIL)
+        late = kept.placement and (self.stalled_at == kept.sealed or self.newest_step == self.scenario.until)
         step = kept.sealed if not lost and not late else kept.protected if lost + silent <= tolerated else NO_STEP
         if self.scenario.protect and form.resume_step < step <= self.recoverable({*self.keeping}, []):
             step = min(step, kept.reached())  # it may go back as far as run.safe_step, to verify the recovery
@@ -232,6 +236,8 @@ class Oracle:
                 ok = self.has(process, form)
             elif source.kind == "snapshot":
                 ok = all(process.machine.has(slot, step, form.kept.number) for slot in process.keepers(form))
+            elif source.kind == "disk":
+                ok = step in self.disk.steps
             elif source.kind == "peer":
                 ok = source.peer in members and self.has(members[source.peer], form)
             else:
@@ -239,7 +245,7 @@ class Oracle:
                 machines = {m for m in there if unnoticed or self.reach(m, process.machine)}
                 ok = all(self.reachable(slot, step, machines, form.kept.number) for slot in process.keepers(form))
             # Finished ranks no longer report, but they finish only once the last state is protected.
-            assert ok or form.fresh or (form.solo and step == UNTIL), (
+            assert ok or form.fresh or (form.solo and step == self.scenario.until), (
                 f"{self}: rank {rank} cannot get step {step} from {source}"
             )
 
@@ -307,17 +313,19 @@ class Oracle:
             if self.newest_commit >= 0 and form.partition != self.forms[self.newest_commit][0].partition:
                 self.keep(Durability(self.kept.sealed))  # its snapshots overwrite the ones that had parity
             self.newest_commit = place
+            self.liveness.resumed(form)
             self.voters = {}
             for one in form.members:
                 agent = self.voters[one.rank] = self.every[one.rank, one.incarnation].agent
                 agent.voted = one.host
-        if process.live == UNTIL:
+        if process.live == self.scenario.until:
             self.happens("last", process.machine)
         self.newest_step = process.live
         process.progress_ns = self.now_ns
         self.check_progress()
         if process.kept.sealed > self.kept.sealed or (place > self.newest_commit and process.kept.sealed != NO_STEP):
             self.keep(process.kept)
+        self.liveness.committed(process)
         self.happens("commit", process.machine)
 
     def keep(self, kept: Durability) -> None:
@@ -325,7 +333,7 @@ class Oracle:
         self.keeping = {one.machine: (one.machine.boot, one.protocol.me.index) for one in self.sent.values()}
 
     def goodbye(self, process: Process) -> None:
-        assert process.live == UNTIL, f"{self}: rank {process.rank} leaves at step {process.live}"
+        assert process.live == self.scenario.until, f"{self}: rank {process.rank} leaves at step {process.live}"
         self.left.add(process.rank)
 
     def stop(self, coordinator: Coordinator, exit_code: object, reason: str) -> None:
@@ -342,11 +350,11 @@ class Oracle:
         ]
         homes = {p.machine for p in members}
         self.unasked = self.recoverable(machines, members) > self.recoverable(homes, members)
-        step = self.recoverable(homes, members)
+        step = max([self.recoverable(homes, members), *self.disk.steps])
         there = {machine for machine in machines if number[machine] in known}
         had_to = (
             step < self.scenario.alike
-            or (self.left and step != UNTIL and not self.scenario.protect)
+            or (self.left and step != self.scenario.until and not self.scenario.protect)
             or self.too_few(there, reason)
         )
         if "non-finite" in reason:

@@ -23,10 +23,11 @@ from holdfast.proto.messages.rank import (
     Suspect,
 )
 from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition
-from holdfast.proto.recovery.durability import Durability, Holdings, ParityProgress
+from holdfast.proto.recovery.durability import STEP_MAX, Durability, Holdings, ParityProgress
 from holdfast.runtime.base.rank.protocol import RankProtocol
 from holdfast.runtime.base.snapshot.double_buffer import (
     barrier_decision,
+    buffer_for_stop,
     choose_spare,
     former,
     free_buffer,
@@ -38,8 +39,6 @@ from .network import MS, Client, S
 if TYPE_CHECKING:
     from .services import Agent
 
-UNTIL = 40
-
 
 class Process(Client):
     """One incarnation of a rank."""
@@ -50,6 +49,9 @@ class Process(Client):
         self.live = 0 if incarnation == 0 or self.world.scenario.alike else NO_STEP
         self.address = agent.protocol.address
         self.dial = 0
+        self.until = self.world.scenario.until
+        self.is_stopping = False  # its host has got a stop signal
+        self.waiting = False  # the snapshot of the live state has no main buffer yet
         # The host number in its environment is the one that the agent started with.
         hello = Hello(rank, incarnation, 1, agent.site, self.world.size, live_step=self.live)
         self.protocol = RankProtocol(replace(hello, policy=RestartPolicy(self.world.scenario.protect)))
@@ -142,6 +144,7 @@ class Process(Client):
         if not self.alive or not self.ready or self.leaving or generation == self.joined:
             return
         self.form = None
+        self.waiting = False
         if self.copying:
             self.soon(self.join)
             return
@@ -163,9 +166,10 @@ class Process(Client):
             held.pop(under, {}),
             generation=generation,
             incarnation=self.incarnation,
-            until=UNTIL,
+            until=self.until,
             image_bytes=layers.image_bytes(partition, self.rank),
             parity=self.machine.held_parity(),
+            disk=frozenset(self.world.disk.steps),
             compute="threads 2" if self.agent.flaw == "threads" else "threads 1",
             code='{"__main__": "2"}' if self.agent.flaw == "code" else '{"__main__": "1"}',
             libraries='{"numpy": "2"}' if self.agent.flaw == "library" else '{"numpy": "1"}',
@@ -233,6 +237,8 @@ class Process(Client):
             self.restored(form)
         elif source.kind == "peer":
             self.soon(lambda: self.from_peer(form, source.peer), 20.0)
+        elif source.kind == "disk":
+            self.soon(lambda: self.from_disk(form), 50.0)
         elif source.kind == "snapshot":
             self.soon(lambda: self.from_here(form), 10.0)
         else:
@@ -292,6 +298,11 @@ class Process(Client):
         self.live = form.resume_step
         self.restored(form)
 
+    def from_disk(self, form: Form) -> None:
+        if self.in_group() and self.form is form:
+            self.live = form.resume_step
+            self.restored(form)
+
     def restored(self, form: Form) -> None:
         if form.solo:
             self.say(Restored(form.generation, self.live, restored_ns=self.world.now_ns))
@@ -331,18 +342,33 @@ class Process(Client):
             self.handover_step = NO_STEP
             self.world.stalled_at = self.kept.sealed
         known = self.kept.protected if same else NO_STEP
-        return Holdings(one, other, *self.machine.page(), protected=known, stalled=stalled)
+        return Holdings(one, other, *self.machine.page(), self.world.disk.due(), known, stalled)
 
     def step(self) -> None:
         form = self.form
-        self.after(self.world.step_ns(), lambda: self.arrive(form))
+        if not self.is_stopping:
+            self.after(self.world.step_ns(), lambda: self.arrive(form))
+
+    @property
+    def decided(self) -> int:
+        return STEP_MAX
+
+    def on_stop_request(self) -> None:
+        """Its heartbeat during a stop (Snapshots._stopped)."""
+        self.is_stopping = True
+        if self.waiting and not self.copying and self.in_group():
+            buffer = buffer_for_stop(self.steps(), self.decided, self.world.disk.spared(self.steps(), self.kept))
+            if buffer is not None:
+                self.waiting = False
+                self.copy(buffer, self.kept)
 
     def arrive(self, form: Form | None) -> None:
         if not self.in_group() or self.form is not form:
             return
+        self.waiting = False
         if self.copying:
             self.soon(lambda: self.arrive(form))
-        elif self.live < UNTIL:
+        elif self.live < self.until:
             self.world.barrier(self, f"step {self.live + 1}", self.commit)
         else:
             self.world.barrier(self, f"finish {self.tries} {self.pauses}", self.finish)
@@ -373,6 +399,7 @@ class Process(Client):
         contents = list(zip(self.buffers, self.under, strict=True))
         retained = handed_over(contents, self.partition.number, self.handover_step, self.former)
         buffer = free_buffer(self.steps(), keep, retained)
+        self.waiting = buffer is None
         if buffer is None:
             self.overflow(kept)
         else:
@@ -428,12 +455,12 @@ class Process(Client):
         """Leave only once the last state is snapshotted on all ranks and has parity."""
         self.heard(kept)
         self.handover_step = NO_STEP
-        if kept.sealed != UNTIL and self.tries < 3:
+        if kept.sealed != self.until and self.tries < 3:
             self.tries += 1
-            if UNTIL not in self.steps():
+            if self.until not in self.steps():
                 self.snapshot(kept, must=True)
             self.arrive(self.form)
-        elif kept.placement and kept.protected < UNTIL and self.pauses < 60:
+        elif kept.placement and kept.protected < self.until and self.pauses < 60:
             self.pauses += 1
             form = self.form
             self.after(50 * MS, lambda: self.arrive(form))

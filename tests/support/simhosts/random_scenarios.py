@@ -7,8 +7,7 @@ from dataclasses import replace
 
 from .network import MS, S
 from .play import when
-from .process import UNTIL
-from .scenario import BadStep, Fault, Scenario
+from .scenario import UNTIL, BadStep, Fault, Scenario
 
 # ---- jobs of a fixed size
 
@@ -161,6 +160,40 @@ def interrupted(seed: int) -> Scenario:
         ns = chance.randrange(chance.choice((2 * MS, 60 * MS, 300 * MS)))
         faults.append(Fault(chance.choice(kinds), ns, on, nth, 1, chance.randrange(12 * S), chance.random() < 0.6))
     return Scenario(hosts, per_host, chance.choice((0, 1)), redundancy="xor", faults=tuple(faults))
+
+
+# ---- jobs with checkpoints
+
+
+def checkpointed(seed: int) -> Scenario:
+    """Parity and the disk are each fast or slow. After faults that lead to every source, the job is stopped."""
+    chance = random.Random(41 * seed + 29)
+    hosts, per_host = chance.choice(((1, 2), (3, 1), (3, 1), (3, 1), (3, 2), (4, 1)))
+    kinds = ("rank", "coordinator", *(("preempt", "preempt", "preempt", "kill", "power", "cut") if hosts > 1 else ()))
+    faults = []
+    for _ in range(chance.choice((1, 1, 2))):
+        kind = chance.choice(kinds)
+        count = chance.choice((1, 1, 2)) if kind == "kill" else 1
+        lasts_ns = chance.randrange(50 * MS, 9 * S) if kind == "cut" else chance.choice((0, chance.randrange(9 * S)))
+        nth = chance.randrange(4, 20) * hosts * per_host
+        faults.append(Fault(kind, chance.randrange(300 * MS), "commit", nth, count, lasts_ns, chance.random() < 0.3))
+    scenario = Scenario(
+        hosts,
+        per_host,
+        spares=chance.choice((0, 0, 1)) if hosts > 1 else 0,
+        replicas=2 if hosts * per_host % 2 == 0 and chance.random() < 0.5 else 1,
+        alike=True,
+        uneven=chance.random() < 0.5,
+        step_ms=300,
+        encode_steps=chance.choice((0, 1, 4)),
+        until=1000,
+        checkpoint_every=chance.choice((1, 3, 8)),
+        write_steps=chance.choice((0, 1, 4)),
+        stop_at=chance.randrange(25, 35),
+        faults=tuple(faults),
+    )
+    script = replace(as_script(scenario, seed), keep_ranks=False, passive=chance.random() < 0.7)
+    return script if chance.random() < 0.6 else scenario
 
 
 # ---- elastic jobs

@@ -1,7 +1,7 @@
 """The checkpoint savers of a simulated job that lacks hosts, and the invariants about what they save.
 
 The agents' duties, the coverage of parity and the roster's rules are the real ones. Writing takes no time, and no
-simulated rank resumes from a checkpoint.
+simulated rank resumes from these checkpoints (disk.py has those of a running job).
 
 * A job never exits while its hosts hold a newer recoverable snapshot than it saved, unless others have continued.
 * A job whose wait for a host expires has saved before that.

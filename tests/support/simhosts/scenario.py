@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+UNTIL = 40
+
 
 @dataclass(frozen=True, slots=True)
 class Fault:
@@ -13,12 +15,14 @@ class Fault:
     The kinds "freeze" (a whole host), "freeze agent" and "freeze coordinator" stop processes whose kernel still accepts
     connections. They wake after `lasts_ns`. A running agent kills its frozen coordinator after a few seconds.
 
+    After "preempt", a host saves its last step with the others, and then leaves. It needs `checkpoint_every`.
+
     After a "deadlock", no collective of the current generation completes.
 
     With kept ranks, "refuse" makes a rank report that it cannot stay, and "stuck" makes one fail to rejoin.
     """
 
-    kind: str  # kill, power, cut, coordinator, frozen coordinator, rank; elastic jobs: gone, drain, back, notice
+    kind: str  # kill, power, cut, preempt, coordinator, frozen coordinator, rank; elastic: gone, drain, back, notice
     ns: int
     on: str = ""
     nth: int = 1
@@ -59,12 +63,17 @@ class Scenario:
     uneven: bool = False  # each host encodes more slowly than the one before, so they skip different steps
     step_ms: int = 0  # if set, the longest time that a step takes
     encode_steps: int = 0  # if set, encoding takes this many of the longest steps
+    until: int = UNTIL  # the last step
+    checkpoint_every: int = 0  # if set, the job writes checkpoints, resumes from them, and must keep its protection
+    write_steps: int = 1  # writing a checkpoint takes this many of the longest steps
+    stop_at: int = 0  # if set, all hosts get a stop signal during this step, or once the last fault is long past
     until_ns: int = 200_000_000_000  # a job that has not ended by then counts as hung
     wait_ns: int = 0  # if set, the coordinator's --host-wait
     blame: str = ""  # how agents report a lost device: "excluded", "suspected", or by default as an unusable place
-    protect: bool = False  # the script uses protect() instead of a Trainer; the next four fields need that
+    protect: bool = False  # the script uses protect() instead of a Trainer; the next five fields need that
     keep_ranks: bool = False
     warm: bool = False
+    passive: bool = False  # a recovery repeats no finished step in order to verify it
     skip_nonfinite: bool = False
     bad_steps: tuple[BadStep, ...] = ()
     faults: tuple[Fault, ...] = ()

@@ -40,7 +40,7 @@ from holdfast.runtime.protect.snapshot.retention import (
 )
 
 from .network import MS, Call, S
-from .process import UNTIL, Process
+from .process import Process
 
 if TYPE_CHECKING:
     from .script_agent import ScriptAgent
@@ -59,7 +59,6 @@ class ScriptProcess(Process):
         self.training = False
         self.stuck = False  # it will not get out of an aborted step
         self.keep = RetentionDecision()
-        self.waiting = False  # the snapshot of the live state has no buffer yet
         self.spared = False
         self.late = False
         self.superseded: list[int] = []
@@ -107,7 +106,7 @@ class ScriptProcess(Process):
                 self.soon(self.join, 5.0)
             case RetentionDecision():
                 self.keep = order
-                self.kept = Durability(order.sealed, order.protected, order.placement)
+                self.kept = Durability(order.sealed, order.protected, order.placement, order.due)
                 self.start_if_free()
                 if self.on_retention is not None:
                     self.later(int(PAUSE_S * S) if self.waiting else 0, self.on_retention)
@@ -166,7 +165,7 @@ class ScriptProcess(Process):
     # ---- steps
 
     def step(self) -> None:
-        if self.live == UNTIL:
+        if self.live == self.until:
             self.later(int(FINISH_S * S), self.goodbye)
             self.complete()
             return
@@ -174,7 +173,12 @@ class ScriptProcess(Process):
         def reduced() -> None:
             self.update(self.world.now_ns + int(SOON_S * S))
 
-        self.later(self.world.step_ns(), lambda: self.world.stores.all_reduce(self, "gradients", reduced))
+        if not self.is_stopping:
+            self.later(self.world.step_ns(), lambda: self.world.stores.all_reduce(self, "gradients", reduced))
+
+    @property
+    def decided(self) -> int:
+        return self.keep.decided
 
     def update(self, until_ns: int) -> None:
         """Wait for the previous state's copy, then apply the step and commit it."""
@@ -198,7 +202,8 @@ class ScriptProcess(Process):
                 protected = self.kept.protected_under(), self.kept.protected
                 self.say(Committed(generation, step, 1.0, self.first, *protected, "", self.world.now_ns))
             self.first = False
-            self.say(replace(self.holds(step - 1), fingerprint=Fingerprint(generation, step, {WEIGHTS: step})))
+            fingerprint = Fingerprint(generation, step, {WEIGHTS: step}, passive=self.world.scenario.passive)
+            self.say(replace(self.holds(step - 1), fingerprint=fingerprint))
         if not finite:
             self.say(report)
             return
@@ -231,11 +236,11 @@ class ScriptProcess(Process):
         """Repeat the last report until the last step is decided (ScriptRetention.complete)."""
         if self.copying:
             self.later(8 * MS, self.complete)
-        elif self.keep.decided >= UNTIL:
+        elif self.keep.decided >= self.until:
             self.goodbye()
         else:
             self.on_retention = self.complete
-            self.say(self.holds(UNTIL - self.waiting, last=True))
+            self.say(self.holds(self.until - self.waiting, last=True))
 
     def goodbye(self) -> None:
         self.refuse("has finished its loop")

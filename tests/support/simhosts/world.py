@@ -17,7 +17,9 @@ from holdfast.proto.messages.agent import StopJob
 from holdfast.proto.messages.rank import Form
 from holdfast.proto.recovery.durability import Durability, Holdings
 
+from .disk import Disk
 from .layers import Layers
+from .liveness import Liveness
 from .machine import Machine
 from .network import MS, Actor, Call, Pipe, S
 from .oracle import Oracle
@@ -79,6 +81,8 @@ class World(Oracle):
         self.standstill = Standstill(self)
         self.stores = Stores(self)
         self.savers = Savers(self)
+        self.disk = Disk(self)
+        self.liveness = Liveness(self)
         self.spoiled: dict[int, int] = {}  # bad step -> the generation that first computed it
         self._start()
 
@@ -278,6 +282,8 @@ class World(Oracle):
         self.note_fault(f"{kind} {[m.number for m in victims]} at {self.now_ns / 1e9:.3f}")
         if kind == "deadlock" and self.forms:
             self.deadlocked = self.forms[-1][0]
+        if kind == "preempt":
+            self.disk.stop(victims, lambda: self.preempted(victims, fault.lasts_ns))
         if kind == "cut":
             self.cut(victims, fault.lasts_ns)
         for machine in victims:
@@ -296,6 +302,10 @@ class World(Oracle):
                 self.hinder(machine, kind)
             elif kind in ("rank", "gone"):
                 self.kill_rank(machine, gone=kind == "gone")
+
+    def preempted(self, victims: list[Machine], lasts_ns: int) -> None:
+        numbers = tuple(machine.number for machine in victims)
+        self.strike(Fault("kill", 0, lasts_ns=lasts_ns, hosts=numbers))
 
     def hinder(self, machine: Machine, kind: str) -> None:
         for process in [one for one in self.processes() if one.machine is machine and one.in_group()][:1]:
