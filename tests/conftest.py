@@ -16,6 +16,7 @@ import os
 import re
 import signal
 import socket
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -180,6 +181,8 @@ def environment_of_file() -> Iterator[None]:
 @pytest.fixture(autouse=True)
 def own_environment() -> Iterator[None]:
     yield from _restored_environment()
+    if sealing := sys.modules.get("holdfast.runtime.base.state.sealing"):  # protect() names its folder there
+        sealing.use_keys(token="", folder="", resumed="")
 
 
 @pytest.fixture

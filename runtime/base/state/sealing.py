@@ -65,7 +65,6 @@ def _key_in(path: Path, *, to_seal: bool) -> bytes | None:
     """A file that is not a secret of Holdfast's is no key, and neither seals one that every user can read."""
     with contextlib.suppress(OSError, ValueError):
         if to_seal:
-            path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             create_secret(path)
         status = path.stat()
         is_exposed = to_seal and status.st_mode & stat.S_IRWXO
@@ -91,8 +90,10 @@ class _Keys:
         source = os.path.dirname(self.resumed)
         folders = [self.folder] if to_seal else [self.folder, source, os.path.dirname(source)]
         paths = [Path(folder, KEY_FILE) for folder in folders if folder and "://" not in folder]
-        with contextlib.suppress(RuntimeError):  # The user has no home.
-            paths.append(state_folder(os.environ) / "text-key")
+        with contextlib.suppress(OSError, RuntimeError):  # The user has no usable home.
+            paths.append((home := state_folder(os.environ)) / "text-key")
+            if to_seal:
+                home.mkdir(mode=0o700, parents=True, exist_ok=True)
         yield from filter(None, (_key_in(path, to_seal=to_seal) for path in paths))
 
     def for_sealing(self) -> tuple[bytes, bytes]:

@@ -47,5 +47,8 @@ PROGRAM = Program(
     ),
     weights=("checkpoints/0*/*/model.safetensors", "checkpoints/0*/*/optimizer_state.safetensors"),
     kill_step=17,
-    true_warnings=(r".* (loses|lacks) (train_(metrics|tracker.metrics) in train\(\)(, )?)+(which.*)?$",),
+    true_warnings=(
+        "the setup (of rank . failed|has passed)",
+        r".* (loses|lacks) (train_(metrics|tracker.metrics) in train\(\)(, )?)+(which.*)?$",
+    ),
 )

@@ -60,9 +60,9 @@ def launch(tmp_path, monkeypatch):
         place = folder if "://" in folder else str(tmp_path / folder)
         sealing.use_keys(token=token, folder=place, resumed=resumed and str(tmp_path / resumed))
 
+    (tmp_path / "run").mkdir()
     begin()
-    yield begin
-    sealing.use_keys(token="", folder="", resumed="")
+    return begin
 
 
 def stored(state):
@@ -157,7 +157,6 @@ def test_without_a_key_only_the_objects_with_text_start_over_and_are_named(launc
 @pytest.mark.parametrize(("content", "mode"), [("the user's", 0o600), ("a" * 64 + "\n", 0o644)])
 def test_a_file_that_is_no_private_key_is_left_alone_and_seals_nothing(launch, tmp_path, content, mode):
     path = tmp_path / "run" / sealing.KEY_FILE
-    path.parent.mkdir()
     path.write_text(content)
     path.chmod(mode)
     state = trained()
@@ -167,7 +166,7 @@ def test_a_file_that_is_no_private_key_is_left_alone_and_seals_nothing(launch, t
 
 def test_numbers_create_no_key_and_a_log_is_not_encrypted_again(launch, tmp_path, monkeypatch):
     trained([1.5, 2])
-    assert not list(tmp_path.iterdir())
+    assert not list(tmp_path.rglob("*key"))
     program = attributes()
     program.reporter.session = [{"loss": float(step)} for step in range(1024 + 256)]
     first = program.state.state_dict()
