@@ -55,13 +55,19 @@ def _without(value: Any, secrets: Sequence[str]) -> Any:
     if isinstance(value, dict):
         return {key: _without(item, () if key in _IDENTIFIERS else secrets) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        words = redacted_arguments(value, MASK) if all(type(item) is str for item in value) else value
-        return [_without(item, secrets) for item in words]
+        return [MASK if _is_value(*pair) else _without(pair[1], secrets) for pair in pairwise(["", *value])]
     if not isinstance(value, str):
         return value
     for secret in secrets:
         value = value.replace(secret, MASK)
     return _QUERY.sub(rf"\1{MASK}", _IN_TEXT.sub(rf"\1{MASK}", _without_credentials(value, MASK)))
+
+
+def _is_value(before: object, word: object) -> bool:
+    """Whether `word` is the value of an option such as --hf-token."""
+    if not (isinstance(before, str) and isinstance(word, str)) or word.startswith("--"):
+        return False
+    return re.fullmatch(f"-{_NAME}", before, re.IGNORECASE) is not None
 
 
 def _without_credentials(text: str, mask: str) -> str:
@@ -76,8 +82,4 @@ def redacted_word(word: str, mask: str) -> str:
 
 def redacted_arguments(arguments: Sequence[str], mask: str) -> list[str]:
     """The same for a command's arguments, including the values of options such as --hf-token."""
-    kept = []
-    for before, word in zip(["", *arguments], arguments, strict=False):
-        is_value = re.fullmatch(f"-{_NAME}", before, re.IGNORECASE) and not word.startswith("--")
-        kept.append(mask if is_value else redacted_word(word, mask))
-    return kept
+    return [mask if _is_value(*pair) else redacted_word(pair[1], mask) for pair in pairwise(["", *arguments])]
