@@ -27,6 +27,7 @@ PARITY_SERVICE: Final = "HOLDFAST_PROTECTOR"  # abstract unix socket of the host
 TRANSPORT: Final = "HOLDFAST_TRANSPORT"  # how a Trainer's tensors travel; unset: auto
 ZERO: Final = "HOLDFAST_ZERO"  # the ZeRO stage of a Trainer; unset: the script decides
 RECOVERY: Final = "HOLDFAST_RECOVERY"  # recovery mode, see proto/recovery/fallback.py; unset: exact
+IMPLIED: Final = "HOLDFAST_IMPLIED"  # the options that only --experiment has set, which yield to the script
 SNAPSHOT_EVERY: Final = "HOLDFAST_SNAPSHOT_EVERY"  # steps between snapshots, or "auto"; unset: the script decides
 MTBF: Final = "HOLDFAST_MTBF"  # --mtbf, in seconds
 MEMORY: Final = "HOLDFAST_MEMORY"  # folder in memory for a script's own checkpoints; unset: there is no room
@@ -80,7 +81,7 @@ OF_RANK: Final = (
     *(INCARNATION, FAULTS, PRELOADED, MIN_RANKS, MAX_RANKS, CHECKPOINTS, RESUME, TRANSPORT, ZERO, RECOVERY, MEMORY),
     *(SNAPSHOT_EVERY, SNAPSHOTS, PROTECT, HANDOVER, WARM_STANDBYS, KEEP_RANKS, SETUP_RECORDS, SETUP_ALONE),
     *(SEED, TRAINING_SINCE, OWNER, TRACE, PROBE, MTBF, RESUME_NAMED, RESUME_STEP, RESUME_MAP, DRILL),
-    *(KEEP_GLOBAL_BATCH, GLOBAL_BATCHES, EXPERIMENT),
+    *(KEEP_GLOBAL_BATCH, GLOBAL_BATCHES, EXPERIMENT, IMPLIED),
     *(SKIP_BAD_STEPS, SKIP_STEPS, AUDIT_EVERY, EXPORT_DIR),
 )
 """The variables that describe one rank of one job. A program that the rank starts must not act on them."""

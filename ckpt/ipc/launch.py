@@ -26,6 +26,8 @@ SNAPSHOT_MANAGER: Final = "holdfast.ckpt.memory.manager"
 SAVER: Final = "holdfast.ckpt.saver"
 EXPORT_LAST: Final = b"export\n"
 """On a saver's stdin: write the final checkpoint, and then finish the model folders."""
+LEAVE: Final = b"leave\n"
+"""On a saver's stdin: give up the folder, and exit without a checkpoint."""
 _POLL_MAX_S: Final = 60.0
 """poll() does not accept an infinite timeout."""
 

@@ -31,7 +31,7 @@ from typing import Any
 from holdfast.proto.errors import ConfigError, HoldfastError
 
 from ..ipc import daemon
-from ..ipc.launch import EXPORT_LAST
+from ..ipc.launch import EXPORT_LAST, LEAVE
 from ..memory.client import ManagerClient
 from ..parity.reader import ParityReader
 from .interval import parse_interval
@@ -70,6 +70,12 @@ def _arguments(argv: Sequence[str]) -> argparse.Namespace:
 def _await_end(saver: Saver, is_early: threading.Event, exports_last: threading.Event) -> None:
     if line := os.read(0, 4096):
         is_early.set()
+    if line.startswith(LEAVE):
+        if saver.exporter is not None:
+            saver.exporter.close()
+        if saver.claim is not None:
+            saver.claim.release()
+        os._exit(0)
     if line == EXPORT_LAST:
         exports_last.set()
     saver.stop()

@@ -189,6 +189,11 @@ class SaverPage:
         steps = {self._words[SaverWord.CHECKPOINTS + index] - 1 for index in range(LISTED_STEPS)} - {NO_STEP}
         return steps if listed and self._words[SaverWord.LISTED] == trainer else None
 
+    def forget_folder(self) -> None:
+        """Withdraw the published and the due steps, because the next saver may have another folder."""
+        self._words[SaverWord.LISTED] = 0
+        self.due = NO_STEP
+
     def add_checkpoints(self, trainer: int, steps: Iterable[int]) -> None:
         """Publish committed steps. Pruned ones stay, so that hosts that learn of a commit later have one in common."""
         before = self.checkpoints(trainer)

@@ -199,6 +199,8 @@ class HostServices:
             variables[env.EXPORT_DIR] = str(daemons.saving.exports)
         if daemons.saving.resume is not None:
             variables[env.RESUME] = daemons.saving.encoded_resume()
+        if daemons.saving.implied:
+            variables[env.IMPLIED] = " ".join(daemons.saving.implied)
         if daemons.saving.is_named:
             variables[env.RESUME_NAMED] = "1"
         if self.memory is not None:

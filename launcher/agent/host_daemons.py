@@ -10,13 +10,11 @@ import os
 import shutil
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
 from holdfast.ckpt.ipc.sockets import interface_addresses
-from holdfast.ckpt.remote.location import locate
-from holdfast.ckpt.saver.interval import NEVER, parse_interval
+from holdfast.ckpt.saver.interval import NEVER
 from holdfast.ckpt.saver.ownership import CLAIMING_HOSTS
 from holdfast.ckpt.saver.shared_page import SaverPage
 from holdfast.proto import env
@@ -185,14 +183,13 @@ class HostDaemons:
         saver.on_folder_lost = lambda reason: self.on_folder_lost(reason)
         return saver
 
-    def enable_checkpoints(self, loop: Loop, folder: str, interval: str, compression: str) -> None:
-        """Start a saver for the folder that the script passed to protect(), unless one is running (loop thread)."""
-        if self.saver is None:
-            every = parse_interval(interval) if interval else self.saving.every
-            compression = self.saving.compression if compression == "none" else compression
-            self.saving = replace(
-                self.saving, folder=locate(folder), every=every, compression=compression, by_script=True
-            )
+    def enable_checkpoints(self, loop: Loop, folder: str, interval: str, compression: str, resume: str) -> None:
+        """Start or redirect the saver for the arguments that the script has passed to protect() (loop thread)."""
+        before = self.saving
+        self.saving = before.for_script(folder, interval, compression, resume)
+        if self.saver is not None and self.saving != before:
+            self.saver.change(self.saving)
+        elif self.saver is None:
             self.saver = self.make_saver(self.saving)
             self.saver.child.start()
             self.saver.child.watch(loop)

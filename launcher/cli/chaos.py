@@ -148,6 +148,8 @@ def with_own_experiment(command: Sequence[str], parent: Path) -> list[str]:
     _log(f"the job uses {folder} in place of its experiment's folders")
     given = early_arguments(options)[0]
     moved = [f"{name}={folder}/{name[2:]}" for name in FOLDERS if given.get(name, "") not in ("", "none")]
+    if "--checkpoint-dir" not in given and given.get("--snapshots") != "off":  # It beats the script's own folder.
+        moved.append(f"--checkpoint-dir={folder}")
     options += (f"--experiment={folder}", *moved)
     return [*command[:start], *UserCommand(options=options, program=program, is_module=is_module, environment={}).argv]
 

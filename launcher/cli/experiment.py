@@ -1,6 +1,7 @@
 """The options that `--experiment DIR` stands for. No I/O.
 
-Invariant: a part yields to the user's option for it, and to any option that it would conflict with.
+Invariant: a part yields to the user's option for it, and to any option that it would conflict with. The ranks
+learn the names of the parts, so that the script's own arguments beat them too.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ def implied_options(arguments: argparse.Namespace, environment: Mapping[str, str
     checkpoints = arguments.checkpoint_dir if "--checkpoint-dir" in arguments.given else folder
     if has_snapshots and checkpoints not in ("", NONE):
         parts |= {"checkpoint_dir": folder, "checkpoint_every": parse_interval("30m"), "resume": LATEST}
+        parts["checkpoint_compression"] = "none"
     if not arguments.log_dir and isinstance(place := locate(folder), Path):  # An object store cannot append to a log.
         parts["log_dir"] = str(place / LOGS)
     return {name: value for name, value in parts.items() if f"--{name.replace('_', '-')}" not in arguments.given}

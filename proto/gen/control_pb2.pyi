@@ -241,7 +241,7 @@ class TrainerJoin(_message.Message):
     def __init__(self, ready_step: _Optional[int] = ..., partial_step: _Optional[int] = ..., reported_step: _Optional[int] = ..., layers: _Optional[_Mapping[int, str]] = ..., all_layers: _Optional[_Mapping[int, str]] = ..., recovery: _Optional[str] = ..., stages: _Optional[_Iterable[_Union[Stage, _Mapping]]] = ..., costs: _Optional[_Mapping[int, LayerCost]] = ..., replicates: bool = ..., sharded: bool = ..., by_hand: _Optional[str] = ..., has_initial: bool = ..., rejected: _Optional[_Union[RebuildChoice, _Mapping]] = ..., tensor_parallel: _Optional[int] = ..., one_stage: bool = ..., loop_step: _Optional[int] = ..., left_step: _Optional[int] = ..., passed_step: _Optional[int] = ..., can_start: bool = ..., fewest_ranks: _Optional[int] = ..., address: _Optional[bytes] = ..., links: _Optional[_Iterable[int]] = ..., address_since: _Optional[int] = ..., last_form: _Optional[int] = ..., replicas_differ: bool = ..., is_audited: bool = ...) -> None: ...
 
 class ScriptJoin(_message.Message):
-    __slots__ = ("snapshot_every", "layers", "sharded", "epoch_end", "possible_epoch_end", "prefers_checkpoint", "global_batch")
+    __slots__ = ("snapshot_every", "layers", "sharded", "epoch_end", "possible_epoch_end", "own_step", "outdated_step", "prefers_checkpoint", "global_batch")
     class LayersEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -254,6 +254,8 @@ class ScriptJoin(_message.Message):
     SHARDED_FIELD_NUMBER: _ClassVar[int]
     EPOCH_END_FIELD_NUMBER: _ClassVar[int]
     POSSIBLE_EPOCH_END_FIELD_NUMBER: _ClassVar[int]
+    OWN_STEP_FIELD_NUMBER: _ClassVar[int]
+    OUTDATED_STEP_FIELD_NUMBER: _ClassVar[int]
     PREFERS_CHECKPOINT_FIELD_NUMBER: _ClassVar[int]
     GLOBAL_BATCH_FIELD_NUMBER: _ClassVar[int]
     snapshot_every: int
@@ -261,9 +263,11 @@ class ScriptJoin(_message.Message):
     sharded: bool
     epoch_end: int
     possible_epoch_end: int
+    own_step: int
+    outdated_step: int
     prefers_checkpoint: bool
     global_batch: GlobalBatch
-    def __init__(self, snapshot_every: _Optional[int] = ..., layers: _Optional[_Mapping[int, str]] = ..., sharded: bool = ..., epoch_end: _Optional[int] = ..., possible_epoch_end: _Optional[int] = ..., prefers_checkpoint: bool = ..., global_batch: _Optional[_Union[GlobalBatch, _Mapping]] = ...) -> None: ...
+    def __init__(self, snapshot_every: _Optional[int] = ..., layers: _Optional[_Mapping[int, str]] = ..., sharded: bool = ..., epoch_end: _Optional[int] = ..., possible_epoch_end: _Optional[int] = ..., own_step: _Optional[int] = ..., outdated_step: _Optional[int] = ..., prefers_checkpoint: bool = ..., global_batch: _Optional[_Union[GlobalBatch, _Mapping]] = ...) -> None: ...
 
 class GlobalBatch(_message.Message):
     __slots__ = ("ranks", "accumulation", "microbatch_size", "epoch_batches", "trainer")

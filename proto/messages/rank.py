@@ -167,6 +167,10 @@ class ScriptJoin:
     """The last step of the newest epoch that this rank has finished, in any of its processes; 0 for none."""
     possible_epoch_end: int = 0
     """The last step that it has begun, if its epoch is not known to have another batch; otherwise 0."""
+    own_step: int = 0
+    """The step of a checkpoint that the script has loaded itself, if that is newer than the launch's; otherwise 0."""
+    outdated_step: int = 0
+    """In that case, the step of the launch's checkpoint."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -29,8 +29,24 @@ another of several hosts.
 """
 
 
+class _Default(int):
+    """A value that the script has not chosen."""
+
+
+DEFAULT_EVERY: Final = _Default(1)
+
+
+def chosen_every(script: Every, launcher: Every, *, is_implied: bool) -> Every:
+    """The interval that applies. The `launcher`'s is 0 for none, and yields to a choice if it `is_implied`."""
+    if launcher and (not is_implied or isinstance(script, _Default)):
+        return launcher
+    return script if script == AUTO else int(script)
+
+
 def checked_every(value: Any) -> Every:
     """Return the argument `every` if it is a number of steps or "auto". Raises ConfigError."""
+    if isinstance(value, _Default):
+        return value
     if isinstance(value, str) and value == AUTO:
         return AUTO
     if not isinstance(value, Real) or not 1 <= float(value) < math.inf or value % 1:

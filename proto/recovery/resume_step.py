@@ -168,6 +168,13 @@ def decide_resume(
     return Impossible(newest, ranks_without_source(reports, newest, reachable, solo=solo))
 
 
+def scripts_own_is_newer(decision: Resume | Impossible, reports: Collection[Join]) -> bool:
+    """Whether all ranks have loaded the same checkpoint of the script's, and the job has nothing newer of its own."""
+    if not isinstance(decision, Resume) or len({report.of_script.own_step for report in reports}) > 1:
+        return False
+    return all(0 < decision.step <= report.of_script.outdated_step for report in reports)
+
+
 def epoch_ends(reports: Collection[Join]) -> set[int]:
     """The steps that may end an epoch. From those, the code after it would lack the variables of the loop's body.
 

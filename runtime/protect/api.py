@@ -11,6 +11,7 @@ from types import NoneType
 from typing import Any, Literal, SupportsFloat
 
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.recovery.interval import DEFAULT_EVERY
 
 from ..base.state.model_configs import is_tokenizer
 from . import startup
@@ -197,7 +198,7 @@ def handle_for(loop: ProtectedLoop) -> Protected:
 
 def protect(
     *objects: Any,
-    every: int | Literal["auto"] = 1,
+    every: int | Literal["auto"] = DEFAULT_EVERY,
     checkpoint_dir: str | os.PathLike[str] | None = None,
     checkpoint_every: int | str | timedelta | None = None,
     checkpoint_compression: Literal["none", "zstd"] = "none",
@@ -235,7 +236,7 @@ def protect(
             `holdfast run --snapshot-every` overrides it.
         checkpoint_dir: A folder that all hosts share, or an s3:// or gs:// URL, for universal checkpoints. They are
             written from memory periodically, at the end, and on SIGTERM, under any launcher or none. A new job resumes
-            from the newest one. `holdfast run --checkpoint-dir` overrides this argument and the next two.
+            from the newest one. `holdfast run --checkpoint-dir` overrides it, but `--experiment` does not.
         checkpoint_every: Steps between checkpoints, or a time such as "30m". The default is 1000 steps.
         checkpoint_compression: "zstd" compresses checkpoints without loss. Only Holdfast can then read the weights.
         skip_nonfinite: Skip the update of a step that makes the state non-finite, instead of stopping the job. Under

@@ -43,6 +43,7 @@ from .data.worker_seeds import OtherLoaders
 from .guard.guard import Guard
 from .loop import ProtectedLoop
 from .loop_warnings import LoopWarnings, notify
+from .own_progress import UpdateCount, count_in_loop
 from .pace import ScriptPace
 from .refusal import refuse, refuse_unless_supported
 from .restart.import_reporter import ImportReporter
@@ -79,6 +80,7 @@ def start_loop(
     skip: bool = False,
     accumulation: int | None = None,
     kept_batch: GlobalBatch | None = None,
+    updates: UpdateCount | None = None,
     tokenizers: Iterable[object] = (),
     loop_class: Callable[..., ProtectedLoop] = ProtectedLoop,
 ) -> ProtectedLoop:
@@ -87,6 +89,7 @@ def start_loop(
     `by_script` means that the script has chosen the objects, and may leave its loop anywhere. Otherwise a framework's
     integration has, and calls end() after the last commit, before anything else changes the state. Under
     --keep-global-batch, a script passes its `accumulation`, and an integration the `kept_batch` that it has applied.
+    An integration also passes its count of `updates`, and calls Restorer.continue_from_own() itself.
     """
     _check_frameworks(list(given.values()))
     objects = without_containers({name: value for name, value in given.items() if value is not None})
@@ -99,12 +102,14 @@ def start_loop(
         for_export(tokenizers, turn.session.trainer)
         assembly.keep_batch(accumulation, kept_batch)
         assembly.add_snapshots()
-        assembly.add_recovery(skip=skip)
+        assembly.add_recovery(updates or count_in_loop(assembly.state), skip=skip)
         loop = assembly.create_loop(loop_class)
         loop.cover(*objects.values(), loop)
         if by_script:
             loop.cover(*given.values())
         assembly.join()
+        if updates is None:
+            loop.restorer.continue_from_own(moves_loader=True)
     except ConfigError as error:
         turn.session.refuse(error)
     return loop
@@ -195,7 +200,7 @@ class _Assembly:
         )
         if folder := identity.checkpoints:
             setup.checkpoints_to(folder)
-            session.notify_agent(checkpoints=[folder, disk.interval, disk.compression])
+            session.notify_agent(checkpoints=[folder, disk.interval, disk.compression, session.identity.resume])
 
     def keep_batch(self, accumulation: int | None, batch: GlobalBatch | None) -> None:
         identity = self.session.identity
@@ -281,7 +286,7 @@ class _Assembly:
         self.release.callback(deferrer.detach)
         self.release.callback(self.left.forget)
 
-    def add_recovery(self, *, skip: bool) -> None:
+    def add_recovery(self, updates: UpdateCount, *, skip: bool) -> None:
         session = self.session
         state = self.state
         comparison = self.reporter.comparison
@@ -307,6 +312,7 @@ class _Assembly:
             rebuild=self.rebuild,
             observers=self.observers,
             notify=self.notify,
+            updates=updates,
         )
         if state.restarts_because:
             self.keeper.refuse(state.restarts_because)

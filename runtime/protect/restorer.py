@@ -7,6 +7,7 @@ the script's setup continues ──▶ undo_setup(): restore again what it has c
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import astuple
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -25,8 +26,9 @@ from ..base.observer import LoopObserver
 from ..base.rank.session import Session
 from ..base.recovery.disk import Checkpoints
 from ..base.recovery.memory import Memory
+from ..base.recovery.restorable import SavedProgress
 from ..base.recovery.settings import ResumeReport
-from ..base.repeat import launch
+from ..base.repeat import launch, setup
 from ..base.snapshot.writer import Snapshots
 from ..base.state.reserved_memory import release_reserved
 from . import startup
@@ -34,6 +36,7 @@ from .data.epoch_loader import Epochs
 from .data.loader import Batches
 from .data.loop_state import LoopState
 from .guard.guard import Guard
+from .own_progress import OwnProgress, UpdateCount, own_progress
 from .restart.import_reporter import ImportReporter
 from .restart.keeper import RankKeeper
 from .restart.pipelining import hide_shape_inference
@@ -74,6 +77,7 @@ class Restorer:
         rebuild: StageRebuild,
         observers: Sequence[LoopObserver],
         notify: Callable[[str], None],
+        updates: UpdateCount,
     ) -> None:
         self.source = "fresh"
         """Where the initial state came from: "fresh", "memory", "parity" (other hosts' memory) or "disk"."""
@@ -94,7 +98,10 @@ class Restorer:
         self._notify = notify
         self._memory = Memory(state, self._snapshots, session)
         self._checkpoints = Checkpoints(state, session, lambda: state.setup(initialized=not registered.built))
+        is_comparable = session.managed and not registered.built
+        self._own = own_progress(updates, self._checkpoints, session) if is_comparable else OwnProgress()
         self._compute = numerics_identity(None, device.device)
+        self._suspect_step = 0
         self._check: ResumeCheck | None = None
         self._rates: RateCheck | None = None
         self._formed: Form | None = None  # The generation that restored the state, until the loop resumes.
@@ -121,6 +128,7 @@ class Restorer:
             for model in self._built:
                 model.initialize([] if self._keeper.reconnected else self._state.replicated)
         else:
+            self._own = OwnProgress()
             self._state.gather()
         release_reserved()
         self._start_generation()
@@ -138,6 +146,28 @@ class Restorer:
             self.report_outside(attributes)
             self._state.mark()
             hide_shape_inference(self._state, self._device.devices)
+
+    def continue_from_own(self, *, moves_loader: bool) -> None:
+        """Count on from the script's own checkpoint, if the job has started with that. Call before the first step."""
+        own = self._own
+        self._own = OwnProgress()
+        if not own.step:
+            return
+        state = self._state
+        state.step = own.step
+        if moves_loader:
+            self._loop.position = {"epoch": 0, "foreign": astuple(SavedProgress(own.step, None, None))}
+        self._session.lease.joined(self._session.generation, own.step)
+        self._snapshotter.resumed(own.step, partition=state.partition, suspect_step=self._suspect_step)
+        key = f"own step of loop {self._session.trainer}"
+        if self._session.identity.incarnation == 0:
+            setup.remember(key, own.step, at_once=True)
+            self._notify(
+                f"continuing from step {own.step}, which the script has loaded from its own checkpoint: that is newer "
+                f"than Holdfast's of step {own.outdated_step}"
+            )
+        elif setup.recalled(key) != own.step:
+            self._session.inexact(own.step, f"no snapshot was left, so the script's own step {own.step} applies")
 
     def rejoin(self) -> None:
         """Discard the step that another rank's loss has interrupted, and restore the state in place."""
@@ -187,6 +217,7 @@ class Restorer:
         begins = not self._keeper.lost and identity.incarnation == 0 and not self._checkpoints.resumes
         held = snapshots.arenas.held()
         page = self._session.lease.page
+        own = OwnProgress() if self._state.overwritten else self._own
         return Join(
             rank=identity.rank,
             live_step=self.step if begins else NO_STEP,
@@ -208,6 +239,8 @@ class Restorer:
                 global_batch=self._loop.global_batch,
                 epoch_end=page.marked_step(Word.EPOCH_END, self._session.trainer),
                 possible_epoch_end=page.marked_step(Word.POSSIBLE_EPOCH_END, self._session.trainer),
+                own_step=own.step,
+                outdated_step=own.outdated_step,
             ),
         )
 
@@ -239,6 +272,7 @@ class Restorer:
         self._watch_rates()
         self._session.lease.joined(formed.generation, formed.resume_step)
         self._snapshotter.resumed(formed.resume_step, partition=formed.kept.number, suspect_step=formed.suspect_step)
+        self._suspect_step = formed.suspect_step
         self._guard.entered(formed)
         kinds = {source.kind for source in sources}
         local = "memory" if self.step else "fresh"

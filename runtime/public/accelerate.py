@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from holdfast.ckpt.deprecated import install_aliases
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.recovery.interval import DEFAULT_EVERY
 from holdfast.runtime import registry
 from holdfast.runtime.base.compat import features
 from holdfast.runtime.base.compat.framework_tables import ACCELERATE
@@ -38,7 +39,7 @@ if TYPE_CHECKING:
 def protect(
     accelerator: Accelerator,
     *objects: Any,
-    every: int | Literal["auto"] = 1,
+    every: int | Literal["auto"] = DEFAULT_EVERY,
     skip_nonfinite: bool = False,
     **named: Any,
 ) -> Protected:

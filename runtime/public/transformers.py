@@ -8,6 +8,7 @@ from typing import Any, Literal
 
 from transformers import Trainer
 
+from holdfast.proto.recovery.interval import DEFAULT_EVERY
 from holdfast.runtime.protect.frameworks.driver import Settings
 from holdfast.runtime.protect.frameworks.framework_state import Extra, named_extra
 from holdfast.runtime.protect.frameworks.import_check import check_imports
@@ -21,7 +22,7 @@ watch_loading()
 def train(
     trainer: Trainer,
     *objects: Any,
-    every: int | Literal["auto"] = 1,
+    every: int | Literal["auto"] = DEFAULT_EVERY,
     extra: Extra = (),
     skip_nonfinite: bool = False,
     **options: Any,

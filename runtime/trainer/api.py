@@ -28,6 +28,7 @@ from holdfast.ckpt.selection import tiles_of
 from holdfast.proto.errors import ConfigError, PeerLost
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase
+from holdfast.proto.recovery.interval import DEFAULT_EVERY
 from holdfast.proto.recovery.neighbours import NeighbourOptions
 
 from ..base.compat import features
@@ -289,7 +290,7 @@ class Trainer:
         tensor_slices: int | None = None,
         tensor_plan: Mapping[str, Any] | None = None,
         expert_slices: int | None = None,
-        snapshot_every: int | Literal["auto"] = 1,
+        snapshot_every: int | Literal["auto"] = DEFAULT_EVERY,
         seed: int = 0,
         shuffle: bool = True,
         state: Mapping[str, Any] = {},

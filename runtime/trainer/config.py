@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 from holdfast.proto.errors import ConfigError
-from holdfast.proto.recovery.interval import AUTO, Every
+from holdfast.proto.recovery.interval import AUTO, DEFAULT_EVERY, Every
 from holdfast.proto.recovery.neighbours import NeighbourOptions
 
 from .layers.optimizers import MakeOptimizer
@@ -51,7 +51,7 @@ class TrainerConfig:
     skip_nonfinite: bool = False
     spike_factor: float | None = None
     on_spike: Literal["apply", "skip", "stop"] = "apply"
-    snapshot_every: Every = 1
+    snapshot_every: Every = DEFAULT_EVERY
     seed: int = 0
     shuffle: bool = True
     exact: bool = True

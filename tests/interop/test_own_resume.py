@@ -80,6 +80,21 @@ def test_an_unloadable_checkpoint_ends_only_a_launch_that_has_nothing_to_restore
         trained(tmp_path, framework, "12", options=("--checkpoint-dir=other", "--resume=latest"))
 
 
+@pytest.mark.parametrize(("framework", "first_kill"), [("transformers", 5), variant("lightning", 7)])
+def test_a_newer_own_checkpoint_wins_at_a_launch_and_through_kills(framework, first_kill, tmp_path):
+    """Step 5 precedes the first snapshot. By then Lightning has overwritten the checkpoint that it began with."""
+    options = ("--checkpoint-dir=saved", "--resume=latest")
+    trained(tmp_path, framework, "2", options=options)
+    trained(tmp_path, framework, "4")
+    shutil.copytree(tmp_path / "out", tmp_path / "original/out")
+    result, messages = trained(tmp_path, framework, "11", options=(*options, *stacks.kills(first_kill, 9, rank=0)))
+    assert "continuing from step 4, which the script has loaded" in messages
+    assert (messages.count("recovered in"), "NOT exact" in messages) == (2, False), messages
+    assert sorted(path.name[-2:] for path in (tmp_path / "saved").glob("step-*")) == ["02", "11"]
+    launcher = () if framework == "lightning" else None
+    assert result == trained(tmp_path / "original", framework, "11", options=launcher)[0], messages
+
+
 @pytest.mark.long
 def test_lightning_repeats_its_last_hook_although_its_own_checkpoint_is_complete(tmp_path):
     trained(tmp_path, "lightning", "3")

@@ -20,7 +20,7 @@ from typing import Final
 
 from holdfast.ckpt.remote.location import Location, Place, locate
 from holdfast.ckpt.saver.damaged import DAMAGE, damaged_newest, set_aside
-from holdfast.ckpt.saver.interval import NEVER, Interval
+from holdfast.ckpt.saver.interval import NEVER, Interval, parse_interval
 from holdfast.ckpt.saver.ownership import await_free
 from holdfast.ckpt.saver.step_selection import EVERY, KEEP, committed_steps, trainer_folders
 from holdfast.ckpt.saver.store import store_at
@@ -70,6 +70,8 @@ class Saving:
     """The value that the user passed to --resume."""
     is_implied: bool = False
     """Whether `asked` comes from --experiment instead."""
+    implied: tuple[str, ...] = ()
+    """The options that only --experiment has set."""
     rescue: bool = True
     """Without a folder: whether to save the newest state of a stopped or failed job in the run's folder."""
     by_script: bool = False
@@ -96,6 +98,21 @@ class Saving:
     def encoded_resume(self) -> str:
         """Encode the first host's decision for the other hosts: "step:path", or empty to start from step 0."""
         return f"{self.start}:{self.resume}" if self.resume is not None else ""
+
+    def for_script(self, folder: str, interval: str, compression: str, resume: str) -> Saving:
+        """Apply the arguments of protect(), which yield only to typed options. `resume` is as in encoded_resume()."""
+        every = parse_interval(interval) if interval else self.every
+        if self.folder is None:
+            compression = self.compression if compression == "none" else compression
+            return replace(self, folder=locate(folder), every=every, compression=compression, by_script=True)
+        saving = self
+        if "checkpoint_dir" in self.implied and folder != str(self.folder):
+            saving = replace(self.with_resume(resume), folder=locate(folder))
+        if "checkpoint_every" in self.implied:
+            saving = replace(saving, every=every)
+        if "checkpoint_compression" in self.implied:
+            saving = replace(saving, compression=compression)
+        return saving
 
     def into(self, run: Path) -> Saving:
         """Return options that save only the final state, in `run` or in a subfolder if `run` has newer checkpoints."""
@@ -202,6 +219,7 @@ def plan_saving(arguments: argparse.Namespace, hosts: int) -> Saving:
         start=start,
         asked=arguments.resume,
         is_implied=bool(arguments.experiment) and "--resume" not in arguments.given,
+        implied=tuple(arguments.implied),
         rescue=rescue,
     )
 

@@ -22,6 +22,7 @@ from typing import Any, Final
 
 from holdfast.ckpt.ipc.launch import (
     EXPORT_LAST,
+    LEAVE,
     SAVER,
     SNAPSHOT_MANAGER,
     manager_arguments,
@@ -357,11 +358,11 @@ class SaverProcess(Service):
         self.page = here.saver_page
         SaverPage.create(self.page)
         self._saving = saving
-        self._fixed = saver_arguments(
+        self._changed: Saving | None = None  # the settings of the next process
+        self._arguments = partial(
+            saver_arguments,
             manager_socket=manager_socket,
             page=self.page,
-            folder=str(saving.folder),
-            every=interval_text(saving.every),
             keep=saving.keep,
             keep_best=saving.keep_best,
             world_size=world_size,
@@ -392,7 +393,8 @@ class SaverProcess(Service):
         own = ["--trainer", str(self._running), "--start", str(start), "--compression", self._saving.compression]
         if self._saving.exports is not None:
             own += ["--export-dir", str(self._saving.exports), *["--export-missing"] * self._exports_missing]
-        return [*self._fixed, "--grace", str(self._saving.grace_s), *own]
+        fixed = self._arguments(folder=str(self._saving.folder), every=interval_text(self._saving.every))
+        return [*fixed, "--grace", str(self._saving.grace_s), *own]
 
     def on_start(self, pid: int) -> None:
         """Log the start. The event names the job, because other hosts identify the log by its first line."""
@@ -450,10 +452,30 @@ class SaverProcess(Service):
             )
 
     def on_end(self, code: int) -> bool:
-        """Whether the process exited because its trainer is finished. The next process saves the next trainer."""
+        """Whether the process exited because of change(), or because its trainer is finished."""
+        if self._apply_change():
+            return True
         if code < 0 or self._running == self._trainer:
             return False
         self._next_trainer(code)
+        return True
+
+    def change(self, saving: Saving) -> None:
+        """Replace the process by one with the script's folder, interval and compression, before the first step."""
+        self._changed = saving
+        if self.child.pid:
+            self.child.write(LEAVE)
+        else:
+            self._apply_change()
+
+    def _apply_change(self) -> bool:
+        """Call while no process runs. Returns whether there was a change."""
+        if self._changed is None:
+            return False
+        self._saving = self._changed
+        self._changed = None
+        with contextlib.suppress(ConfigError), contextlib.closing(SaverPage(self.page)) as page:
+            page.forget_folder()
         return True
 
     def _next_trainer(self, code: int | None) -> None:
@@ -525,6 +547,8 @@ class SaverProcess(Service):
 
         while self._began:
             code = self._end_process(left_s, exports=exports)
+            if self._apply_change():
+                continue
             if code is not None and code < 0:
                 awaited = "checkpoint" if self._saved_code is None else "model folder"
                 job_log.warning(f"the saver ended ({describe_exit(code)}) before the last {awaited} was written")

@@ -21,6 +21,7 @@ from holdfast.proto.recovery.resume_step import (
     Impossible,
     Reachable,
     Resume,
+    scripts_own_is_newer,
     spreads_under_audit,
     with_known_peers,
     without_live_states,
@@ -210,6 +211,9 @@ def _decide_and_form(job: Job, now_ns: int) -> list[Action]:  # noqa: C901
     if may_start_again and lacks_first_snapshot(division.decision, joins, has_never_held=has_never_held):
         division = replace(division, decision=Resume(0, fresh=True))
         reached = 0 if has_never_held else reached
+    if not solo and scripts_own_is_newer(division.decision, joins.values()):
+        division = replace(division, decision=Resume(0, fresh=True))
+        reached = 0
     decision = division.decision
     if job.host_wait.wait_for_newer_step(decision.step if isinstance(decision, Resume) else NO_STEP):
         return []

@@ -54,6 +54,8 @@ class Identity:
     skip_steps: str = ""
     audit_every: int = 0
     """The values of the options with these names."""
+    implied: frozenset[str] = frozenset()
+    """The options that only --experiment has set, such as "checkpoint_dir". The script's own choice beats them."""
     own_loop: bool = False
     """Whether all ranks restart when one is lost, as for a script with its own loop."""
 

@@ -144,6 +144,7 @@ def identity_from_environment(*, own_loop: bool = False) -> Identity:
         skip_bad_steps=int(get(env.SKIP_BAD_STEPS, "0")),
         skip_steps=get(env.SKIP_STEPS, ""),
         audit_every=int(get(env.AUDIT_EVERY, "0")),
+        implied=frozenset(get(env.IMPLIED, "").split()),
         own_loop=own_loop,
     )
     return as_implemented(identity)
@@ -586,7 +587,7 @@ class Session:
         if launch.is_new() and restored.sources and not self.identity.rank and not setup.starts_over():
             if changes:
                 terminal.warning(f"the code has changed since the checkpoint: {changes}")
-            if not os.environ.get(env.CHECKPOINTS) and self.identity.checkpoints and (runs := launch.broken_runs()):
+            if os.environ.get(env.CHECKPOINTS, "") != self.identity.checkpoints and (runs := launch.broken_runs()):
                 terminal.warning(NEW_RUNS.format(", ".join(runs)))
         return restored
 

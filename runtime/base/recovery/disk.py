@@ -132,6 +132,19 @@ class Checkpoints:
             return (isinstance(start, Location) or answers(start)) and not still_exists(start, self._start)
         return False
 
+    def open_first(self) -> Checkpoint | None:
+        """Open the checkpoint that the job has started from, if a job wrote it. A recovery waits only briefly for it.
+
+        Raises CheckpointError.
+        """
+        start = locate(self._path)
+        is_recovery = self._session.identity.incarnation > 0
+        if is_recovery and not (isinstance(start, Location) or answers(start)):
+            return None
+        with within(BRIEF_S) if is_recovery else contextlib.nullcontext():
+            checkpoint = open_start(self._path)
+        return checkpoint if is_of_job(checkpoint) else None
+
     def check(self) -> None:
         """Raise a one-line ConfigError unless the job's starting checkpoint matches this model and has no NaNs."""
         try:

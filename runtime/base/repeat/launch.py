@@ -153,10 +153,11 @@ def resumes_in_own_folder() -> bool:
     """Whether the launch starts from a checkpoint in its own folder. This reads no file."""
     path = os.environ.get(env.RESUME, "").partition(":")[2]
     folder = os.environ.get(env.CHECKPOINTS, "")
-    return bool(path and folder) and _is_same_place(os.path.dirname(path), folder)
+    return bool(path and folder) and is_same_place(os.path.dirname(path), folder)
 
 
-def _is_same_place(one: str, other: str) -> bool:
+def is_same_place(one: str, other: str) -> bool:
+    """Whether two paths or URLs name one folder."""
     return one == other or os.path.realpath(one) == os.path.realpath(other)
 
 
@@ -185,7 +186,7 @@ def _ancestor() -> LaunchRecord | None:
         later = sorted(trainer_folders(folder), key=lambda path: (len(path.name), path.name))
         newest = [path for one in (folder, *later) for path in committed_steps(one, 1).values()]
         record = _record_in(str(newest[-1])) if newest else LaunchRecord()
-        is_elsewhere = bool(record.folder) and not _is_same_place(record.folder, str(folder))
+        is_elsewhere = bool(record.folder) and not is_same_place(record.folder, str(folder))
         return None if is_elsewhere and _has_checkpoints(record.folder) else record
     return LaunchRecord()
 

@@ -39,7 +39,7 @@ from holdfast.proto.lease import JUST_IN_TIME_S, MAY_EXIT, MUST_WAIT, Word
 from holdfast.proto.log import terminal
 from holdfast.proto.messages.rank import RetentionDecision
 from holdfast.proto.recovery.durability import HELD_FOR_SAVER, Durability, Holdings
-from holdfast.proto.recovery.interval import Every
+from holdfast.proto.recovery.interval import Every, chosen_every
 
 from ..device.backend import Device
 from ..device.streams import prepare_polling_thread
@@ -81,7 +81,8 @@ class Snapshots:
         self._device = device
         self.exact = exact
         self._slot = identity.rank
-        self.schedule = Schedule(identity.snapshot_every or every, has_checkpoints=bool(identity.checkpoints))
+        every = chosen_every(every, identity.snapshot_every, is_implied="snapshot_every" in identity.implied)
+        self.schedule = Schedule(every, has_checkpoints=bool(identity.checkpoints))
         self._competes = _competes(device, identity.local_ranks)
         self.arenas = Arenas(owner, session, device, has_spare_core=not self._competes)
         self.enabled = self.arenas.enabled

@@ -22,7 +22,7 @@ from typing import Any
 import torch
 
 from holdfast.proto import env
-from holdfast.proto.recovery.interval import Every
+from holdfast.proto.recovery.interval import DEFAULT_EVERY, Every
 
 from ...base.device import rng
 from ...base.rank.session import Session
@@ -30,6 +30,7 @@ from ...base.repeat import launch
 from .. import startup
 from ..assembly import start_loop
 from ..data.epoch_loader import Epochs
+from ..own_progress import UpdateCount
 from ..snapshot.sequence import repeats_script
 from ..state.adapters import Implicit
 from .framework_state import ATTRIBUTES, with_held
@@ -40,7 +41,7 @@ from .interface import Integration, Parts, Training
 class Settings:
     """The user's options for protecting a framework. See holdfast.transformers.train()."""
 
-    every: Every = 1
+    every: Every = DEFAULT_EVERY
     extra: Mapping[str, Any] = field(default_factory=dict)
     skip_nonfinite: bool = False
     announces: bool = False
@@ -63,6 +64,7 @@ class Driver:
         self._undo = undo
         self._epochs: Epochs | None = None
         self._committed = 0
+        self._own_step = 0  # Of the script's checkpoint, if Holdfast counts on from that.
         self._has_stepped = False
         self._has_ended = False
         self._readers: list[Any] = []
@@ -83,8 +85,9 @@ class Driver:
     def begin(self, *, restarts_because: str = "") -> None:
         """Protect and restore the state. `restarts_because` is why --keep-ranks cannot apply to this training."""
         self.has_begun = True
-        self._parts = parts = self._integration.parts()
-        self._committed = own_steps = self._integration.completed_steps()
+        integration = self._integration
+        self._parts = parts = integration.parts()
+        self._committed = self._integration.completed_steps()
         training = Training(
             step=self._integration.completed_steps,
             has_updated=lambda: self.has_uncommitted_step,
@@ -103,6 +106,7 @@ class Driver:
             by_script=False,
             skip=self._settings.skip_nonfinite,
             kept_batch=parts.global_batch,
+            updates=UpdateCount(integration.own_steps(), lambda saved: integration.saved_steps(saved.objects)),
             tokenizers=[parts.tokenizer],
         )
         run.cover(*self._readers)
@@ -115,11 +119,6 @@ class Driver:
             run.keeps_batches_because = parts.keeps_batches_because
             self._epochs = run.track_position(parts.follow, parts.batches_per_step)
         self._committed = self._integration.completed_steps()
-        if launch.is_new() and run.is_first_process and own_steps > self._committed:
-            run.notify(
-                f"the script has loaded its own checkpoint of step {own_steps}, but continues from Holdfast's of "
-                f"step {self._committed}: a lower --checkpoint-every repeats fewer steps after a crash"
-            )
 
     def undo_setup(self) -> None:
         """The first part of resume(), for a framework that needs the restored counters before it starts its loader."""
@@ -148,8 +147,8 @@ class Driver:
 
     @property
     def step(self) -> int:
-        """The last step that Holdfast has committed or restored."""
-        return self._run.step
+        """The last step that Holdfast has committed or restored. 0 if there is none."""
+        return 0 if self._run.step == self._own_step else self._run.step
 
     @property
     def safe_step(self) -> int:
@@ -176,6 +175,9 @@ class Driver:
         if not self._has_stepped:
             self._has_stepped = True
             self._committed = self._integration.completed_steps()  # The framework may have loaded its own checkpoint.
+            if not self._run.step:
+                self._run.restorer.continue_from_own(moves_loader=False)
+                self._own_step = self._run.step
             self._attributes.first_step_begins()
             self._run.first_step_begins()
         self._commit()

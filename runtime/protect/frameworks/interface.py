@@ -99,6 +99,14 @@ class Integration(ABC):
         """The framework's own count of updates."""
 
     @abstractmethod
+    def saved_steps(self, objects: Mapping[str, Any]) -> int:
+        """That count in the stored states of Parts.objects. Raises KeyError if they are another framework's."""
+
+    def own_steps(self) -> int:
+        """That count in the checkpoint that the script resumes from by itself. 0 if it cannot be loaded."""
+        return self.completed_steps()
+
+    @abstractmethod
     def finish_step(self) -> StepResult:
         """Prepare the commit of the last completed step."""
 

@@ -68,6 +68,11 @@ class OwnCheckpoint:
             raise error
         self._error = error
 
+    @property
+    def has_failed(self) -> bool:
+        """Whether the checkpoint could not be loaded completely."""
+        return self._error is not None
+
     def began_with(self, path: str | None, *, is_restored: bool) -> None:
         """Record the choice for later processes, once the training has begun with it."""
         if self._error is not None and not is_restored:

@@ -14,6 +14,7 @@ from __future__ import annotations
 import ctypes
 import os
 import threading
+from collections.abc import Collection
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
@@ -21,20 +22,22 @@ from typing import Any, Final
 from holdfast.ckpt.ipc.launch import SAVER, module_command, saver_arguments, start_daemon
 from holdfast.ckpt.ipc.sockets import readable
 from holdfast.ckpt.memory.deadlines import allowance_s
-from holdfast.ckpt.remote.location import locate
+from holdfast.ckpt.remote.location import Place, locate
 from holdfast.ckpt.saver.interval import Interval, interval_text, parse_interval
 from holdfast.ckpt.saver.shared_page import PAGE_BYTES, SaverPage, published_checkpoints
-from holdfast.ckpt.saver.step_selection import COMPRESSIONS, EVERY, KEEP, committed_steps, name_of
+from holdfast.ckpt.saver.step_selection import COMPRESSIONS, EVERY, KEEP, committed_steps, name_of, trainer_folders
 from holdfast.ckpt.saver.store import store_at
 from holdfast.ckpt.universal.errors import CheckpointError
-from holdfast.proto import exit_codes
+from holdfast.proto import env, exit_codes
 from holdfast.proto.errors import ConfigError, refusal_for
+from holdfast.proto.ids import NO_STEP
 from holdfast.proto.linux import ProcessHandle, memory_file
 from holdfast.proto.log import terminal
 from holdfast.proto.slow_storage import answers
 
 from ...base.observer import is_cut_short
 from ...base.rank.config import Identity
+from ...base.repeat.launch import is_same_place, resumes_in_own_folder
 
 END_S: Final = 600.0
 
@@ -58,34 +61,39 @@ class CheckpointRequest:
         """`every` as --checkpoint-every takes it, or empty if it is not given."""
         return "" if self.every is None else interval_text(self.every)
 
-    def _check_interval(self) -> None:
+    def _check_interval(self, identity: Identity) -> None:
         try:
             every = parse_interval(self.interval)
         except ConfigError as error:
             raise ConfigError(f"checkpoint_every={self.every!r}: {error}") from None
         if isinstance(every, int) and every < 1:
             raise ConfigError(f"checkpoint_every={self.every!r} must be at least 1")
-        if self.folder is None:
+        if self.folder is None and not identity.checkpoints:
             raise ConfigError(f"checkpoint_every={self.every!r} needs checkpoint_dir")
 
     def applied_to(self, identity: Identity, launch: str = "") -> Identity:
         """Return an identity that saves to the folder and resumes from its newest checkpoint. Raises ConfigError."""
         if self.every is not None:
-            self._check_interval()
-        if self.compression not in COMPRESSIONS or (self.compression != "none" and self.folder is None):
+            self._check_interval(identity)
+        has_folder = self.folder is not None or bool(identity.checkpoints)
+        if self.compression not in COMPRESSIONS or (self.compression != "none" and not has_folder):
             raise ConfigError(
                 f"checkpoint_compression={self.compression!r} must be 'none' or 'zstd', and needs checkpoint_dir"
             )
-        if self.folder is None or identity.checkpoints or is_cut_short():  # the command line has priority
+        is_overridden = identity.checkpoints and "checkpoint_dir" not in identity.implied
+        if self.folder is None or is_overridden or is_cut_short():
             return identity
         if not identity.snapshots:
             raise ConfigError("checkpoint_dir needs snapshots, because checkpoints are written from them: turn them on")
         folder = locate(self.folder, "checkpoint_dir").absolute()
+        if identity.checkpoints and is_same_place(str(folder), identity.checkpoints):
+            return identity
+        if env.EXPORT_DIR in os.environ and not isinstance(folder, Path):
+            raise ConfigError(f"--export-dir cannot export from checkpoint_dir {folder}: pass a local --checkpoint-dir")
         if identity.incarnation and identity.agent and isinstance(folder, Path) and not answers(folder):
             steps = published_checkpoints(identity.saver, 1)
             if steps is not None:
-                resume = f"{max(steps)}:{folder / name_of(max(steps))}" if steps else identity.resume
-                return replace(identity, checkpoints=str(folder), resume=resume)
+                return _saving_to(folder, steps, identity)
         store = store_at(folder)
         try:
             if not identity.incarnation:
@@ -100,8 +108,23 @@ class CheckpointRequest:
             raise refusal_for(error, f"checkpoint_dir {folder} cannot be written: {error.strerror}") from None
         except CheckpointError as error:
             raise refusal_for(error, f"checkpoint_dir: {error}") from None
-        resume = f"{max(there)}:{there[max(there)]}" if there else identity.resume
-        return replace(identity, checkpoints=str(folder), resume=resume)
+        return _saving_to(folder, there, identity)
+
+
+def _saving_to(folder: Place, steps: Collection[int], identity: Identity) -> Identity:
+    """Resume from the newest of the folder's `steps`, unless the experiment's folder has a newer checkpoint."""
+    newest = max(steps, default=NO_STEP)
+    start = int(identity.resume.partition(":")[0] or NO_STEP)
+    is_launch = bool(identity.checkpoints) and not identity.incarnation and env.TRAINING_SINCE not in os.environ
+    advice = f"pass checkpoint_dir={identity.checkpoints!r} to save in the experiment's folder"
+    if is_launch and env.RESUME_NAMED in os.environ and newest > start:
+        raise ConfigError(f"--resume names step {start}, but checkpoint_dir {folder} has step {newest}: {advice}")
+    if resumes_in_own_folder() and start > newest:
+        if is_launch and any(map(committed_steps, trainer_folders(locate(identity.checkpoints)))):
+            raise ConfigError(f"checkpoint_dir {folder} lacks the experiment's later trainings: {advice}")
+        return replace(identity, checkpoints=str(folder))
+    resume = f"{newest}:{folder / name_of(newest)}" if steps else identity.resume
+    return replace(identity, checkpoints=str(folder), resume=resume)
 
 
 class SharedSaver:

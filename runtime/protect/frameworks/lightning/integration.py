@@ -202,6 +202,17 @@ class _Integration(Integration):
         """See Integration."""
         return int(self._trainer.global_step)
 
+    def saved_steps(self, objects: Mapping[str, Any]) -> int:
+        """See Integration."""
+        loops = objects["trainer"]["loops"]
+        if self._trainer.lightning_module.automatic_optimization:
+            return int(loops["automatic_optimization.optim_progress"]["optimizer"]["step"]["total"]["completed"])
+        return int(loops["manual_optimization.optim_step_progress"]["total"]["completed"])
+
+    def own_steps(self) -> int:
+        """See Integration."""
+        return 0 if self._own.has_failed else self.completed_steps()
+
     def finish_step(self) -> StepResult:
         """See Integration."""
         loss = float(self._loss)

@@ -149,6 +149,18 @@ class _Integration(Integration):
         """See Integration."""
         return int(self._engine.num_completed_steps)
 
+    def saved_steps(self, objects: Mapping[str, Any]) -> int:
+        """See Integration."""
+        return int(Unpacker().unpack(objects[TRAIN_STATE]["state"], {}, TRAIN_STATE)["step"])
+
+    def own_steps(self) -> int:
+        """See Integration."""
+        config = self._engine.config.checkpointer
+        if config is None or not may_restore():
+            return self.completed_steps()
+        # It is loaded only if no other state is restored.
+        return int(self._engine.checkpointer._find_load_step() if config.load_step == -1 else config.load_step)
+
     def finish_step(self) -> StepResult:
         """See Integration."""
         ema = self._engine.optim.ema

@@ -26,6 +26,7 @@ TORCHTITAN: Final = Library(
         ),
         Use(_TRAINER, "torchtitan.trainer:TrainingEngine", "self.parallelism_context self.pp_schedule"),
         Use(_TRAINER, "torchtitan.trainer:TrainingEngine", "self.loss self.pp_has_last_stage"),
+        Use(_TRAINER, "torchtitan.components.checkpointer.base:BaseCheckpointManager", "_find_load_step"),
         Use(_TRAINER, "torchtitan.trainer:Trainer", "self.metrics_processor"),
         Use(_TRAINER, "torchtitan.trainer:MetricsProcessor", "self.step_last_log"),
         Use(_TRAINER, "torchtitan.components.optim:Optim.Config", "self.enable_cuda_graph"),

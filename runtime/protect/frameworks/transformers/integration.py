@@ -285,6 +285,14 @@ class _Integration(Integration, TrainerCallback, RestoresHistories):  # type: ig
         """See Integration."""
         return int(self._trainer.state.global_step)
 
+    def saved_steps(self, objects: Mapping[str, Any]) -> int:
+        """See Integration."""
+        return int(json.loads(objects["trainer"]["state"])["global_step"])
+
+    def own_steps(self) -> int:
+        """See Integration."""
+        return 0 if self._own.has_failed else self.completed_steps()
+
     def finish_step(self) -> StepResult:
         """See Integration. The last step's scores do not describe the weights of an earlier, better one."""
         step = self.completed_steps()

@@ -6,8 +6,15 @@ import itertools
 from dataclasses import replace
 
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.messages.rank import Join, ScriptJoin, Source
-from holdfast.proto.recovery.resume_step import Impossible, Resume, decide_resume, epoch_ends
+from holdfast.proto.messages.rank import Join, ScriptJoin, Source, TrainerJoin
+from holdfast.proto.recovery.resume_step import (
+    Impossible,
+    Resume,
+    decide_resume,
+    epoch_ends,
+    spreads_under_audit,
+    without_live_states,
+)
 
 
 def report(rank: int, live: int, held: dict[int, set[int]] | None = None, peers: tuple[int, ...] | None = None) -> Join:
@@ -100,3 +107,12 @@ def test_a_solo_rank_gets_nothing_from_a_replicas_memory() -> None:
     assert decide_resume(pair) == Resume(5, sources={0: Source("live"), 1: Source("peer", 0)})
     assert decide_resume(pair, solo=True) == Impossible(5, (1,))
     assert decide_resume(pair, held, solo=True) == Resume(5, sources={0: Source("live"), 1: Source("parity")})
+
+
+def test_under_an_audit_a_lost_replica_comes_from_the_snapshots_and_not_from_a_survivor() -> None:
+    held = {0: {4}, 1: {4}}
+    joins = {rank: report(rank, live, held, peers=(0, 1)) for rank, live in enumerate((7, NO_STEP))}
+    assert not spreads_under_audit(decide_resume(list(joins.values())), joins)
+    joins = {rank: replace(joined, of_trainer=TrainerJoin(is_audited=True)) for rank, joined in joins.items()}
+    assert spreads_under_audit(decide_resume(list(joins.values())), joins)
+    assert resume_step(list(without_live_states(joins).values())) == 4

@@ -35,6 +35,7 @@ def ask(*options: str, hosts: int = 1, snapshots: str = "on") -> object:
     arguments = parser.parse_args(options)
     arguments.snapshots = snapshots
     arguments.given = set(options)
+    arguments.implied = {}
     checked_fields(arguments)
     return plan_saving(arguments, hosts)
 

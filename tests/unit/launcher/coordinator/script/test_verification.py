@@ -40,6 +40,7 @@ class Script:
 
     def __init__(self, every=1, passive=False):
         self.every, self.passive = every, passive
+        self.own_steps = (0, 0)
         self.coordinator, self.actions, self.first = Job(2), [], set()
         self.join({}, live=0)
 
@@ -51,13 +52,14 @@ class Script:
                 job, 1, Hello(rank, incarnation, 1, 0, 2, policy=RestartPolicy.RESTART_ALL)
             )
         for rank in RANKS:
+            own = {"own_step": self.own_steps[rank], "outdated_step": 10} if self.own_steps[rank] else {}
             joined = Join(rank, live, (rank,), {rank: frozenset(steps)}, frozenset(disk), incarnation=incarnation)
             self.actions += rank_events.on_join(
                 job,
                 1,
                 rank,
                 job.membership.generation,
-                replace(joined, of_script=ScriptJoin(snapshot_every=self.every)),
+                replace(joined, of_script=ScriptJoin(snapshot_every=self.every, **own)),
             )
         self.first = set(RANKS)
         return [action for action in self.actions if isinstance(action, Form)][-1].resume_step
@@ -447,6 +449,16 @@ def test_mixed_snapshots_count_as_missing(disk, resumed):
     for step in (5, 6):
         compare_shares(job, step, 2, 3)
     assert job.restart(5, 6, disk=disk) == resumed
+
+
+@pytest.mark.parametrize(
+    ("own_steps", "snapshots", "resumed"), [((50, 50), (), 0), ((50, 0), (), 10), ((50, 50), (51,), 51)]
+)
+def test_the_scripts_own_checkpoint_wins_if_all_ranks_have_it_and_nothing_is_newer(own_steps, snapshots, resumed):
+    job = Script()
+    job.own_steps = own_steps
+    job.step(52)
+    assert job.restart(*snapshots, disk=[10]) == resumed
 
 
 def test_ranks_that_ask_for_no_decision_still_learn_at_once_that_they_differ():
