@@ -151,13 +151,17 @@ GROUPS: Final = {
             variable=env.KEEP_GLOBAL_BATCH,
         ),
         Option(
-            "--checkpoint-keep", "N", "number of most recent checkpoints to keep (default %(default)s)", KEEP, least=1
+            "--checkpoint-keep",
+            "N",
+            "number of most recent checkpoints to keep (default: as last given for the folder, or %(default)s)",
+            KEEP,
+            least=1,
         ),
         Option(
             "--checkpoint-keep-best",
             "N",
             "also keep the N checkpoints with the lowest validation loss, or training loss if there is no validation "
-            "(default %(default)s)",
+            "(default: as last given, or %(default)s)",
             0,
             least=0,
         ),

@@ -1,11 +1,11 @@
 """The saver's child that runs `holdfast ckpt export` for each checkpoint of a job (saver/exporter.py).
 
-    stdin    a JSON line [checkpoint, model folder] for each export; at end of file, a running one is abandoned
-    stdout   a JSON line for each: the event to report, or {} for none
+    stdin    a JSON line with the arguments of Worker.event_of() for each export; at end of file, one is abandoned
+    stdout   a JSON line for each: any event to report, a "reason" if there is no folder, "taken" if it has another name
 
 A folder is written in a hidden one beside it, and the commit point is a rename. Invariants:
 
-* only a folder whose RECORD names this job's checkpoint is replaced, and only the files in that record are deleted;
+* only a folder whose RECORD names this experiment is replaced, and deleted only if it is as it was written;
 * a hidden folder is renamed before it is deleted, so that a process that still writes there cannot publish it.
 """
 
@@ -18,25 +18,53 @@ import os
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
 from holdfast.proto.errors import HoldfastError
 
-from ..saver.disk_space import may_not_fit
-from ..universal.disk import Disk
-from ..universal.folder_moves import is_unfinished, publish, remove_unfinished, withdraw
+from ..saver.disk_space import exceeds_quota, may_not_fit
+from ..saver.experiment import stored_in
+from ..saver.step_selection import name_of
+from ..universal.disk import Disk, refuse_existing
+from ..universal.folder_moves import files_in, is_unfinished, publish, remove_unfinished, withdraw
 from ..universal.manifest import COMMIT
+from ..universal.own_files import is_taken, own_place, read_record
 from ..universal.retention import committed
 from . import app
 
 RECORD: Final = ".holdfast/export.json"
-"""In each model folder: its checkpoint and its files. The checkpoint tools do not copy that subfolder."""
+"""In each model folder: its experiment, checkpoint and files. The checkpoint tools do not copy that subfolder."""
 NO_CONFIG: Final = (
     "it has only weights: from_pretrained() also needs the configuration, which a job records only if a model of "
     "transformers or PEFT is its only protected module"
 )
 _HIDDEN: Final = ".holdfast-export-"
+
+
+@dataclass(frozen=True, slots=True)
+class _Origin:
+    """The experiment that a checkpoint belongs to, and its folder."""
+
+    folder: Path
+    id: str
+    earlier_path: str
+
+    @staticmethod
+    def of(checkpoints: Path) -> _Origin:
+        folder = checkpoints.resolve()
+        stored = stored_in(folder)
+        return _Origin(folder, stored.id, stored.earlier_path) if stored else _Origin(folder, "", str(folder))
+
+    def has_exported(self, target: Path) -> bool:
+        """Whether this experiment wrote the model folder. A copy of an experiment that still exists is another."""
+        record = {} if target.is_symlink() else _record(target)
+        if not record.get("experiment"):
+            return bool(self.earlier_path) and Path(str(record.get("checkpoint"))).is_relative_to(self.earlier_path)
+        then = Path(str(record.get("folder")))
+        original = stored_in(then) if then.is_dir() and not then.samefile(self.folder) else None
+        return record["experiment"] == self.id and (original is None or original.id != self.id)
 
 
 class Worker:
@@ -47,60 +75,71 @@ class Worker:
         self._staging: Path | None = None
         self._tidied: set[Path] = set()
 
-    def event_of(self, source: Path, target: Path) -> dict[str, Any]:
-        """Export a checkpoint unless its folder exists. Returns the event to report, which may be empty."""
+    def event_of(self, source: Path, checkpoints: Path, exports: Path, *, was_full: bool = False) -> dict[str, Any]:
+        """Export a checkpoint unless its folder exists. `was_full` says that a checkpoint has found no space."""
+        wanted = exports / source.relative_to(checkpoints).with_name(name_of(int(source.name.removeprefix("step-"))))
+        target = wanted
+        self._staging = None
         try:
-            return self._export(source, target)
+            origin = _Origin.of(checkpoints)
+            self._tidy(wanted)
+            if is_taken(wanted):
+                target = own_place(wanted, lambda path: _is_current(source, path) or origin.has_exported(path))
+            event = {} if _is_current(source, target) else self._export(source, target, origin, was_full=was_full)
         except (HoldfastError, OSError) as error:
             if not committed(source):
-                reason = "its checkpoint was pruned first, because exports are too slow or the disk is full"
-                return {} if _record(target) else {"event": "export_skipped", "reason": reason}
-            is_withdrawn = self._staging is not None and not self._staging.exists() and target.parent.exists()
-            if is_withdrawn or _is_current(source, target):
-                return {}  # Another host has taken the exports over.
-            return {"event": "export_failed", "reason": str(error)}
+                reason = "its checkpoint was removed first, as happens when the disk is full"
+                return {} if _record(target) and target == wanted else {"event": "export_skipped", "reason": reason}
+            if not _is_current(source, target):  # Otherwise another host was first.
+                is_withdrawn = self._staging is not None and not self._staging.exists() and target.parent.exists()
+                # A stop or another host has ended it, which only calls for another try.
+                return {"reason": str(error)} if is_withdrawn else {"event": "export_failed", "reason": str(error)}
+            event = {}
         finally:
             self.discard()
+        return event if target == wanted else event | {"path": str(target), "taken": str(wanted)}
 
     def discard(self) -> None:
         """Remove the unfinished export, if there is one (any thread)."""
-        staging = self._staging
-        self._staging = None
-        if staging is not None:
+        if (staging := self._staging) is not None:
             self._remove(staging)
 
     def _remove(self, hidden: Path) -> None:
         with contextlib.suppress(OSError):  # The next launch tries again.
             withdraw(hidden, _hidden_in(hidden.parent), self._disk)
 
-    def _export(self, source: Path, target: Path) -> dict[str, Any]:
-        started = time.monotonic()
+    def _tidy(self, target: Path) -> None:
         if target.parent not in self._tidied:
             self._tidied.add(target.parent)
-            for path in target.parent.glob(_HIDDEN + "[0-9a-f]" * 16):
+            for path in filter(_is_staging, target.parent.glob(_HIDDEN + "[0-9a-f]" * 16)):
                 self._remove(path)
         if is_unfinished(target):
             remove_unfinished(target, self._disk)
-        if _is_current(source, target):
-            return {}
-        identity = {"checkpoint": str(source.resolve()), "commit": (source / COMMIT).read_bytes().hex()}
-        earlier = _record(target)
-        if os.path.lexists(target) and earlier.get("checkpoint") != identity["checkpoint"]:
-            raise HoldfastError(f"{target} exists, and was not exported from {source.parent}; move it away")
+
+    def _export(self, source: Path, target: Path, origin: _Origin, *, was_full: bool) -> dict[str, Any]:
+        started = time.monotonic()
+        record: dict[str, Any] = {
+            "experiment": origin.id,
+            "folder": str(origin.folder),
+            "checkpoint": str(source.resolve()),
+            "commit": (source / COMMIT).read_bytes().hex(),
+        }
         staging = _hidden_in(target.parent)
         staging.mkdir(parents=True)
         self._staging = staging
         model = staging / "new"
-        _check_room(source, model)
+        _check_room(source, model, was_full=was_full)
         result = _command(source, model)
         (model / RECORD).parent.mkdir()
-        self._disk.write_file(model / RECORD, json.dumps(identity | {"files": [*_files(model), RECORD]}).encode())
+        self._disk.write_file(model / RECORD, json.dumps(record | {"files": [*files_in(model), RECORD]}).encode())
         self._disk.fsync_directory((model / RECORD).parent)
         self._disk.fsync_directory(model)
-        if earlier and set(_files(target)) <= set(earlier.get("files", ())):
-            withdraw(target, staging / "old", self._disk)
-        elif earlier:  # The user has added files, such as scores, which describe the earlier weights.
-            publish(target, target.with_name(f"replaced-{target.name}-{os.urandom(4).hex()}"), self._disk)
+        if origin.has_exported(target) and not _is_current(source, target):
+            if _is_as_written(target):
+                withdraw(target, staging / "old", self._disk)
+            else:  # The user has added files, such as scores, which describe the earlier weights.
+                publish(target, target.with_name(f"replaced-{target.name}-{os.urandom(4).hex()}"), self._disk)
+        refuse_existing(target)
         publish(model, target, self._disk)
         self._disk.fsync_directory(target.parent)
         facts = {"bytes": result["bytes_written"], "seconds": round(time.monotonic() - started, 3)}
@@ -114,15 +153,25 @@ def _hidden_in(folder: Path) -> Path:
     return folder / f"{_HIDDEN}{os.urandom(8).hex()}"
 
 
-def _files(folder: Path) -> list[str]:
-    return [path.relative_to(folder).as_posix() for path in folder.rglob("*") if path.is_symlink() or path.is_file()]
+def _is_staging(path: Path) -> bool:
+    with contextlib.suppress(OSError):
+        return not path.is_symlink() and all(name.startswith(("new", "old", ".")) for name in os.listdir(path))
+    return False
 
 
 def _record(folder: Path) -> dict[str, Any]:
     """The folder's RECORD, which is empty unless a job has exported it."""
-    with contextlib.suppress(OSError, TypeError, ValueError):
-        return dict(json.loads((folder / RECORD).read_bytes()))
+    with contextlib.suppress(OSError):
+        return read_record(folder / RECORD) or {}
     return {}
+
+
+def _is_as_written(folder: Path) -> bool:
+    """Whether a model folder has only the files in its record, which was written last, and names an experiment."""
+    record = _record(folder)
+    written_ns = (folder / RECORD).stat().st_mtime_ns
+    listed = record["files"] if record.get("experiment") and isinstance(record.get("files"), list) else []
+    return all(name in listed and (folder / name).lstat().st_mtime_ns <= written_ns for name in files_in(folder))
 
 
 def _is_current(source: Path, target: Path) -> bool:
@@ -132,12 +181,13 @@ def _is_current(source: Path, target: Path) -> bool:
     return False
 
 
-def _check_room(source: Path, model: Path) -> None:
-    """Model folders are never pruned, so they must not take the space that checkpoints need on the same disk."""
-    if source.stat().st_dev != model.parent.stat().st_dev or not may_not_fit(source, copies=2):
+def _check_room(source: Path, model: Path, *, was_full: bool) -> None:
+    """Model folders are never pruned, so they must not take the space or the quota that checkpoints need."""
+    if source.stat().st_dev != model.parent.stat().st_dev:
         return
-    if may_not_fit(source, beside_bytes=_command(source, model, "--dry-run")["bytes_written"]):
-        raise HoldfastError("the disk's remaining space is needed for the next checkpoint; remove old model folders")
+    nbytes = _command(source, model, "--dry-run")["bytes_written"]
+    if may_not_fit(source, beside_bytes=nbytes) or exceeds_quota(source, beside_bytes=nbytes, may_write=was_full):
+        raise HoldfastError("the remaining space or quota is needed for the next checkpoint; remove old model folders")
 
 
 def _command(source: Path, target: Path, *options: str) -> dict[str, Any]:
@@ -156,7 +206,8 @@ def main() -> NoReturn:
 
     def serve(line: str) -> None:
         try:
-            event = worker.event_of(*map(Path, json.loads(line)))
+            *paths, was_full = json.loads(line)
+            event = worker.event_of(*map(Path, paths), was_full=was_full)
         except Exception as error:  # The saver waits for an answer, also after a bug.
             event = {"event": "export_failed", "reason": repr(error)}
         os.write(1, json.dumps(event).encode() + b"\n")

@@ -19,6 +19,7 @@ from ..universal.disk import Disk, explained, place_of
 from ..universal.errors import UsageError
 from ..universal.nan_probe import has_nan_weights
 from ..universal.retention import Candidate, committed, plan_prune, prune
+from ..universal.spared import spared
 from ..universal.tools.adopt import default_home
 from ..universal.tools.metrics import available, metric_of
 from ..universal.tools.plan import Wanted
@@ -121,9 +122,11 @@ def _run_folder(arguments: argparse.Namespace, console: Console) -> int:
     if not listing.series and not listing.untouched:
         console.note(f"there are no checkpoints directly in {folder}")
     unwanted = [name for series in listing.series for name in _unwanted(series, arguments, console)]
-    for name in filter(listing.protected.__contains__, unwanted):
-        console.note(f"{name} stays: it is referenced by {listing.protected[name]}")
-    names = [name for name in unwanted if name not in listing.protected]
+    reasons = {name: f"it is referenced by {referrer}" for name, referrer in listing.protected.items()}
+    reasons |= spared(folder, unwanted)
+    for name in filter(reasons.__contains__, unwanted):
+        console.note(f"{name} stays: {reasons[name]}")
+    names = [name for name in unwanted if name not in reasons]
     sizes = {name: _size(folder / name) for name in names}
     if not arguments.dry_run:
         manifests = [home.name for name in names if committed(home := default_home(folder / name))]

@@ -12,7 +12,7 @@ import re
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path, PurePath
-from typing import Any, Final, TypeGuard
+from typing import Any, Final
 
 from ..formats.configs import read_json
 from ..formats.frameworks.folders import TRAINER_STATE
@@ -63,9 +63,7 @@ def list_run(folder: Place) -> RunListing:
     if isinstance(folder, Location) and not own_run:
         raise UsageError("at a URL, --keep-last prunes only Holdfast's checkpoints, and found none", path=str(folder))
     for path in entries:
-        if _is_link(path) and isinstance(folder, Path):
-            if (target := Path(os.path.realpath(path))).is_relative_to(folder.resolve()) and target != folder.resolve():
-                listing.protected[target.relative_to(folder.resolve()).parts[0]] = f"the link {path.name}"
+        if _is_link(path):
             continue
         try:
             found = _open_candidate(path, own_run=own_run)
@@ -89,7 +87,7 @@ def list_run(folder: Place) -> RunListing:
     return listing
 
 
-def _is_link(path: Place) -> TypeGuard[Path]:
+def _is_link(path: Place) -> bool:
     return isinstance(path, Path) and path.is_symlink()
 
 

@@ -51,8 +51,8 @@ def saver_arguments(
     page: Path | str,
     folder: Path | str,
     every: str,
-    keep: int,
-    keep_best: int = 0,
+    keep: int | None = None,
+    keep_best: int | None = None,
     world_size: int,
     host: str = "",
     run: str = "",
@@ -61,7 +61,9 @@ def saver_arguments(
 ) -> list[str]:
     """Return the arguments of a checkpoint saver (saver/__main__.py)."""
     arguments = ["--manager-socket", manager_socket, "--page", str(page), "--dir", str(folder), "--every", every]
-    arguments += ["--keep", str(keep), "--keep-best", str(keep_best), "--world-size", str(world_size)]
+    arguments += ["--world-size", str(world_size)]
+    arguments += ["--keep", str(keep)] if keep is not None else []
+    arguments += ["--keep-best", str(keep_best)] if keep_best is not None else []
     arguments += ["--host", host] if host else []
     arguments += ["--run", run] if run else []
     arguments += ["--parity-socket", parity_socket] if parity_socket else []

@@ -1,8 +1,9 @@
 """Entry point of the checkpoint saver process.
 
-    python -m holdfast.ckpt.saver --manager-socket NAME --job ID --page F --dir FOLDER --every N --keep N --keep-best N
+    python -m holdfast.ckpt.saver --manager-socket NAME --job ID --page F --dir FOLDER --every N
+                                  [--keep N] [--keep-best N]         otherwise as the folder remembers
                                   --world-size N --start STEP --token-env VARIABLE [--news-fd N] [--nice N]
-                                  [--compression none|zstd] [--grace SECONDS]
+                                  [--compression none|zstd] [--grace SECONDS] [--hash-seed N]
                                   [--trainer N]                      which of the script's trainers to save
                                   [--host NAME [--run ID]]           this host, in a multi-host job
                                   [--parity-socket NAME]             its parity service
@@ -53,8 +54,9 @@ def _arguments(argv: Sequence[str]) -> argparse.Namespace:
     add("--compression", choices=COMPRESSIONS, default="none")
     add("--every", required=True, type=parse_interval, metavar="N|TIME", help="steps or time between checkpoints")
     add("--grace", type=float, default="inf", metavar="SECONDS", help="time for the checkpoint of a stopped job")
-    add("--keep", required=True, type=int, metavar="N")
-    add("--keep-best", type=int, default=0, metavar="N")
+    add("--keep", type=int, metavar="N")
+    add("--keep-best", type=int, metavar="N")
+    add("--hash-seed", type=int, default=0, metavar="N", help="the ranks' PYTHONHASHSEED, for the experiment's record")
     add("--world-size", required=True, type=int, metavar="N")
     add("--trainer", type=int, default=1, metavar="N", help="number of the trainer in the script")
     add("--start", type=int, default=-1, metavar="STEP", help="step that the job started from")
@@ -104,7 +106,7 @@ def _run(saver: Saver, arguments: argparse.Namespace) -> bool:
         is_saved = saver.run() and not claim.lost
         if exports_last.is_set() and not claim.lost:
             daemon.report(arguments, {"event": "only_exports_left", "code": 0 if is_saved else 1})
-            saver.finish_exports()
+            daemon.report(arguments, {"event": "exports_ended", "missing": saver.finish_exports()})
         return is_saved
     finally:
         if saver.exporter is not None:
@@ -132,6 +134,7 @@ def main(argv: Sequence[str]) -> int:
         job=arguments.job,
         trainer=arguments.trainer,
         archive=arguments.compression == "zstd",
+        hash_seed=arguments.hash_seed,
     )
 
     def report(news: dict[str, Any]) -> None:

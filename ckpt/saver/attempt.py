@@ -47,6 +47,8 @@ from .step_selection import BRIEF_S, Holdings, name_of
 BEAT_S: Final = 1.0
 SILENT_S: Final = 10.0
 POLL_S: Final = 0.2
+LEFTOVER: Final = re.compile(r"\.step-\d+\.(tmp-[^@]+-[0-9a-f]{16}@.+|removed-[0-9a-f]{8})")
+"""The random names of an attempt's folder, and of a checkpoint that is being removed."""
 _OVERWRITTEN: Final = "overwritten"
 _REASON_MAX: Final = 120
 """A file name is limited to 255 bytes."""

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import contextlib
-from typing import Final
 
 from ..remote.location import Place
 from ..universal.errors import CheckpointError, CorruptError
-
-MARK: Final = "DAMAGED"
+from ..universal.manifest import MARK
 
 
 def has_wrong_digest(error: CheckpointError) -> bool:

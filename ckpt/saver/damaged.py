@@ -19,11 +19,12 @@ from ..remote.store import PART_BYTES
 from ..universal.disk import Disk, explained
 from ..universal.errors import CorruptError, IncompleteError
 from ..universal.folder_moves import publish
+from ..universal.manifest import MARK
 from ..universal.model import Checkpoint, TensorState
 from ..universal.open import open_checkpoint
+from ..universal.own_files import is_taken
 from ..universal.retention import remove_objects
 from ..util.threads import threads
-from .damage_mark import MARK
 
 VERIFIED_BYTES_MAX: Final = 8 << 30
 """The largest checkpoint that is verified completely before the ranks start."""
@@ -77,7 +78,7 @@ def set_aside(path: Place) -> Place:
     """
     with explained(path, "setting a damaged checkpoint aside"):
         names = (f"damaged{f'-{number}' if number > 1 else ''}-{path.name}" for number in itertools.count(1))
-        target = next(path.parent / name for name in names if not (path.parent / name).exists())
+        target = next(path.parent / name for name in names if not is_taken(path.parent / name))
         if isinstance(path, Location):
             assert isinstance(target, Location)
             _copy_objects(path, target)

@@ -7,17 +7,22 @@ same ones are pruned before the write. Invariant: the newest committed checkpoin
 from __future__ import annotations
 
 import contextlib
+import errno
+import os
+import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
 from holdfast.proto.errors import HoldfastError
 
-from ..universal.disk import free_bytes
+from ..universal.disk import Disk, free_bytes
 from ..universal.retention import Candidate, plan_prune
 
 HEADROOM: Final = 1.1
 """The next checkpoint may be this much larger than the newest, with the folders and small files that it needs."""
+_PROBE_BYTES: Final = 16 << 30
+"""The most in one file, which a parallel file system may store on a single server."""
 
 
 def is_disk_full(error: HoldfastError) -> bool:
@@ -25,12 +30,36 @@ def is_disk_full(error: HoldfastError) -> bool:
     return error.message.startswith("no space left")
 
 
-def may_not_fit(newest: Path, *, copies: int = 1, beside_bytes: int = 0) -> bool:
-    """Whether the file system may lack the space for more checkpoints like this one, beside other data."""
+def may_not_fit(newest: Path, *, beside_bytes: int = 0) -> bool:
+    """Whether the file system may lack the space for another checkpoint like this one, beside other data."""
     with contextlib.suppress(OSError):
-        nbytes = sum(path.stat().st_size for path in newest.rglob("*"))
-        return free_bytes(newest) < HEADROOM * copies * nbytes + beside_bytes
+        return free_bytes(newest) < _next_bytes(newest) + beside_bytes
     return False
+
+
+def exceeds_quota(newest: Path, *, beside_bytes: int, may_write: bool) -> bool:
+    """Like may_not_fit(), for a quota. Free space does not show one, so the bytes are reserved for a moment.
+
+    If the file system cannot reserve blocks, only `may_write` finds the quota, by writing to each of them.
+    """
+    try:
+        nbytes = _next_bytes(newest) + beside_bytes
+        with contextlib.ExitStack() as files:
+            for start in range(0, nbytes, _PROBE_BYTES):
+                fd = files.enter_context(tempfile.TemporaryFile(prefix=".probe-", dir=newest.parent)).fileno()
+                size = min(_PROBE_BYTES, nbytes - start)
+                if may_write:
+                    os.posix_fallocate(fd, 0, size)
+                    os.fsync(fd)  # NFS reports a quota only now.
+                else:
+                    Disk().allocate(fd, size)
+    except OSError as error:
+        return error.errno == errno.EDQUOT
+    return False
+
+
+def _next_bytes(newest: Path) -> int:
+    return int(HEADROOM * sum(path.stat().st_size for path in newest.rglob("*")))
 
 
 def plan_early_prune(found: Sequence[Candidate], *, keep_last: int, keep_best: int) -> list[str]:

@@ -17,20 +17,21 @@ from ..memory.memfd import room
 from ..remote.location import Place
 from ..universal.disk import Disk, explained
 from ..universal.errors import CheckpointError
-from ..universal.folder_moves import remove_unfinished
+from ..universal.folder_moves import is_unfinished, remove_unfinished
 from ..universal.model import Checkpoint
 from ..universal.open import open_checkpoint
-from ..universal.retention import NAME, POINTER, committed, committed_steps, prune, remove_hidden, write_latest
+from ..universal.own_files import is_taken
+from ..universal.retention import NAME, committed, committed_steps, own_pointer, prune, remove_hidden, write_latest
 from ..universal.write.direct import is_on_block_device
-from ..universal.write.journal import Journal
+from ..universal.write.journal import Journal, is_staging
 from ..universal.write.save import GATHERED_BYTES, Part, put_parts, save_universal
 from ..universal.write.writer import Assembled, Details, WriteOptions, Writer
 from ..util.parallel import usable_cpus
-from .attempt import Attempt
+from .attempt import LEFTOVER, Attempt
 from .disk_space import is_disk_full, may_not_fit
 from .local_share import Reading
 from .parts import Work, merge, renamed
-from .step_selection import name_of
+from .step_selection import name_of, target_of
 
 log = logging.getLogger("holdfast.saver")
 
@@ -56,7 +57,7 @@ class LocalStore:
     publish: Callable[[Iterable[int]], None]
     companions: Callable[[], Mapping[str, bytes]] = dict
     """Returns the files that a checkpoint carries beside its state, by name."""
-    _latest: bytes | None = None
+    _latest: str | None = None
 
     def prepare(self) -> None:
         """Do nothing: an interrupted commit is removed instead."""
@@ -75,16 +76,20 @@ class LocalStore:
     def refresh(self) -> None:
         """The ranks use the published steps while the folder does not answer."""
         with contextlib.suppress(OSError):
-            if (latest := (self.folder / POINTER).read_bytes()) != self._latest:
+            latest = own_pointer(self.folder)
+            if latest is None or latest != self._latest:
                 self.steps()
                 self._latest = latest
 
     def needs_room(self, *, was_full: bool) -> bool:
         steps = self.steps()
-        return bool(steps) and (was_full or may_not_fit(self.folder / name_of(max(steps))))
+        return bool(steps) and (was_full or may_not_fit(self.folder / steps[max(steps)].name))
 
     def save(self, step: int, parts: Sequence[Part], reading: Reading, details: Callable[[], Details]) -> Checkpoint:
-        return self._write(self.folder / name_of(step), parts, reading, details)
+        return self._write(self._target(step), parts, reading, details)
+
+    def _target(self, step: int) -> Path:
+        return self.folder / target_of(self.folder, step, _is_users).name
 
     def write_part(self, attempt: Attempt, step: int, parts: Sequence[Part], reading: Reading, writer: int) -> None:
         self._write(self.folder / attempt.folder.name / f"{attempt.host}.part", parts, reading, Details, attempt.id)
@@ -118,19 +123,22 @@ class LocalStore:
                 self.disk.mkdir((folder / name).parent)
                 self.disk.rename(staging / f"{host}.part" / path, folder / name)
         facts = {name: parts[host].files[path] for (host, path), name in names.items()}
-        with Writer(self.folder / name_of(step), WriteOptions(archive=self.archive), self.disk) as writer:
+        with Writer(self._target(step), WriteOptions(archive=self.archive), self.disk) as writer:
             writer.take_over(Assembled(folder, attempt.id, layout, facts, self.disk))
             return self._commit(writer, details)
 
     def remove_attempt(self, name: str) -> None:
-        if self._is_folder(name):
+        if self._is_leftover(name):
             remove_hidden(self.folder / name, self.disk)
 
-    def _is_folder(self, name: str) -> bool:
-        return os.path.isdir(self.folder / name) and not os.path.islink(self.folder / name)
+    def _is_leftover(self, name: str) -> bool:
+        path = self.folder / name
+        with contextlib.suppress(OSError):
+            return path.is_dir() and not path.is_symlink() and bool(LEFTOVER.fullmatch(name) or is_staging(path))
+        return False
 
     def remove_interrupted(self, attempts: Iterable[str] = ()) -> None:
-        for name in filter(self._is_folder, attempts):
+        for name in filter(self._is_leftover, attempts):
             try:
                 Journal(self.disk, self.folder / name).close()  # raises if another process has locked it
                 self.remove_attempt(name)
@@ -140,11 +148,15 @@ class LocalStore:
         # On a file system that cannot rename folders, a step's own commit or removal may have been interrupted.
         for path in self.folder.glob("step-*"):
             with contextlib.suppress(OSError):  # a write of that step reports it
-                if NAME.match(path.name) and not committed(path):
+                if NAME.match(path.name) and is_unfinished(path) and not committed(path):
                     remove_unfinished(path, self.disk)
 
     def remove_abandoned(self, step: int) -> None:
         """Do nothing: a failed attempt writes only to its own folder."""
+
+
+def _is_users(path: Path) -> bool:
+    return is_taken(path) and not committed(path) and not is_unfinished(path)
 
 
 def try_commit(folder: Path, option: str) -> None:

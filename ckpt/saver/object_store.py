@@ -14,19 +14,23 @@ from ..universal.disk import explained
 from ..universal.errors import ObjectStoreError
 from ..universal.manifest import decode, encode
 from ..universal.model import Checkpoint
-from ..universal.retention import NAME, POINTER, committed, committed_steps, read_pointer, remove_objects
-from ..universal.write.object_commit import commit, finish, new_id, sweep
+from ..universal.retention import NAME, committed, committed_steps, own_pointer, remove_objects
+from ..universal.write.object_commit import commit, finish, has_other_objects, new_id, sweep
 from ..universal.write.save import Part
 from ..universal.write.upload import upload_payload
 from ..universal.write.writer import Details
-from .attempt import Attempt
+from .attempt import LEFTOVER, Attempt
 from .board import ObjectBoard
 from .local_share import Reading
 from .parts import Work, merge
 from .shared_page import LISTED_STEPS
-from .step_selection import BRIEF_S, name_of, trainer_folders
+from .step_selection import BRIEF_S, target_of, trainer_folders
 
 log = logging.getLogger("holdfast.saver")
+
+
+def _is_users(place: Location) -> bool:
+    return place.is_file() or (has_other_objects(place.files()) and not committed(place))
 
 
 class ObjectStore:
@@ -72,12 +76,10 @@ class ObjectStore:
         return self._known
 
     def refresh(self) -> None:
-        """This takes one request unless "latest" has changed."""
+        """This takes one request while "latest" names the same checkpoint."""
         with contextlib.suppress(OSError, ObjectStoreError), within(BRIEF_S):
-            latest = ""
-            with contextlib.suppress(FileNotFoundError):
-                latest = read_pointer(self._folder / POINTER)
-            if latest != self._latest:
+            latest = own_pointer(self._folder)
+            if latest is None or latest != self._latest:
                 self._list()
                 self._latest = latest
 
@@ -96,7 +98,7 @@ class ObjectStore:
         attempt.publish("part", json.loads(encode(self._upload(step, parts, reading, attempt.id, writer))))
 
     def _upload(self, step: int, parts: Sequence[Part], reading: Reading, attempt: str, writer: int) -> Checkpoint:
-        target = self._folder / name_of(step)
+        target = target_of(self._folder, step, _is_users)
         payload = upload_payload(
             target, parts, checkpoint_id=attempt, writer=writer, archive=self._archive, on_block=reading.advance
         )
@@ -104,7 +106,7 @@ class ObjectStore:
         return payload
 
     def commit_parts(self, attempt: Attempt, step: int, work: Work, details: Details) -> Checkpoint:
-        target = self._folder / name_of(step)
+        target = target_of(self._folder, step, _is_users)
         parts = {host: decode(attempt.read(host, "part"), home=target, root=target, metadata={}) for host in work}
         layout = merge(work, parts, {(host, path): path for host, part in parts.items() for path in part.files})
         files = {path: facts for part in parts.values() for path, facts in part.files.items()}
@@ -135,9 +137,9 @@ class ObjectStore:
                 name, _, rest = path.partition("/")
                 found.setdefault(name, set()).add(rest)
             for name, paths in found.items():
-                if name.startswith("."):
+                if LEFTOVER.fullmatch(name):
                     remove_objects(self._folder / name)
-                else:
+                elif NAME.match(name):
                     sweep(self._folder / name, paths)
             for path, upload in self._folder.uploads():
                 if is_over(path):

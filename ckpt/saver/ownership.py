@@ -8,7 +8,7 @@ so no clocks are compared. Invariant: of two jobs that have both passed await_fr
 has a later claim, or finds that its own was removed while it was suspended.
 
 A claim names its folder, because a copy of the folder has the claim too. Another name alone proves nothing: it may be
-another mount of the same folder.
+another mount of the same folder. A job whose folder was moved away never claims another experiment's at the old path.
 """
 
 from __future__ import annotations
@@ -35,7 +35,8 @@ from ..remote.location import Place
 from ..remote.retry import within
 from ..universal.errors import CheckpointError, StorageError
 from ..universal.own_files import head_of, parse_record
-from .step_selection import BRIEF_S
+from .experiment import stored_in
+from .step_selection import BRIEF_S, committed_steps
 
 log = logging.getLogger("holdfast.saver")
 
@@ -212,6 +213,8 @@ class Claim:
     def __init__(self, folder: Place, launch: str, job: str, on_lost: Callable[[str], None]) -> None:
         self.lost = ""
         """Why this job must not write to the folder; empty while it may."""
+        self.experiment = ""
+        """The identity of this job's experiment, once that has a checkpoint."""
         self._folder = folder
         self._launch = launch
         self._on_lost = on_lost
@@ -290,6 +293,8 @@ class Claim:
 
     def _why_lost(self, names: list[str]) -> str:
         was_removed = self._renewed_s is not None and self._name not in names
+        if (was_removed or self._renewed_s is None) and self._has_other_experiment():
+            return "has been replaced by the folder of another experiment"
         for holder in map(Claimant.decode, _read(self._folder, names, self._launch).values()):
             if holder is None or holder.is_running() is False:
                 continue
@@ -298,6 +303,10 @@ class Claim:
         if was_removed and self._renewed_s is not None and time.monotonic() - self._renewed_s > STALE_S:
             return "was taken by another job while this one was not responding"
         return ""
+
+    def _has_other_experiment(self) -> bool:
+        stored = stored_in(self._folder) if self.experiment else None
+        return stored is not None and stored.id != self.experiment and bool(committed_steps(self._folder, 1))
 
     def _remove_predecessors(self, names: list[str]) -> None:
         """Remove the claims of this job's savers that were killed on this machine."""

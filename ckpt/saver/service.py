@@ -40,9 +40,11 @@ from ..universal.errors import CheckpointError, StorageError
 from ..universal.model import Checkpoint
 from ..universal.objects import read_range
 from ..universal.retention import Candidate, leftovers, plan_prune, prune, write_latest
+from ..universal.spared import spared
 from ..universal.write.writer import Details
 from .compose import Composed, compose
 from .disk_space import is_disk_full, plan_early_prune
+from .experiment import Experiment, ExperimentRecord
 from .interval import DueStep, Interval
 from .local_share import Overwritten, Reading, Taken, ranks_of, take
 from .ownership import Claim
@@ -50,12 +52,14 @@ from .replica_gate import ReplicaGate
 from .shared_page import SaverPage
 from .step_selection import (
     BRIEF_S,
+    KEEP,
     committed_steps,
     common,
     holdings,
     name_of,
     pick,
     pick_last,
+    stored_at,
 )
 from .store import store_at
 
@@ -85,8 +89,9 @@ class Options:
 
     folder: Place
     every: Interval
-    keep: int
-    keep_best: int
+    keep: int | None
+    keep_best: int | None
+    """None leaves each of the two as the folder remembers it."""
     world_size: int
     start: int
     """Step that the job starts from."""
@@ -97,6 +102,7 @@ class Options:
     """Compress the tensors with zstd."""
     grace_s: float = math.inf
     """The time that a stopped job has for its final checkpoint."""
+    hash_seed: int = 0
 
 
 class Saver:
@@ -129,6 +135,12 @@ class Saver:
         publish = partial(page.add_checkpoints, options.trainer)
         self._store = store_at(
             options.folder, self._disk, archive=options.archive, publish=publish, companions=self._companions
+        )
+        self._record = ExperimentRecord(
+            folder=options.folder if options.trainer == 1 else options.folder.parent,
+            keep=options.keep,
+            keep_best=options.keep_best,
+            hash_seed=options.hash_seed,
         )
         self._saved = self._newest_saved()
         self._due = DueStep(options.every, self._saved)
@@ -186,12 +198,14 @@ class Saver:
             self._ended.set()
             beats.join()
 
-    def finish_exports(self) -> None:
-        """After run(), wait for the model folders, and prune the checkpoints that were retained only for them."""
-        if self.exporter is not None:
-            self.exporter.wait()
-            if self.exporter.has_written and (steps := self._store.steps()):
-                self._tidy(max(steps))
+    def finish_exports(self) -> str:
+        """After run(), wait for the model folders, and prune what was retained for them. Returns what is missing."""
+        if self.exporter is None:
+            return ""
+        missing = self.exporter.finish()
+        if self.exporter.has_written and (steps := self._store.steps()):
+            self._tidy(max(steps))
+        return missing
 
     def _companions(self) -> dict[str, bytes]:
         return {} if self.exporter is None else self.exporter.companions()
@@ -433,13 +447,27 @@ class Saver:
         steps = self._page.checkpoints(self._options.trainer)
         if steps and not self._page.saved_time:
             with contextlib.suppress(CheckpointError), within(BRIEF_S):
-                time_s = _recorded(self._options.folder / name_of(max(steps)), "time") or 0.0
+                time_s = _recorded(stored_at(self._options.folder / name_of(max(steps))), "time") or 0.0
                 self._page.saved_time = time_s if 0 < time_s < 2 * time.time() else 0.0
 
-    def _candidates(self) -> list[Candidate]:
+    def _candidates(self, experiment: Experiment) -> list[Candidate]:
         there = committed_steps(self._options.folder)
-        rates = self._options.keep_best > 0
+        rates = experiment.keep_best > 0
         return [Candidate(path.name, step, metric_of(path) if rates else None) for step, path in there.items()]
+
+    def _experiment(self) -> Experiment:
+        """Call before the folder is changed. Raises CheckpointError, also if another job owns it."""
+        if self.claim is not None:
+            self.claim.check()
+        experiment = self._record.update()
+        if self.claim is not None and self._record.known is not None:
+            self.claim.experiment = experiment.id
+        return experiment
+
+    def _remember(self) -> None:
+        """Store the experiment's record. The pruning after the next checkpoint reports a failure."""
+        with contextlib.suppress(CheckpointError), within(BRIEF_S):
+            self._experiment()
 
     def _prepare_folder(self) -> None:
         """Before each checkpoint, recreate the folder if it was moved away, and prune early if space is short."""
@@ -447,39 +475,55 @@ class Saver:
             self._store.create()
         if self.claim is not None:
             self.claim.check()
+        self._remember()
         if self._store.needs_room(was_full=self._was_full):
             self._prune_early()
 
     def _made_room(self, error: HoldfastError) -> bool:
         """After a failed write: whether the disk was full and has more room now. Free space does not show a quota."""
-        self._was_full |= is_disk_full(error)
-        return is_disk_full(error) and self._store.needs_room(was_full=True) and self._prune_early()
+        if not is_disk_full(error):
+            return False
+        self._was_full = True
+        has_yielded = self.exporter is not None and self.exporter.yield_space()
+        return (self._store.needs_room(was_full=True) and self._prune_early()) or has_yielded
 
     def _prune_early(self) -> bool:
         """Remove the checkpoints that the next commit would. Returns whether any was removed."""
-        options, found = self._options, self._candidates()
-        names = plan_early_prune(found, keep_last=options.keep, keep_best=options.keep_best)
+        folder = self._options.folder
+        before = len(committed_steps(folder))
         try:
-            prune(options.folder, names, self._disk)
-            if names:  # a full disk may have left "latest" at one of them
-                write_latest(options.folder, found[-1].name, self._disk)
+            experiment = self._experiment()
+            found = self._candidates(experiment)
+            names = plan_early_prune(found, keep_last=experiment.keep or KEEP, keep_best=experiment.keep_best)
+            if self._prune(experiment, found, names):  # a full disk may have left "latest" at one of them
+                write_latest(folder, found[-1].name, self._disk)
         except CheckpointError as error:
             log.warning("could not make room for a checkpoint: %s", error)
-        return len(committed_steps(options.folder)) < len(found)
+        return len(committed_steps(folder)) < before
+
+    def _prune(self, experiment: Experiment, found: list[Candidate], unwanted: list[str]) -> bool:
+        """Remove those of the unwanted checkpoints that no user may want. Returns whether there were any."""
+        kept_through = experiment.kept_through.get(str(self._options.trainer), NO_STEP)
+        names = [candidate.name for candidate in found if candidate.name in unwanted and candidate.step > kept_through]
+        for name, reason in spared(self._options.folder, names).items():
+            log.info("%s stays: %s", name, reason)
+            names.remove(name)
+        prune(self._options.folder, names, self._disk)
+        return bool(names)
 
     def _tidy(self, step: int) -> None:
         """Update "latest" and prune old checkpoints. A failure here costs disk space, not a checkpoint."""
-        options = self._options
+        folder = self._options.folder
         try:
-            if self.claim is not None:
-                self.claim.check()
+            experiment = self._experiment()
             # Other hosts may have committed later steps while this one was frozen.
-            write_latest(options.folder, name_of(max([step, *self._store.steps()])), self._disk)
-            needed = () if self.exporter is None else self.exporter.needed(options.folder)
-            names = plan_prune(
-                self._candidates(), keep_last=options.keep, keep_best=options.keep_best, protected=needed
-            )
-            prune(options.folder, names, self._disk)
+            steps = self._store.steps()
+            write_latest(folder, steps[max(steps)].name if steps else name_of(step), self._disk)
+            found = self._candidates(experiment)
+            needed = () if self.exporter is None else self.exporter.needed(folder)
+            keep = experiment.keep or KEEP
+            unwanted = plan_prune(found, keep_last=keep, keep_best=experiment.keep_best, protected=needed)
+            self._prune(experiment, found, unwanted)
             self._store.remove_abandoned(step)
         except CheckpointError as error:
             self._report({"event": "checkpoint_untidy", "step": step, "reason": str(error)})
@@ -487,6 +531,8 @@ class Saver:
     def _clear_leftovers(self) -> None:
         """Remove partial checkpoints left by killed savers. A folder that another process has locked is skipped."""
         self._store.remove_interrupted(interrupted(self._options.folder))
+        if self._saved > 0:
+            self._remember()
 
 
 def interrupted(folder: Place) -> Iterator[str]:

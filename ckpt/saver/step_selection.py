@@ -7,8 +7,9 @@ due = 20:   snapshots of all ranks ──▶ first step >= 20 that is complete o
 
 from __future__ import annotations
 
+import contextlib
 import itertools
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -17,8 +18,10 @@ from holdfast.proto.ids import NO_STEP
 
 from ..memory.client import BufferInfo
 from ..remote.location import Place
-from ..universal.disk import place_of
-from ..universal.retention import committed, entry_names
+from ..remote.retry import within
+from ..universal.disk import explained, place_of
+from ..universal.errors import CheckpointError
+from ..universal.retention import NAME, committed, entry_names
 from ..universal.retention import committed_steps as committed_steps
 
 EVERY: Final = 1000
@@ -53,12 +56,27 @@ class Choice:
 
 def still_exists(start: Place, step: int) -> bool:
     """Whether the checkpoint that a job has started from is still there. Another framework's has no COMMIT."""
-    return committed(start) if start.name == name_of(step) else start.exists()
+    return committed(stored_at(start)) if start.name == name_of(step) else start.exists()
 
 
 def name_of(step: int) -> str:
     """Return the folder name of the checkpoint of `step`."""
     return f"step-{step:08}"
+
+
+def target_of(folder: Place, step: int, is_users: Callable[[Any], bool]) -> Place:
+    """Where to write `step`. Its name gets a further zero while the user has taken it. Raises CheckpointError."""
+    places = [folder / f"step-{step:0{digits}}" for digits in range(8, 16)]
+    with explained(folder, "naming a checkpoint"):
+        return next((place for place in places if not is_users(place)), places[0])
+
+
+def stored_at(assumed: Place) -> Place:
+    """Where the checkpoint is that name_of() would put at `assumed`. Any other place is returned unchanged."""
+    with contextlib.suppress(CheckpointError), within(BRIEF_S):  # Reading the checkpoint reports an outage.
+        if (match := NAME.match(assumed.name)) and not committed(assumed):
+            return committed_steps(assumed.parent).get(int(match[1]), assumed)
+    return assumed
 
 
 def folder_of(folder: Place | str, trainer: int) -> Place:

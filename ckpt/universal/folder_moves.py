@@ -61,7 +61,7 @@ def publish(source: Path, target: Path, disk: Disk, files: Iterable[str] | None 
     """
     if _renamed(source, target, disk):
         return True
-    names = [name for group in commit_order(_files(source) if files is None else files) for name in group]
+    names = [name for group in commit_order(files_in(source) if files is None else files) for name in group]
     folders = [target / path.relative_to(source) for path in sorted(source.rglob("*")) if _is_folder(path)]
     pending = target / f"{_PENDING}{os.urandom(8).hex()}"
     target.mkdir()  # fails if another writer was first
@@ -93,7 +93,7 @@ def withdraw(folder: Path, hidden: Path, disk: Disk) -> None:
         disk.fsync_directory(folder.parent)
         disk.remove_tree(hidden)
         return
-    if groups := commit_order(_files(folder)):
+    if groups := commit_order(files_in(folder)):
         try:
             disk.rename(folder / groups[-1][-1], folder / _REMOVED)
         except FileNotFoundError:  # a writer that is still running has replaced that file
@@ -134,7 +134,7 @@ def _renamed(source: Path, target: Path, disk: Disk) -> bool:
 
 def _delete(folder: Path, disk: Disk) -> None:
     """Delete a folder in the reverse of the order in which it appeared, and its marker after the files."""
-    for group in reversed(commit_order(set(_files(folder)) - {_REMOVED})):
+    for group in reversed(commit_order(set(files_in(folder)) - {_REMOVED})):
         for name in group:
             disk.unlink(folder / name)
     for _ in range(_DELETE_ROUNDS - 1):
@@ -143,7 +143,8 @@ def _delete(folder: Path, disk: Disk) -> None:
     return disk.remove_tree(folder)
 
 
-def _files(folder: Path) -> list[str]:
+def files_in(folder: Path) -> list[str]:
+    """The relative paths of all files and links below a folder."""
     return [path.relative_to(folder).as_posix() for path in folder.rglob("*") if not _is_folder(path)]
 
 

@@ -28,7 +28,7 @@ Fate = Literal["converted", "copied", "left out"]
 FILES_MAX: Final = 100_000
 """The limit on files that no reader understands. A folder with more is probably a data set or a home folder."""
 _TOOLS: Final = r"\.(git|hg|svn|dvc|cache|huggingface|ipynb_checkpoints)|__pycache__|.*\.holdfast"
-_JOB_RECORDS: Final = (".drill.json", ".finished.json", "holdfast-logs", "report.html")
+_JOB_RECORDS: Final = (".drill.json", ".finished.json", ".holdfast-experiment.json", "holdfast-logs", "report.html")
 """What a Holdfast job writes beside its checkpoints: notes for its next launch, and the records of an experiment."""
 _DEEPSPEED_SCRIPT: Final = "zero_to_fp32.py"
 """DeepSpeed copies this script next to every checkpoint."""

@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 
 MANIFEST: Final = "MANIFEST.json"
 COMMIT: Final = "COMMIT"
+MARK: Final = "DAMAGED"
+"""A rank adds this file to a checkpoint whose bytes are wrong (saver/damage_mark.py)."""
 FORMAT: Final = "holdfast-checkpoint"
 VERSION: Final = 1
 MANIFEST_BYTES_MAX: Final = 1 << 30

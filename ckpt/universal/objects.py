@@ -7,6 +7,7 @@ Nothing is read ahead, so a rank requests only its own ranges and the small gaps
 
 from __future__ import annotations
 
+import os
 import threading
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
@@ -68,7 +69,7 @@ def read_range(file: Place, start: int, stop: int) -> bytes:
         return file.read_range(start, stop)
     with file.open("rb") as stream:
         stream.seek(start)
-        return stream.read(stop - start)
+        return stream.read(max(0, min(stop, os.fstat(stream.fileno()).st_size) - start))  # read() allocates first
 
 
 class Objects:

@@ -10,7 +10,7 @@ deletion of COMMIT, and a request that fails raises ObjectStoreError. Invariants
 
 * the latest checkpoint is the committed one with the highest step, for a resume and for every tool alike. The pointer
   may lag behind, and decides only among checkpoints with other names;
-* "latest" is only ever set to a checkpoint that is committed at that time;
+* "latest" is only ever set to a checkpoint that is committed at that time, and never replaces an entry of the user;
 * plan_prune() never selects the newest committed checkpoint or a protected one.
 """
 
@@ -35,8 +35,10 @@ from .errors import IncompleteError, UsageError
 from .folder_moves import withdraw
 from .manifest import COMMIT, MANIFEST
 from .objects import read_range
+from .own_files import head_of, is_taken
 
 NAME: Final = re.compile(r"step-(\d{8,15})\Z")
+"""If the user has taken a step's name, its checkpoint gets more leading zeros (saver/step_selection.py)."""
 POINTER: Final = "latest"
 ITERATION: Final = "latest_checkpointed_iteration.txt"
 """The equivalent of "latest" in a Megatron run. It contains a number (formats/dcp/megatron.py)."""
@@ -73,9 +75,9 @@ def committed_steps(folder: Place | str, newest: int | None = None) -> dict[int,
     The result is empty if the folder is missing. Raises ObjectStoreError if a store does not answer.
     """
     base = place_of(folder)
-    found = {int(match[1]): base / name for name in entry_names(base) if (match := NAME.match(name))}
-    steps = itertools.islice((step for step in sorted(found, reverse=True) if committed(found[step])), newest)
-    return {step: found[step] for step in sorted(steps)}
+    named = [(int(match[1]), name) for name in entry_names(base) if (match := NAME.match(name))]
+    found = ((step, base / name) for step, name in sorted(named, reverse=True) if committed(base / name))
+    return dict(reversed(list(itertools.islice(found, newest))))
 
 
 def newest_step(folder: Place) -> Place | None:
@@ -90,10 +92,25 @@ def write_latest(folder: Place | str, name: str, disk: Disk | None = None) -> No
         raise UsageError("latest must point to a committed checkpoint in its own folder", name=name, folder=str(base))
     pointer, line = base / POINTER, name.encode() + b"\n"
     with explained(pointer, "updating the latest pointer"):
+        if own_pointer(base) is None:
+            return
         if isinstance(pointer, Location):
             pointer.write_bytes(line)
         else:
             disk.replace_file(pointer, line)
+
+
+def own_pointer(folder: Place) -> str | None:
+    """The name that write_latest() has stored, "" if there is none, or None if "latest" is the user's.
+
+    Raises OSError.
+    """
+    content = head_of(folder / POINTER, 4096)
+    if content is None:
+        return None if isinstance(folder, Path) and is_taken(folder / POINTER) else ""
+    match = re.fullmatch(rb"(\w[\w.-]{0,200})\n", content)
+    name = match[1].decode() if match else ""
+    return name if name and (NAME.match(name) or committed(folder / name)) else None
 
 
 def read_pointer(file: Place) -> str:

@@ -2,7 +2,7 @@
 
 Invariants:
 
-* The code is 0 only if the last checkpoint that the user asked for is on disk.
+* The code is 0 only if the last checkpoint and the model folders that the user asked for are on disk.
 * The code is 75 only if running the same command again can make progress. A scheduler requeues on 75 without limit,
   so a cause that would recur (an error in the script, a disk that refuses writes) is a failure.
 """
@@ -34,6 +34,10 @@ class OnDisk:
     """The file system refused the last attempt to write a checkpoint."""
     missing: str = ""
     """Names trained state that should be in the folder and is not."""
+    unexported: str = ""
+    """Says which model folder is missing."""
+    is_export_stopped: bool = False
+    """A stop signal has interrupted the exports."""
 
     @property
     def is_working(self) -> bool:
@@ -55,8 +59,12 @@ def unsaved_steps(disk: OnDisk, trained: int) -> str:
 
 def after_finish(disk: OnDisk) -> tuple[int, str]:
     """Exit code and reason when every rank has exited with 0."""
-    if not disk.missing:
+    if not (disk.missing or disk.unexported):
         return exits.DONE, ""
+    if not disk.missing and disk.is_export_stopped:
+        return exits.AGAIN, f"training finished, but {disk.unexported}; the same command completes them"
+    if not disk.missing:
+        return exits.FAILED, f"training finished, but {disk.unexported}; fix the cause and run the job again"
     newest = f" (the newest checkpoint is of step {disk.step})" if disk.step > 0 else ""
     return exits.FAILED, (
         f"training finished, but {disk.missing} is not in {disk.folder}{newest}; fix the cause reported above "

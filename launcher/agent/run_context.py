@@ -18,6 +18,7 @@ from holdfast.proto.log import job_log
 from holdfast.runtime.base.repeat.hooks import AgentHook
 
 from ..options import JobOptions
+from ..records.files import LOGS_MARK, logs_of
 from .control.protocol import OwnWait
 from .exit_code import OnDisk
 from .forkserver.standby_pool import ForkServer
@@ -144,7 +145,11 @@ class RunFolder:
             if arguments.events not in ("", None, "none"):
                 self.events = Path(arguments.events).absolute()
                 self._make(self.events.parent)
-            if arguments.log_dir:
+            if "log_dir" in vars(arguments).get("implied", ()):
+                arguments.log_dir = str(logs_of(Path(arguments.log_dir).parent))
+                self.folder = self._make(Path(arguments.log_dir).absolute())
+                (self.folder / LOGS_MARK).touch()
+            elif arguments.log_dir:
                 self.folder = self._make(Path(arguments.log_dir).absolute())
             elif arguments.events == "none":
                 self.folder = Path(tempfile.mkdtemp(prefix="holdfast-logs-"))

@@ -11,7 +11,7 @@ import contextlib
 import signal
 import threading
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 
@@ -241,6 +241,8 @@ class HostShutdown:
                 trained = max(self._stopped_at, supervisor.replacer.best_step if supervisor and finished else NO_STEP)
                 if run.saved and (line := unsaved_steps(run.disk, trained)):
                     job_log.warning(line)
+                    if saving.exports is not None:
+                        run.disk = replace(run.disk, unexported=f"step {trained} has no model folder")
         elif idle:
             run.saved = True  # a spare that never had ranks has no state
         elif finished or self._has_other_hosts():

@@ -14,7 +14,7 @@ from holdfast.proto.inputs.terminal import printable
 from holdfast.proto.inputs.values import path_argument
 from holdfast.proto.log import without_secrets
 
-from ..observe.report import report_path, write_report
+from ..observe.report import page_path, report_path, write_report
 from ..records.experiment import joined
 from ..records.files import RUN_HELP, open_run
 from ..records.summary import summarize
@@ -53,7 +53,8 @@ def main(argv: Sequence[str]) -> int:
         for model in models:
             print(json.dumps(without_secrets(asdict(summarize(model, time.time())))))
         return 0
-    path = arguments.out or (Path("comparison.html") if arguments.other else report_path(runs[0].events[0], models[0]))
+    default = page_path(Path("comparison.html")) if arguments.other else report_path(runs[0].events[0], models[0])
+    path = arguments.out or default
     refuse_overwriting({"--out": path}, [events for run in runs for events in run.events])
     try:
         write_report(models, path, time.time())

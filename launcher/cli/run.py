@@ -46,6 +46,7 @@ from holdfast.runtime.base.compat.torch_table import PYTHON, TORCH
 from .. import job_registry, scheduler_env
 from ..agent import memlock, oom_group, torch_compat
 from ..agent.exit_code import JobInterrupted, after_finish, after_interruption, after_stop
+from ..agent.forkserver.fresh import use_hash_seed
 from ..agent.forkserver.standby_pool import begin_early, early_arguments, is_postponed
 from ..agent.gpus import check_gpu_names, gpu_count
 from ..agent.host_daemons import parity_address
@@ -154,6 +155,7 @@ def parse(argv: Sequence[str]) -> tuple[argparse.Namespace, LocalRun]:
     except HoldfastError as error:
         error.message = in_typed_options(error.message, arguments.implied)
         raise
+    use_hash_seed(saving.hash_seed)
     end_time = scheduler_env.end_time(os.environ)
     local = is_local_job(arguments, most)
     admission = plan_admission(arguments, os.environ, several=most > 1 and not local)

@@ -10,6 +10,7 @@ records is redacted and escaped.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import math
 from collections.abc import Mapping, Sequence
@@ -20,6 +21,7 @@ from typing import Any, Final
 import jinja2
 import numpy as np
 
+from holdfast.ckpt.universal.own_files import head_of, own_place
 from holdfast.proto.log import own_redactor
 
 from ..records.files import EVENTS, replacing
@@ -33,10 +35,16 @@ CURVE: Final = ("position", "loss", "loss_min", "loss_max", "seconds", "seconds_
 
 
 def report_path(events: Path, model: RunModel) -> Path:
-    """Return the default path of the report of a run, or of its experiment."""
-    if model.launches:
-        return events.absolute().parent.with_name("report.html")
-    return events.with_name("report.html" if events.name == EVENTS else f"{events.name}.html")
+    """Return the default path of the report of a run, or of its experiment. It never replaces another file."""
+    wanted = events.with_name("report.html" if events.name == EVENTS else f"{events.name}.html")
+    return page_path(events.absolute().parent.with_name("report.html") if model.launches else wanted)
+
+
+def page_path(wanted: Path) -> Path:
+    """Return `wanted`, or a numbered name if something other than a report has taken that."""
+    with contextlib.suppress(OSError):  # The write reports it.
+        return own_place(wanted, lambda path: b" Holdfast report</title>" in (head_of(path, 1 << 16) or b""))
+    return wanted
 
 
 def write_report(models: Sequence[RunModel], path: Path, now: float) -> None:

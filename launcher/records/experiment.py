@@ -7,6 +7,7 @@ moved in time to close the gaps, so a wait in a queue is not wall time, and the 
 from __future__ import annotations
 
 import math
+import re
 from dataclasses import replace
 from pathlib import Path
 
@@ -19,7 +20,7 @@ from .model import Launch, RunModel
 def experiment_of(events: Path) -> Path | None:
     """The experiment's folder, if this is the event log of its newest launch."""
     logs = events.absolute().parent
-    return logs.parent if events.name == EVENTS and logs.name == LOGS else None
+    return logs.parent if events.name == EVENTS and re.fullmatch(rf"{LOGS}(-\d+)?", logs.name) else None
 
 
 def launches_of(newest: RunRecords) -> list[RunRecords]:

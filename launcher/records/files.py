@@ -24,6 +24,7 @@ from typing import Any, BinaryIO, Final, TextIO
 
 import numpy as np
 
+from holdfast.ckpt.universal.own_files import head_of, own_place
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.inputs.causes import cause_of
 from holdfast.proto.inputs.limits import RECORD_BYTES, TEXT_BYTES, InputError
@@ -40,6 +41,8 @@ from .steps import STEP, Commits
 EVENTS: Final = "events.jsonl"
 LOGS: Final = "holdfast-logs"
 """The run folder that all launches of an experiment share, in the experiment's folder."""
+LOGS_MARK: Final = ".holdfast-logs"
+"""The first file in that folder, by which other hosts and launches tell it from a folder of the user."""
 RUNS: Final = Path("holdfast-runs")
 PORTION: Final = 1 << 16
 """Number of commits held in memory at a time."""
@@ -187,10 +190,22 @@ def _find(name: str | None) -> list[Path]:
     return [max(past, key=lambda path: path.stat().st_mtime)]
 
 
+def logs_of(experiment: Path) -> Path:
+    """The run folder of an experiment, which has a numbered name if the user has taken LOGS."""
+
+    def is_own(folder: Path) -> bool:
+        has_events = (head_of(folder / EVENTS, 64) or b"").startswith(b'{"time":')
+        return has_events or (folder.is_dir() and LOGS_MARK in (os.listdir(folder) or [LOGS_MARK]))
+
+    with contextlib.suppress(OSError):  # Its reader or writer reports that.
+        return own_place(experiment / LOGS, is_own)
+    return experiment / LOGS
+
+
 def _within(path: Path) -> list[Path]:
     if not path.is_dir():
         return [path]
-    found = list(path.glob(f"{LOGS}/{EVENTS}")) or list(path.glob(EVENTS)) or sorted(path.glob(f"*/{EVENTS}"))
+    found = list(logs_of(path).glob(EVENTS)) or list(path.glob(EVENTS)) or sorted(path.glob(f"*/{EVENTS}"))
     if not found:
         raise ConfigError(f"no {EVENTS} in {path} or its subfolders; pass a run folder or the --events file")
     if len(found) > 1:

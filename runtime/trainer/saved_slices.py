@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import replace
 
-from holdfast.ckpt.saver.step_selection import committed_steps, folder_of, name_of
+from holdfast.ckpt.saver.step_selection import committed_steps, folder_of
 from holdfast.ckpt.universal.errors import CheckpointError
 from holdfast.ckpt.universal.open import open_checkpoint
 from holdfast.proto.errors import ConfigError
@@ -43,7 +43,7 @@ def _read_slices(identity: Identity, trainer: int) -> int:
         folder = folder_of(identity.checkpoints, trainer)
         with suppress(CheckpointError, ConfigError):
             if steps := committed_steps(folder):
-                return _slices_of(str(folder / name_of(max(steps))))
+                return _slices_of(str(steps[max(steps)]))
     return 1
 
 

@@ -148,7 +148,7 @@ def test_a_finished_job_waits_for_its_last_folder_unless_it_gets_a_signal(stop, 
         wait_for(lambda: not has_coordinator(saver.parent()), DEADLINE_S, "the job's end")
         if stop == "signal":
             process.terminate()
-            assert process.wait(DEADLINE_S) == 0, log(tmp_path)
+            assert process.wait(DEADLINE_S) == 75, log(tmp_path)
             assert "the next launch completes" in log(tmp_path)
             assert "not written" not in log(tmp_path)
             assert not (tmp_path / "models" / NAMES[-1]).exists()

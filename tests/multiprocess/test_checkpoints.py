@@ -24,6 +24,7 @@ from support import warm
 from support.jobs import DEADLINE_S, Ended, job, reference
 from support.waiting import wait_for
 
+RECORDS = {".finished.json", ".holdfast-experiment.json"}
 SCRIPTS = Path(__file__).resolve().parents[1] / "support" / "scripts"
 SAVEJOB, FEATURES = SCRIPTS / "savejob.py", SCRIPTS / "features.py"
 
@@ -92,7 +93,7 @@ def test_training_writes_complete_checkpoints_and_reports_them(saved: Saved) -> 
     assert committed(saved.folder) == ["step-00000010", "step-00000020", "step-00000030"]
     assert (saved.folder / "latest").read_text() == "step-00000030\n"
     assert all(verified(saved.folder / name) for name in committed(saved.folder))
-    assert [path.name for path in saved.folder.iterdir() if path.name.startswith(".")] == [".finished.json"]
+    assert {path.name for path in saved.folder.iterdir() if path.name.startswith(".")} == RECORDS
     manifest = json.loads(Path(saved.at(10), "MANIFEST.json").read_bytes())
     assert manifest["aliases"] == {"7.weight": "0.embed.weight"}
     assert len(manifest["groups"]) == 2
@@ -299,7 +300,7 @@ def test_a_saver_killed_in_the_middle_of_a_write_costs_that_checkpoint_only(
     assert "the saver ended (SIGKILL); restarting it" in ended.err
     assert len(run.events("rank_started")) == 2, "no rank was touched"
     assert len(run.events("checkpoint_written")) >= 2, (name, ended.events)
-    assert [path.name for path in run.folder.iterdir() if path.name.startswith(".")] == [".finished.json"]
+    assert {path.name for path in run.folder.iterdir() if path.name.startswith(".")} == RECORDS
     assert committed(run.folder)[-1] == "step-00000040"
     assert all(verified(run.folder / name) for name in committed(run.folder))
 
@@ -339,7 +340,7 @@ def test_a_full_disk_is_reported_once_and_training_continues(
         assert ended.err.count("no space left") == 1
         assert run.events("checkpoint_written") == []
         assert committed(run.folder) == []
-        assert list(run.folder.iterdir()) == []
+        assert {path.name for path in run.folder.iterdir()} == RECORDS - {".finished.json"}
     finally:
         subprocess.run(["umount", "-l", str(small)], check=True)
 

@@ -131,7 +131,7 @@ def test_sigterm_to_every_host_leaves_the_last_state_of_all(run: Any, tmp_path: 
     (path,) = committed_steps(folder).values()
     assert max(committed_steps(folder)) >= steps_of(job), ended.err
     assert verify(path) == []
-    assert {path.name for path in folder.iterdir()} == {".savers", "latest", path.name}
+    assert {path.name for path in folder.iterdir()} == {".holdfast-experiment.json", ".savers", "latest", path.name}
 
 
 def test_hosts_that_do_not_share_the_folder_are_refused_at_the_start(run: Any) -> None:

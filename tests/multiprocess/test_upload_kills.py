@@ -124,4 +124,7 @@ def test_killing_a_saver_or_the_server_never_leaves_a_checkpoint_that_only_looks
     (last,) = committed_steps(folder).values()
     assert verify(download(last, tmp_path / "copy")) == []
     files = [*open_checkpoint(last).files, "MANIFEST.json", "COMMIT"]
-    assert (set(folder.files()), folder.uploads()) == ({"latest", *(f"{last.name}/{path}" for path in files)}, [])
+    assert (set(folder.files()), folder.uploads()) == (
+        {".holdfast-experiment.json", "latest", *(f"{last.name}/{path}" for path in files)},
+        [],
+    )

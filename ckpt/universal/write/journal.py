@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from ..disk import Disk
+from ..manifest import COMMIT, MANIFEST
 
 FILE_NAME: Final = "JOURNAL"
 _MAGIC: Final = "holdfast-journal"
@@ -40,6 +41,14 @@ class JournalContents:
     id: str
     chunks: dict[tuple[int, int], str] = field(default_factory=dict)
     packed: dict[int, Packed] = field(default_factory=dict)
+
+
+def is_staging(folder: Path) -> bool:
+    """Whether a writer may have made this entry, to judge by its content. Raises OSError."""
+    if folder.is_symlink() or not folder.is_dir():
+        return False
+    names = set(os.listdir(folder))
+    return FILE_NAME in names or names <= {COMMIT, MANIFEST, "weights", "optim", "state"}
 
 
 class Journal:

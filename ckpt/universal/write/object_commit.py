@@ -30,13 +30,14 @@ from ..disk import explained
 from ..errors import CorruptError, UsageError
 from ..jsonio import parse_canonical
 from ..layout import FileLayout
-from ..manifest import COMMIT, MANIFEST, commit_bytes, encode, topics
+from ..manifest import COMMIT, MANIFEST, MARK, commit_bytes, encode, topics
 from ..model import Checkpoint, FileFacts
 from ..retention import committed, remove_objects
-from .writer import Details, described, small_files
+from .writer import WEIGHT_INDEX, Details, described, small_files
 
 _STAGED: Final = ".staged/"
 _TAGGED: Final = re.compile(r"\.staged/.*\.([0-9a-f]{16})\Z|.*\.([0-9a-f]{16})-\d+\.safetensors\Z")
+_SMALL: Final = re.compile(rf"{COMMIT}|{MANIFEST}|{MARK}|{WEIGHT_INDEX}|state/\w+\.json")
 
 
 def new_id() -> str:
@@ -48,6 +49,12 @@ def attempt_of(path: str) -> str:
     """Return the id of the attempt that wrote a payload file or a staged file, or "" for any other object."""
     match = _TAGGED.match(path)
     return match[1] or match[2] if match else ""
+
+
+def has_other_objects(paths: Collection[str]) -> bool:
+    """Whether a prefix with these objects holds more than the attempts at a checkpoint have written."""
+    others = [path for path in paths if not attempt_of(path)]
+    return bool(others) and (len(others) == len(paths) or not all(map(_SMALL.fullmatch, others)))
 
 
 def commit(payload: Checkpoint, details: Details, *, archive: bool = False) -> Checkpoint:
@@ -105,7 +112,10 @@ def sweep(target: Location, paths: Collection[str]) -> None:
     if not attempts:
         return
     if COMMIT not in paths or MANIFEST not in paths:
-        remove_objects(target)
+        if not has_other_objects(paths):
+            return remove_objects(target)
+        for path in filter(attempt_of, own):
+            (target / path).unlink()
     elif len(attempts) > 1 or any(path.startswith(_STAGED) for path in paths):
         files: Mapping[str, FileFacts] = topics(parse_canonical((target / MANIFEST).read_bytes(), MANIFEST))[2]
         for path in own:

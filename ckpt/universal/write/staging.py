@@ -36,7 +36,7 @@ from ..strided import dense, view
 from .archive import compress_file, packed_slab
 from .direct import DirectFile
 from .journal import FILE_NAME as JOURNAL
-from .journal import Journal, Packed
+from .journal import Journal, Packed, is_staging
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -203,18 +203,19 @@ class StagedFiles:
                 self._finish(index)
 
     def _claim(self) -> Journal:
-        """Become the only writer of the staging folder. Without locks, use a new folder, which nothing resumes."""
-        try:
-            self._disk.mkdir(self.folder)
-            journal = Journal(self._disk, self.folder)
-        except BlockingIOError:
-            raise UsageError("another process is writing this checkpoint", target=str(self._target)) from None
-        if journal.locked:
-            return journal
-        journal.close()
-        with contextlib.suppress(OSError):  # the folder stays if a host that has locks is writing to it
-            if os.listdir(self.folder) == [JOURNAL] and not (self.folder / JOURNAL).stat().st_size:
-                self._disk.remove_tree(self.folder)
+        """Become the only writer of the staging folder, or else of a new one, which nothing resumes."""
+        if not os.path.lexists(self.folder) or is_staging(self.folder):
+            try:
+                self._disk.mkdir(self.folder)
+                journal = Journal(self._disk, self.folder)
+            except BlockingIOError:
+                raise UsageError("another process is writing this checkpoint", target=str(self._target)) from None
+            if journal.locked:
+                return journal
+            journal.close()
+            with contextlib.suppress(OSError):  # the folder stays if a host that has locks is writing to it
+                if os.listdir(self.folder) == [JOURNAL] and not (self.folder / JOURNAL).stat().st_size:
+                    self._disk.remove_tree(self.folder)
         self.folder = self.folder.with_name(f"{self.folder.name}-{os.urandom(8).hex()}")
         self._disk.mkdir(self.folder)
         return Journal(self._disk, self.folder)

@@ -31,7 +31,7 @@ _agent = _Agent()
 
 
 def choose_hash_seed(checkpoint_dir: str) -> None:
-    """Call before any process is started. All hosts and launches with one checkpoint folder get the same seed."""
+    """Call before any process is started. The hosts of a new experiment agree, although it has no record yet."""
     if checkpoint_dir in ("", "none"):
         _agent.hash_seed = int.from_bytes(os.urandom(4)) or 1
         return
@@ -39,7 +39,13 @@ def choose_hash_seed(checkpoint_dir: str) -> None:
     _agent.hash_seed = zlib.crc32(os.fsencode(place)) or 1
 
 
-def _hash_seed() -> str:
+def use_hash_seed(stored: int) -> None:
+    """Prefer the seed in the experiment's record, unless that is 0. Call it before any rank is started."""
+    _agent.hash_seed = stored or _agent.hash_seed
+
+
+def hash_seed() -> str:
+    """This agent's seed."""
     if not _agent.hash_seed:
         choose_hash_seed("")
     return str(_agent.hash_seed)
@@ -48,7 +54,7 @@ def _hash_seed() -> str:
 def with_hash_seed(environment: Mapping[str, str]) -> dict[str, str]:
     """Give a process this agent's hash seed, so that sets have the same order in a rank and in its replacement."""
     is_chosen = environment.get(HASH_SEED, "") not in ("", "random")
-    return dict(environment) if is_chosen else {**environment, HASH_SEED: _hash_seed()}
+    return dict(environment) if is_chosen else {**environment, HASH_SEED: hash_seed()}
 
 
 def fresh_start(command: Sequence[str], environment: Mapping[str, str]) -> tuple[tuple[str, ...], dict[str, str]]:

@@ -82,7 +82,7 @@ class ForkServer:
 
         `argv` is the script's command line, for the modules in `preload`.
         """
-        self.environment = dict(environment)
+        self.environment = with_hash_seed(environment)
         self.preload = tuple(preload)
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         command = [
@@ -103,7 +103,7 @@ class ForkServer:
             if recorded is not None:
                 descriptors.append(stack.enter_context(_file_of(recorded)))
                 command += ["--recorded", str(descriptors[1])]
-            self.process = self.start(command, descriptors, with_hash_seed(environment) | FORK_SERVER_ENVIRONMENT)
+            self.process = self.start(command, descriptors, self.environment | FORK_SERVER_ENVIRONMENT)
         ours.setblocking(False)
         self.control = ours
 
@@ -120,7 +120,7 @@ class ForkServer:
 
     def fits(self, environment: Mapping[str, str], preload: Sequence[str]) -> bool:
         """Whether this server was started with the given environment and modules."""
-        differs = {name for name, _ in self.environment.items() ^ environment.items()}
+        differs = {name for name, _ in self.environment.items() ^ with_hash_seed(environment).items()}
         return differs <= SET_LATER and self.preload == tuple(preload)
 
     def close(self) -> None:

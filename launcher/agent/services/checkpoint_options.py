@@ -20,12 +20,15 @@ from typing import Final
 
 from holdfast.ckpt.remote.location import Location, Place, locate
 from holdfast.ckpt.saver.damaged import DAMAGE, damaged_newest, set_aside
+from holdfast.ckpt.saver.experiment import stored_in
 from holdfast.ckpt.saver.interval import NEVER, Interval, parse_interval
 from holdfast.ckpt.saver.ownership import await_free
-from holdfast.ckpt.saver.step_selection import EVERY, KEEP, committed_steps, trainer_folders
+from holdfast.ckpt.saver.roster import shared_in
+from holdfast.ckpt.saver.step_selection import EVERY, committed_steps, trainer_folders
 from holdfast.ckpt.saver.store import store_at
 from holdfast.ckpt.universal.disk import explained
 from holdfast.ckpt.universal.errors import CheckpointError
+from holdfast.ckpt.universal.own_files import head_of
 from holdfast.ckpt.universal.retention import committed, write_latest
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError, refusal_for
@@ -43,7 +46,6 @@ END_S: Final = 600.0
 """How long a finished job waits for its final checkpoint. A stopped job has only the scheduler's grace period."""
 EXIT_S: Final = 10.0
 """The least time allowed for noticing a time limit and ending the ranks, before the final write can start."""
-PROOFS: Final = ".savers"
 SEEN_S: Final = 5.0
 """How long a network file system may take to show a file that another host created."""
 _POLL_S: Final = 0.1
@@ -55,8 +57,11 @@ class Saving:
 
     folder: Place | None = None
     every: Interval = EVERY
-    keep: int = KEEP
-    keep_best: int = 0
+    keep: int | None = None
+    keep_best: int | None = None
+    """None leaves each of the two as the folder remembers it."""
+    hash_seed: int = 0
+    """The seed in the folder's record, if any."""
     compression: str = "none"
     exports: Path | None = None
     """The folder of --export-dir."""
@@ -200,6 +205,7 @@ def plan_saving(arguments: argparse.Namespace, hosts: int) -> Saving:
         if folder is not None:
             store_at(folder).prepare()
         there = committed_steps(folder) if folder is not None else {}
+        experiment = stored_in(folder) if folder is not None and folder.is_dir() else None
     own = arguments.resume == LATEST and not there and isinstance(folder, Path) and (folder / OWN).is_dir()
     resume, start = _start("" if own else arguments.resume, there, arguments.resume_step)
     if folder is not None and hosts == 1:
@@ -209,8 +215,9 @@ def plan_saving(arguments: argparse.Namespace, hosts: int) -> Saving:
     return Saving(
         folder=folder,
         every=arguments.checkpoint_every,
-        keep=arguments.checkpoint_keep,
-        keep_best=arguments.checkpoint_keep_best,
+        keep=arguments.checkpoint_keep if "--checkpoint-keep" in arguments.given else None,
+        keep_best=arguments.checkpoint_keep_best if "--checkpoint-keep-best" in arguments.given else None,
+        hash_seed=experiment.hash_seed if experiment is not None else 0,
         compression=arguments.checkpoint_compression,
         exports=exports,
         grace_s=arguments.checkpoint_grace,
@@ -297,12 +304,12 @@ def mark(folder: Place, job: str, token: str) -> None:
     The other hosts look for it. Hosts that wrote to separate folders would never complete a checkpoint, and without
     this check would find out only at the first due step, hours later.
     """
-    path = _proof_path(folder, job)
     try:
+        path = _proof_path(folder, job)
         if isinstance(path, Path):
             path.parent.mkdir(parents=True, exist_ok=True)
         for old in path.parent.iterdir():
-            if old.name.endswith(".job"):
+            if old.name.endswith(".job") and re.fullmatch(rb"[0-9a-f]{64}", head_of(old, 65) or b""):
                 with contextlib.suppress(FileNotFoundError):
                     old.unlink()
         path.write_bytes(_proof(job, token))
@@ -341,7 +348,7 @@ def _sees(folder: Place, job: str, token: str) -> bool:
 
 
 def _proof_path(folder: Place, job: str) -> Place:
-    return folder / PROOFS / f"{job}.job"
+    return shared_in(folder) / f"{job}.job"
 
 
 def _proof(job: str, token: str) -> bytes:

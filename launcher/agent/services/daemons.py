@@ -16,6 +16,7 @@ import contextlib
 import threading
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -50,6 +51,7 @@ from ...messages import Topology, placement_of
 from ...options import GRACE_S
 from ...processes import as_typed
 from ..exit_code import OnDisk
+from ..forkserver.fresh import hash_seed
 from ..ranks.failure_detector import describe_exit
 from .checkpoint_options import END_S, LATEST, Saving
 from .exports import ExportNews
@@ -386,6 +388,9 @@ class SaverProcess(Service):
         self._exports_missing = is_first
         self._saved_code: int | None = None
         """The process's exit code, if it has only model folders left to write."""
+        self._unexported: str | None = None
+        """Which model folder the process could not write, once it has tried them all."""
+        self._is_signalled = False
 
     def arguments(self) -> Sequence[str]:
         """See ckpt/saver/__main__.py. The job's starting checkpoint applies only to the script's first trainer."""
@@ -394,7 +399,7 @@ class SaverProcess(Service):
         if self._saving.exports is not None:
             own += ["--export-dir", str(self._saving.exports), *["--export-missing"] * self._exports_missing]
         fixed = self._arguments(folder=str(self._saving.folder), every=interval_text(self._saving.every))
-        return [*fixed, "--grace", str(self._saving.grace_s), *own]
+        return [*fixed, "--grace", str(self._saving.grace_s), "--hash-seed", hash_seed(), *own]
 
     def on_start(self, pid: int) -> None:
         """Log the start. The event names the job, because other hosts identify the log by its first line."""
@@ -411,6 +416,8 @@ class SaverProcess(Service):
         if news["event"] == "only_exports_left":
             self._events.write(news)
             self._saved_code = news["code"]
+        elif news["event"] == "exports_ended":
+            self._unexported = news["missing"]
         elif news["event"].startswith("export_"):
             self._events.write(news)
             self._exports.announce(news, is_closing=bool(self._closing_s))
@@ -555,14 +562,14 @@ class SaverProcess(Service):
                 if (kills := kills + 1) < SAVER_KILLS_MAX:
                     continue
             if self._saved_code is not None:
-                exports = code == self._saved_code
                 code = self._saved_code
             elif code is None:
                 job_log.warning(f"the last checkpoint was not written within {time.monotonic() - began_s:.0f} s")
             if self._running == self._trainer:
                 break
             self._next_trainer(code)
-        if self._saving.exports is not None and self._exports_missing and not exports:
+        self._is_signalled = bool(signals and signals.times_s)
+        if self._saving.exports is not None and self._exports_missing and self._unexported is None:
             job_log.info(f"the next launch completes any model folder that is missing from {self._saving.exports}")
         self._saved = code == 0
         return self._saved
@@ -594,4 +601,12 @@ class SaverProcess(Service):
             return OnDisk(folder=str(self._saving.folder), write_failed=True, missing="this job's result")
         if not self._saved and trained > max(step, 0):
             missing = f"the state after step {trained}"
-        return OnDisk(folder=str(self._saving.folder), step=step, write_failed=self._write_failed, missing=missing)
+        disk = OnDisk(folder=str(self._saving.folder), step=step, write_failed=self._write_failed, missing=missing)
+        if self._saving.exports is None or not self._exports_missing:
+            return disk
+        if self._unexported is None:
+            unexported = f"the model folders in {self._saving.exports} are not all written"
+            return replace(disk, unexported=unexported, is_export_stopped=self._is_signalled)
+        if step <= 0 and self._trainer == 1:
+            return replace(disk, unexported=f"it wrote no checkpoint, so {self._saving.exports} has no model folder")
+        return replace(disk, unexported=self._unexported)

@@ -46,6 +46,9 @@ class ExportNews:
         event = news["event"]
         is_first = event not in self._seen
         self._seen.add(event)
+        if "taken" in news and "taken" not in self._seen:
+            self._seen.add("taken")
+            job_log.warning(f"warning: {news['taken']} is not this experiment's, so that model goes to {news['path']}")
         if event == "export_written" and (is_first or is_closing):
             notes = "".join(f"; {note}" for note in news["notes"] if is_first)
             job_log.info(f"step {news['step']} exported: {news['path']}{notes}")

@@ -32,7 +32,7 @@ from holdfast.ckpt.resume import open_start, parse_resume_map, start_step
 from holdfast.ckpt.saver.compose import of_replica
 from holdfast.ckpt.saver.damage_mark import has_wrong_digest, mark_damaged
 from holdfast.ckpt.saver.shared_page import published_checkpoints
-from holdfast.ckpt.saver.step_selection import BRIEF_S, committed_steps, folder_of, name_of, still_exists
+from holdfast.ckpt.saver.step_selection import BRIEF_S, committed_steps, folder_of, name_of, still_exists, stored_at
 from holdfast.ckpt.saver.store import store_at
 from holdfast.ckpt.selection import Selection, shape_of, tiles_of
 from holdfast.ckpt.snapshot_metadata import Origin, SnapshotMetadata, is_from_trainer
@@ -148,7 +148,7 @@ class Checkpoints:
     def check(self) -> None:
         """Raise a one-line ConfigError unless the job's starting checkpoint matches this model and has no NaNs."""
         try:
-            checkpoint = self._open(self._path, self._start).checkpoint
+            checkpoint = self._open(self._path_of(self._start), self._start).checkpoint
         except CheckpointError as error:
             raise self._refusal(error) from None
         if checks_finite() and has_nan_weights(checkpoint):
@@ -395,7 +395,8 @@ class Checkpoints:
             return None
 
     def _path_of(self, step: int) -> str:
-        return self._path if step == self._start or not self._folder else str(self._folder / name_of(step))
+        assumed = self._path if step == self._start or not self._folder else str(self._folder / name_of(step))
+        return str(stored_at(locate(assumed))) if self._folder else assumed
 
 
 def _check_masters(old: Old, origin: Origin) -> None:

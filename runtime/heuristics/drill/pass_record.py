@@ -13,9 +13,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from holdfast.ckpt.remote.location import locate
+from holdfast.ckpt.remote.location import Place, locate
 from holdfast.ckpt.remote.retry import within
 from holdfast.ckpt.saver.step_selection import BRIEF_S
+from holdfast.ckpt.universal.own_files import own_place, read_record
 from holdfast.proto.errors import HoldfastError
 from holdfast.proto.log import terminal
 from holdfast.proto.messages.drill import DrillPhase, DrillState
@@ -31,7 +32,7 @@ def write_pass(folder: str, layout: str, lost: Sequence[str]) -> None:
     record = {"layout": layout, "libraries": _libraries(), "code": code, "lost": lost}
     try:
         with within(BRIEF_S):
-            (locate(folder) / NAME).write_bytes(json.dumps(record).encode())
+            _path_in(folder).write_bytes(json.dumps(record).encode())
     except (OSError, HoldfastError) as error:
         terminal.warning(f"cannot record the drill in {folder}, so the next launch repeats it: {error}")
 
@@ -40,7 +41,7 @@ def read_pass(folder: str, layout: str) -> DrillState | None:
     """The recorded pass, unless the code, the libraries or the layout have changed."""
     with contextlib.suppress(OSError, HoldfastError, ValueError, LookupError, TypeError, AttributeError):
         with within(BRIEF_S):
-            record = json.loads((locate(folder) / NAME).read_bytes())
+            record = read_record(_path_in(folder)) or {}
         files = own_paths()  # Some modules are imported only during training.
         changed = [path for name, (path, digest) in record["code"].items() if _digest(files.get(name, path)) != digest]
         changed += sorted(set(_libraries()).symmetric_difference(record["libraries"]))
@@ -50,6 +51,10 @@ def read_pass(folder: str, layout: str) -> DrillState | None:
             return DrillState(phase=DrillPhase.DONE, passed=True, lost=tuple(map(str, record["lost"])))
         terminal.info(f"the drill runs again, because {changed[0]} has changed")
     return None
+
+
+def _path_in(folder: str) -> Place:
+    return own_place(locate(folder) / NAME, lambda path: {"layout", "libraries"} <= (read_record(path) or {}).keys())
 
 
 def _digest(path: str) -> str:

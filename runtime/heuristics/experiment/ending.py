@@ -16,9 +16,10 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-from holdfast.ckpt.remote.location import locate
+from holdfast.ckpt.remote.location import Place, locate
 from holdfast.ckpt.remote.retry import within
 from holdfast.ckpt.saver.step_selection import BRIEF_S
+from holdfast.ckpt.universal.own_files import own_place, read_record
 from holdfast.proto.errors import HoldfastError
 
 from .fingerprint import Fingerprint, differences, digest, listed
@@ -60,11 +61,10 @@ class LaunchNotes:
 
     def take_finished(self) -> None:
         """Make this launch the folder's last job, which has not ended."""
-        with contextlib.suppress(OSError, ValueError, TypeError, HoldfastError), within(BRIEF_S):
-            path = locate(self.folder) / FINISHED
-            content = path.read_bytes()
-            path.unlink()
-            self.finished = dict(json.loads(content))
+        with contextlib.suppress(OSError, HoldfastError), within(BRIEF_S):
+            if (record := read_record(path := self._finished_path())) is not None:
+                path.unlink()
+                self.finished = record
 
     def conclude(self, *, is_named: bool) -> str:
         """Call if the job would exit with 0. Returns why it is refused, or an empty string."""
@@ -74,8 +74,11 @@ class LaunchNotes:
         files = file_digests(self.paths)  # The script may have rewritten one, which is no change by its user.
         record = self.finished if found else {number: ours | {"files": files} for number, ours in self.ours.items()}
         with contextlib.suppress(OSError, HoldfastError), within(BRIEF_S):
-            (locate(self.folder) / FINISHED).write_bytes(json.dumps(record).encode())
+            self._finished_path().write_bytes(json.dumps(record).encode())
         return REFUSAL.format(folder=self.folder, differences=listed(found)) if found else ""
+
+    def _finished_path(self) -> Place:
+        return own_place(locate(self.folder) / FINISHED, _is_finished_record)
 
     def _differences(self) -> list[str]:
         for number, stored in self.ours.items():
@@ -84,6 +87,11 @@ class LaunchNotes:
             if found and differences(Fingerprint.of(self.finished.get(number, {})), ours):
                 return found
         return []
+
+
+def _is_finished_record(path: Place) -> bool:
+    record = read_record(path)
+    return record is not None and all(isinstance(found, dict) and "files" in found for found in record.values())
 
 
 def file_digests(paths: Mapping[str, Sequence[str]]) -> dict[str, str]:

@@ -25,7 +25,7 @@ from holdfast.ckpt.memory.deadlines import allowance_s
 from holdfast.ckpt.remote.location import Place, locate
 from holdfast.ckpt.saver.interval import Interval, interval_text, parse_interval
 from holdfast.ckpt.saver.shared_page import PAGE_BYTES, SaverPage, published_checkpoints
-from holdfast.ckpt.saver.step_selection import COMPRESSIONS, EVERY, KEEP, committed_steps, name_of, trainer_folders
+from holdfast.ckpt.saver.step_selection import COMPRESSIONS, EVERY, committed_steps, name_of, trainer_folders
 from holdfast.ckpt.saver.store import store_at
 from holdfast.ckpt.universal.errors import CheckpointError
 from holdfast.proto import env, exit_codes
@@ -151,7 +151,6 @@ class SharedSaver:
             page=f"/proc/self/fd/{page}",
             folder=identity.checkpoints,
             every=request.interval or str(EVERY),
-            keep=KEEP,
             world_size=identity.world_size,
             host=f"rank{identity.rank}" if run else "",
             run=run,

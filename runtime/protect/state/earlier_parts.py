@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from holdfast.ckpt.model_parts import BY_RANK
-from holdfast.ckpt.saver.step_selection import committed_steps, folder_of, name_of
+from holdfast.ckpt.saver.step_selection import committed_steps, folder_of
 from holdfast.ckpt.universal.accounting import is_of_job
 from holdfast.ckpt.universal.errors import CheckpointError
 from holdfast.ckpt.universal.model import Checkpoint
@@ -46,8 +46,7 @@ def _checkpoints(identity: Identity) -> Iterator[Checkpoint]:
     if identity.incarnation and identity.checkpoints:  # The first may have been pruned.
         folder = folder_of(identity.checkpoints, 1)
         with suppress(CheckpointError):
-            for step in sorted(committed_steps(folder))[-1:]:
-                yield open_checkpoint(str(folder / name_of(step)))
+            yield from map(open_checkpoint, committed_steps(folder, newest=1).values())
 
 
 def _lacks_stages(checkpoint: Checkpoint, count: int) -> bool:

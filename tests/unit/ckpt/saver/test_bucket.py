@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import threading
 from pathlib import Path
 from typing import Any
 
@@ -117,10 +118,15 @@ def test_an_outage_costs_one_checkpoint_and_retention_removes_what_it_left(
             (folder / f"step-{step:08}/big").upload([bytes(PART_BYTES + 1)], PART_BYTES + 1)
     (folder / "step-00000005/notes.txt").write_bytes(b"not a saver's")
     due_in_outage = []
+    uploading = threading.Event()
 
     def outage(request: Any) -> tuple[int, str] | None:
-        due_in_outage.append(page.due)
-        return None if request.path.endswith(".safetensors") else (503, "SlowDown")
+        if uploading.is_set():
+            due_in_outage.append(page.due)
+        if request.path.endswith(".safetensors"):
+            uploading.set()
+            return None
+        return (503, "SlowDown") if uploading.is_set() else None
 
     s3.intercept = outage
     fill(fake_manager, 1, 20)
@@ -138,7 +144,12 @@ def test_an_outage_costs_one_checkpoint_and_retention_removes_what_it_left(
     run.await_(lambda: len(run.news) == 3)
     assert run.end() == ["checkpoint_written 10", "checkpoint_failed 20", "checkpoint_written 30"]
     assert list(committed_steps(folder)) == [30]
-    assert {path.partition("/")[0] for path in folder.files()} == {"latest", "step-00000005", "step-00000030"}
+    assert {path.partition("/")[0] for path in folder.files()} == {
+        ".holdfast-experiment.json",
+        "latest",
+        "step-00000005",
+        "step-00000030",
+    }
     assert [os.path.dirname(path) for path, _ in folder.uploads()] == ["step-00000090"], "it may be under way"
     deleted = [one.path for one in s3.requests if one.method == "DELETE" and "/step-00000010/" in one.path]
     assert deleted[0].endswith("/COMMIT")

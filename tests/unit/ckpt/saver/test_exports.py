@@ -5,14 +5,17 @@ from __future__ import annotations
 import errno
 import os
 import shutil
+import subprocess
 import threading
 from datetime import timedelta
 from pathlib import Path
+from subprocess import PIPE
 
 import pytest
 from safetensors.numpy import load_file
 
 from holdfast.ckpt.cli.export_worker import Worker
+from holdfast.ckpt.saver.experiment import RECORD, ExperimentRecord
 from holdfast.ckpt.saver.exporter import Exporter, passed_over
 from holdfast.ckpt.saver.step_selection import committed_steps, companions_in, name_of
 from holdfast.ckpt.universal.disk import Disk
@@ -30,6 +33,12 @@ def checkpoint(folder: Path, step: int, value: int = 1) -> Path:
     shutil.rmtree(folder / name_of(step), ignore_errors=True)
     save_universal(folder / name_of(step), [Part("w", "weight", "U8", (4,), 0, 4, bytes([value] * 4))])
     return folder / name_of(step)
+
+
+def export(source: Path, **options: bool) -> dict:
+    """Export as a job does, whose saver has stored the experiment's record."""
+    ExperimentRecord(folder=source.parent, keep=None, keep_best=None, hash_seed=0).update()
+    return Worker().event_of(source, source.parent, source.parent.with_name("models"), **options)
 
 
 def value_in(folder: Path) -> int:
@@ -53,7 +62,7 @@ def gate(monkeypatch):
 
     def ask(exporter, source):
         assert opened.wait(120)
-        return Worker().event_of(source, exporter.exports / source.relative_to(exporter.checkpoints))
+        return Worker().event_of(source, exporter.checkpoints, exporter.exports, was_full=exporter._was_full)
 
     monkeypatch.setattr(Exporter, "_ask", ask)
     yield opened
@@ -85,17 +94,48 @@ def test_each_checkpoint_gets_a_folder_with_the_tokenizer_even_if_the_child_or_t
     assert all("it has only weights" in news["notes"][0] for news in run.news if news["event"] == "export_written")
 
 
-def test_a_stalled_export_blocks_no_checkpoint_and_pruning_waits_for_a_bounded_backlog(
-    fake_manager, page, tmp_path, gate
-):
+def test_a_stalled_export_blocks_no_checkpoint_and_pruning_waits_for_it(fake_manager, page, tmp_path, gate):
     run = Run(fake_manager, page, tmp_path / "run", exports=tmp_path / "models", keep=1)
     save(run, fake_manager, 10, 20, 30, 40, 50)
     run.end()
-    assert list(committed_steps(tmp_path / "run")) == [10, 30, 40, 50]
+    assert list(committed_steps(tmp_path / "run")) == [10, 20, 30, 40, 50]
     gate.set()
-    run.saver.finish_exports()
-    assert (events(run.news, "export_written"), events(run.news, "export_skipped")) == ([10, 30, 40, 50], [20])
+    assert run.saver.finish_exports() == ""
+    assert (events(run.news, "export_written"), events(run.news, "export_skipped")) == ([10, 20, 30, 40, 50], [])
     assert list(committed_steps(tmp_path / "run")) == [50]
+
+
+@pytest.mark.parametrize("failing", [(10,), (10, 20, 30, 40, 50)])
+def test_failed_exports_are_tried_again_and_the_end_names_one_that_is_lost(fake_manager, page, tmp_path, gate, failing):
+    gate.set()
+    (models := tmp_path / "models").write_text("in the way")
+    run = Run(fake_manager, page, tmp_path / "run", exports=models, keep=1)
+    for step in failing:
+        save(run, fake_manager, step)
+        run.saver.exporter.wait()
+    run.end()
+    assert "is not in" in run.saver.finish_exports()
+    models.unlink()
+    missing = run.saver.finish_exports()
+    assert sorted(os.listdir(models)) == [name_of(step) for step in failing[-3:]]
+    assert bool(missing) == (len(failing) > 3)
+
+
+def test_a_checkpoint_that_meets_the_quota_gets_the_space_of_the_running_export(fake_manager, page, tmp_path):
+    class Shared(Disk):
+        def allocate(self, fd, nbytes):
+            if child.poll() is None:
+                raise OSError(errno.EDQUOT, "Disk quota exceeded")
+
+    with subprocess.Popen(["sh", "-c", "cat > /dev/null; :"], bufsize=0, stdin=PIPE, stdout=PIPE) as child:
+        checkpoint(tmp_path / "run", 10)
+        run = Run(fake_manager, page, tmp_path / "run", Shared(), exports=tmp_path / "models")
+        run.saver.exporter._child = child
+        run.saver.exporter.begin()
+        save(run, fake_manager, 20)
+    run.end()
+    assert (events(run.news, "checkpoint_written"), run.saver.finish_exports()) == ([20], "")
+    assert events(run.news, "export_written") == [10, 20]
 
 
 def test_only_the_host_that_commits_exports(team, runs, tmp_path, gate):
@@ -117,7 +157,7 @@ def test_only_the_host_that_commits_exports(team, runs, tmp_path, gate):
 def test_a_new_saver_completes_the_folders_of_all_trainers_and_removes_only_its_leftovers(tmp_path, gate):
     gate.set()
     run, models, news = tmp_path / "run", tmp_path / "models", []
-    Worker().event_of(checkpoint(run, 10), models / name_of(10))
+    export(checkpoint(run, 10))
     checkpoint(run, 20, 2)
     checkpoint(run / "trainer-2", 10, 3)
     others = [".holdfast-export-mine", ".step-00000020.tmp-0123456789ab", "notes"]
@@ -133,18 +173,61 @@ def test_a_new_saver_completes_the_folders_of_all_trainers_and_removes_only_its_
 
 def test_a_step_that_is_trained_again_replaces_its_folder_but_deletes_nothing_of_others(tmp_path):
     target = tmp_path / "models" / name_of(10)
-    for value in (1, 2):
-        Worker().event_of(checkpoint(tmp_path / "run", 10, value), target)
-        assert (os.listdir(target.parent), value_in(target)) == ([target.name], value)
+    export(checkpoint(tmp_path / "run", 10, 1))
+    run = (tmp_path / "run").rename(tmp_path / "moved")
+    export(checkpoint(run, 10, 2))
+    assert (os.listdir(target.parent), value_in(target)) == ([target.name], 2)
     (target / "scores.txt").write_text("0.9")
-    Worker().event_of(checkpoint(tmp_path / "run", 10, 3), target)
+    export(checkpoint(run, 10, 3))
     (kept,) = target.parent.glob("replaced-*")
     assert (value_in(target), value_in(kept), (kept / "scores.txt").read_text()) == (3, 2, "0.9")
 
-    assert "was not exported from" in Worker().event_of(checkpoint(tmp_path / "other", 10, 4), target)["reason"]
-    shutil.rmtree(target / ".holdfast")
-    assert "was not exported from" in Worker().event_of(checkpoint(tmp_path / "run", 10, 5), target)["reason"]
-    assert value_in(target) == 3
+
+@pytest.mark.parametrize("other", ["at the old path", "a copy", "the user"])
+def test_the_folder_of_another_experiment_stays_and_the_model_gets_another_name(tmp_path, gate, other):
+    gate.set()
+    run, target = tmp_path / "run", tmp_path / "models" / name_of(10)
+    export(checkpoint(run, 10, 1))
+    if other == "at the old path":
+        run.rename(tmp_path / "archived")
+    elif other == "a copy":
+        run = shutil.copytree(run, tmp_path / "copy")
+    else:
+        (target / ".holdfast/export.json").write_text("[" * 100_000)
+    for value in (2, 3):
+        export(checkpoint(run, 10, value))
+        assert [value_in(path) for path in sorted(target.parent.iterdir())] == [1, value]
+    exporter = Exporter(run, target.parent, trainer=1, local=tmp_path, report=[].append)
+    exporter.begin()
+    assert exporter.finish() == f"{target} is not this experiment's, so its last model is in {target}-2"
+
+
+def test_a_model_folder_without_an_identity_is_set_aside_only_by_the_experiment_of_its_time(tmp_path):
+    run, models = tmp_path / "run", tmp_path / "models"
+    for step in (10, 20):
+        Worker().event_of(checkpoint(run, step, 1), run, models)
+    assert export(checkpoint(run, 10, 2))["path"] == str(models / name_of(10))
+    assert [value_in(path) for path in models.glob("replaced-*")] == [1]
+    shutil.rmtree(run)
+    run.mkdir()
+    ExperimentRecord(folder=run, keep=None, keep_best=None, hash_seed=0).update()
+    assert export(checkpoint(run, 20, 3))["taken"] == str(models / name_of(20))
+
+
+@pytest.mark.parametrize("was_full", [False, True])
+def test_an_export_leaves_the_quota_of_the_next_checkpoint(tmp_path, monkeypatch, was_full):
+    def reserve(*arguments):
+        if arguments[-1] > quota_bytes:
+            raise OSError(errno.EDQUOT, "Disk quota exceeded")
+
+    source = checkpoint(tmp_path / "run", 10)
+    nbytes = sum(path.stat().st_size for path in source.rglob("*"))
+    monkeypatch.setattr(*((os, "posix_fallocate") if was_full else (Disk, "allocate")), reserve)
+    quota_bytes = nbytes
+    assert "needed for the next checkpoint" in export(source, was_full=was_full)["reason"]
+    quota_bytes = 2 * nbytes
+    assert export(source, was_full=was_full)["event"] == "export_written"
+    assert sorted(os.listdir(source.parent)) == [RECORD, source.name]
 
 
 def test_a_failed_export_leaves_nothing_and_none_takes_the_space_of_a_checkpoint(tmp_path, monkeypatch):
@@ -152,15 +235,16 @@ def test_a_failed_export_leaves_nothing_and_none_takes_the_space_of_a_checkpoint
         raise OSError(errno.ENOSPC, "No space left on device")
 
     source, target = checkpoint(tmp_path / "run", 10), tmp_path / "models" / name_of(10)
+    ExperimentRecord(folder=source.parent, keep=None, keep_best=None, hash_seed=0).update()
     with monkeypatch.context() as patch:
         patch.setattr(Disk, "pwrite", full)
-        assert "no space left" in Worker().event_of(source, target)["reason"]
+        assert "no space left" in export(source)["reason"]
     nbytes = sum(path.stat().st_size for path in source.rglob("*"))
     monkeypatch.setattr("holdfast.ckpt.saver.disk_space.free_bytes", lambda _: 1.1 * nbytes + 1)
-    assert "needed for the next checkpoint" in Worker().event_of(source, target)["reason"]
+    assert "needed for the next checkpoint" in export(source)["reason"]
     assert os.listdir(target.parent) == []
     monkeypatch.setattr("holdfast.ckpt.saver.disk_space.free_bytes", lambda _: 2 * nbytes)
-    assert Worker().event_of(source, target)["event"] == "export_written"
+    assert export(source)["event"] == "export_written"
 
 
 def test_the_due_steps_between_two_checkpoints_are_passed_over():

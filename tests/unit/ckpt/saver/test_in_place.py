@@ -84,7 +84,7 @@ def test_an_overwritten_step_is_not_committed_and_the_next_one_gets_more_time(in
     run.await_(lambda: page.due == 20)
     assert run.end() == ["checkpoint_written 12"]
     assert page.busy_ns > resumed_ns + PATIENCE_NS
-    assert sorted(path.name for path in runs.iterdir()) == ["latest", "step-00000012"]
+    assert sorted(path.name for path in runs.iterdir()) == [".holdfast-experiment.json", "latest", "step-00000012"]
     assert weight_of(runs / "step-00000012") == (A + 12).tobytes()
 
 

@@ -245,7 +245,11 @@ def test_a_full_disk_is_reported_once_and_retried_at_the_next_due_step(
     assert run.end() == ["checkpoint_failed 10", "checkpoint_failed 20", "checkpoint_written 30"]
     assert [event.get("first") for event in run.news] == [True, False, None]
     assert "no space left" in run.news[0]["reason"]
-    assert sorted(p.name for p in (tmp_path / "runs").iterdir()) == ["latest", "step-00000030"]
+    assert sorted(p.name for p in (tmp_path / "runs").iterdir()) == [
+        ".holdfast-experiment.json",
+        "latest",
+        "step-00000030",
+    ]
 
 
 @pytest.mark.parametrize("call", ["pwrite", "fsync", "rename", "mkdir", "write_file"])
@@ -262,7 +266,7 @@ def test_a_write_that_fails_at_any_point_leaves_no_files_and_the_saver_continues
     run = Run(fake_manager, page, tmp_path / "runs", disk)
     run.await_(lambda: page.due == 20)
     assert run.end()[0] == "checkpoint_failed 10"
-    assert list((tmp_path / "runs").iterdir()) == []
+    assert os.listdir(tmp_path / "runs") == [".holdfast-experiment.json"]
 
 
 def test_damage_in_a_snapshot_is_found_before_the_write_and_reported_to_the_manager(

@@ -29,6 +29,12 @@ def test_a_finished_job_fails_only_if_requested_state_is_missing() -> None:
     assert "the state after step 25 is not in ck (the newest checkpoint is of step 20)" in reason
 
 
+def test_a_finished_job_without_its_model_folder_is_requeued_only_after_a_stop() -> None:
+    disk = replace(OLDER, unexported="a model folder is missing")
+    stopped = replace(disk, is_export_stopped=True)
+    assert [after_finish(found)[0] for found in (disk, stopped, replace(stopped, missing="the state"))] == [1, 75, 1]
+
+
 @pytest.mark.parametrize(("disk", "code"), [(NO_FOLDER, 1), (EMPTY, 1), (OLDER, 75), (BROKEN, 1)])
 def test_a_stop_without_the_last_step_is_requeued_only_if_it_can_resume_and_save(disk: OnDisk, code: int) -> None:
     assert after_stop("SIGTERM", disk, saved=False)[0] == code

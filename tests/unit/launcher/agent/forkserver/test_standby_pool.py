@@ -9,6 +9,7 @@ import subprocess
 import sys
 import textwrap
 import threading
+import zlib
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from pathlib import Path
@@ -55,6 +56,18 @@ def test_the_launches_with_one_checkpoint_folder_have_one_hash_seed(monkeypatch:
     assert seed() != seed()
     assert seed("--checkpoint-dir=none") != seed("--checkpoint-dir=none")
     assert seed("--checkpoint-dir", "runs/a", PYTHONHASHSEED="7") == "7"
+
+
+def test_a_stored_hash_seed_beats_that_of_the_path_and_of_an_early_fork_server(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(fresh, "_agent", type(fresh._agent)())
+    monkeypatch.setattr(standby.ForkServer, "start", lambda *_: None)
+    fresh.choose_hash_seed("/runs/a")
+    early = standby.ForkServer({})
+    early.control.close()
+    fresh.use_hash_seed(0)
+    assert (fresh.hash_seed(), early.fits({}, ())) == (str(zlib.crc32(b"/runs/a")), True)
+    fresh.use_hash_seed(7)
+    assert (fresh.with_hash_seed({})[fresh.HASH_SEED], early.fits({}, ())) == ("7", False)
 
 
 def test_the_users_thread_count_is_kept() -> None:
