@@ -79,7 +79,7 @@ class Worker:
         """Export a checkpoint unless its folder exists. `was_full` says that a checkpoint has found no space."""
         wanted = exports / source.relative_to(checkpoints).with_name(name_of(int(source.name.removeprefix("step-"))))
         target = wanted
-        self._staging = None
+        earlier = self._staging
         try:
             origin = _Origin.of(checkpoints)
             self._tidy(wanted)
@@ -91,7 +91,8 @@ class Worker:
                 reason = "its checkpoint was removed first, as happens when the disk is full"
                 return {} if _record(target) and target == wanted else {"event": "export_skipped", "reason": reason}
             if not _is_current(source, target):  # Otherwise another host was first.
-                is_withdrawn = self._staging is not None and not self._staging.exists() and target.parent.exists()
+                staging = self._staging if self._staging != earlier else None
+                is_withdrawn = staging is not None and not staging.exists() and target.parent.exists()
                 # A stop or another host has ended it, which only calls for another try.
                 return {"reason": str(error)} if is_withdrawn else {"event": "export_failed", "reason": str(error)}
             event = {}

@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 from stat import S_IFREG
-from typing import Final
+from typing import Final, TypeVar
 from urllib.parse import unquote
 
 from holdfast.proto.inputs.limits import InputError
@@ -152,6 +152,7 @@ class Location:
 
 Place = Path | Location
 """Where a checkpoint or a folder of checkpoints is."""
+AnyPlace = TypeVar("AnyPlace", Path, Location)
 
 
 def locate(given: str | os.PathLike[str] | Location, what: str = "") -> Place:

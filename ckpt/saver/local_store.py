@@ -86,10 +86,7 @@ class LocalStore:
         return bool(steps) and (was_full or may_not_fit(self.folder / steps[max(steps)].name))
 
     def save(self, step: int, parts: Sequence[Part], reading: Reading, details: Callable[[], Details]) -> Checkpoint:
-        return self._write(self._target(step), parts, reading, details)
-
-    def _target(self, step: int) -> Path:
-        return self.folder / target_of(self.folder, step, _is_users).name
+        return self._write(target_of(self.folder, step, _is_users), parts, reading, details)
 
     def write_part(self, attempt: Attempt, step: int, parts: Sequence[Part], reading: Reading, writer: int) -> None:
         self._write(self.folder / attempt.folder.name / f"{attempt.host}.part", parts, reading, Details, attempt.id)
@@ -123,7 +120,8 @@ class LocalStore:
                 self.disk.mkdir((folder / name).parent)
                 self.disk.rename(staging / f"{host}.part" / path, folder / name)
         facts = {name: parts[host].files[path] for (host, path), name in names.items()}
-        with Writer(self._target(step), WriteOptions(archive=self.archive), self.disk) as writer:
+        target = target_of(self.folder, step, _is_users)
+        with Writer(target, WriteOptions(archive=self.archive), self.disk) as writer:
             writer.take_over(Assembled(folder, attempt.id, layout, facts, self.disk))
             return self._commit(writer, details)
 

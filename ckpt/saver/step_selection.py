@@ -17,7 +17,7 @@ from typing import Any, Final
 from holdfast.proto.ids import NO_STEP
 
 from ..memory.client import BufferInfo
-from ..remote.location import Place
+from ..remote.location import AnyPlace, Place
 from ..remote.retry import within
 from ..universal.disk import explained, place_of
 from ..universal.errors import CheckpointError
@@ -64,7 +64,7 @@ def name_of(step: int) -> str:
     return f"step-{step:08}"
 
 
-def target_of(folder: Place, step: int, is_users: Callable[[Any], bool]) -> Place:
+def target_of(folder: AnyPlace, step: int, is_users: Callable[[AnyPlace], bool]) -> AnyPlace:
     """Where to write `step`. Its name gets a further zero while the user has taken it. Raises CheckpointError."""
     places = [folder / f"step-{step:0{digits}}" for digits in range(8, 16)]
     with explained(folder, "naming a checkpoint"):

@@ -32,7 +32,7 @@ def spared(folder: Place, names: Collection[str]) -> dict[str, str]:
 def _linked(folder: Path) -> dict[str, str]:
     """The entries that are links, or into which a link leads from the folder, its parent or a subfolder."""
     real = Path(os.path.realpath(folder))
-    inner = [entry.path for entry in _entries(real) if entry.is_dir(follow_symlinks=False)]
+    inner = [Path(entry.path) for entry in _entries(real) if entry.is_dir(follow_symlinks=False)]
     found = {}
     for place in (*inner, real.parent, real):
         for link in (Path(entry.path) for entry in _entries(place) if entry.is_symlink()):
@@ -44,7 +44,7 @@ def _linked(folder: Path) -> dict[str, str]:
     return found
 
 
-def _entries(folder: Path | str) -> Iterator[os.DirEntry[str]]:
+def _entries(folder: Path) -> Iterator[os.DirEntry[str]]:
     with contextlib.suppress(OSError), os.scandir(folder) as entries:
         yield from entries
 
