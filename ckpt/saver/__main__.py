@@ -73,6 +73,7 @@ def _await_end(saver: Saver, is_early: threading.Event, exports_last: threading.
     if line := os.read(0, 4096):
         is_early.set()
     if line.startswith(LEAVE):
+        saver.remember()  # The next launch looks for the hash seed here, before it knows the script's folder.
         if saver.exporter is not None:
             saver.exporter.close()
         if saver.claim is not None:

@@ -211,7 +211,7 @@ class MultiHostSaver(Saver):
             self._saved = self._newest_saved()
             self._due = self._due.after(self._saved)
             if self._saved > 0:
-                self._remember()
+                self.remember()
             log.info("this host is the leader: step %d is saved", self._saved)
         self._leads = 0 in held
         return self._leads

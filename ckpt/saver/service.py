@@ -464,7 +464,7 @@ class Saver:
             self.claim.experiment = experiment.id
         return experiment
 
-    def _remember(self) -> None:
+    def remember(self) -> None:
         """Store the experiment's record. The pruning after the next checkpoint reports a failure."""
         with contextlib.suppress(CheckpointError), within(BRIEF_S):
             self._experiment()
@@ -475,7 +475,7 @@ class Saver:
             self._store.create()
         if self.claim is not None:
             self.claim.check()
-        self._remember()
+        self.remember()
         if self._store.needs_room(was_full=self._was_full):
             self._prune_early()
 
@@ -532,7 +532,7 @@ class Saver:
         """Remove partial checkpoints left by killed savers. A folder that another process has locked is skipped."""
         self._store.remove_interrupted(interrupted(self._options.folder))
         if self._saved > 0:
-            self._remember()
+            self.remember()
 
 
 def interrupted(folder: Place) -> Iterator[str]:

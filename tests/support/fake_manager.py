@@ -49,6 +49,8 @@ def origin(**changed: Any) -> dict[str, Any]:
 class FakeManager:
     """Replaces ManagerClient. While `lost` is set, connect(), list() and watch() raise PeerLost."""
 
+    is_lost = False
+
     def __init__(self) -> None:
         self.lost = False
         self.opened = 0
