@@ -417,6 +417,7 @@ class SaverProcess(Service):
             self._events.write(news)
             self._saved_code = news["code"]
         elif news["event"] == "exports_ended":
+            self._events.write(news)
             self._unexported = news["missing"]
         elif news["event"].startswith("export_"):
             self._events.write(news)
