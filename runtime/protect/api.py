@@ -11,7 +11,7 @@ from types import NoneType
 from typing import Any, Literal, SupportsFloat
 
 from holdfast.proto.errors import ConfigError
-from holdfast.proto.recovery.interval import DEFAULT_EVERY
+from holdfast.proto.recovery.interval import marks_default
 
 from ..base.state.model_configs import is_tokenizer
 from . import startup
@@ -196,9 +196,10 @@ def handle_for(loop: ProtectedLoop) -> Protected:
     return run
 
 
+@marks_default("every")
 def protect(
     *objects: Any,
-    every: int | Literal["auto"] = DEFAULT_EVERY,
+    every: int | Literal["auto"] = 1,
     checkpoint_dir: str | os.PathLike[str] | None = None,
     checkpoint_every: int | str | timedelta | None = None,
     checkpoint_compression: Literal["none", "zstd"] = "none",

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from holdfast.ckpt.deprecated import install_aliases
 from holdfast.proto.errors import ConfigError
-from holdfast.proto.recovery.interval import DEFAULT_EVERY
+from holdfast.proto.recovery.interval import marks_default
 from holdfast.runtime import registry
 from holdfast.runtime.base.compat import features
 from holdfast.runtime.base.compat.framework_tables import ACCELERATE
@@ -36,10 +36,11 @@ if TYPE_CHECKING:
     from accelerate import Accelerator
 
 
+@marks_default("every")
 def protect(
     accelerator: Accelerator,
     *objects: Any,
-    every: int | Literal["auto"] = DEFAULT_EVERY,
+    every: int | Literal["auto"] = 1,
     skip_nonfinite: bool = False,
     **named: Any,
 ) -> Protected:

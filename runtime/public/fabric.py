@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import Any, Literal
 
-from holdfast.proto.recovery.interval import DEFAULT_EVERY
+from holdfast.proto.recovery.interval import marks_default
 from holdfast.runtime.base.compat import features
 from holdfast.runtime.protect.api import Protected, handle_for
 from holdfast.runtime.protect.assembly import start_loop
@@ -19,8 +19,9 @@ from holdfast.runtime.protect.snapshot.checkpointing import CheckpointRequest
 from holdfast.runtime.protect.state.objects import labelled
 
 
+@marks_default("every")
 def protect(
-    fabric: Any, *objects: Any, every: int | Literal["auto"] = DEFAULT_EVERY, skip_nonfinite: bool = False, **named: Any
+    fabric: Any, *objects: Any, every: int | Literal["auto"] = 1, skip_nonfinite: bool = False, **named: Any
 ) -> Protected:
     """Protect a Fabric training loop, so that it resumes at the last committed step after a failure.
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Literal
 
-from holdfast.proto.recovery.interval import DEFAULT_EVERY
+from holdfast.proto.recovery.interval import marks_default
 from holdfast.runtime.protect.frameworks.driver import Settings
 from holdfast.runtime.protect.frameworks.framework_state import Extra, named_extra
 from holdfast.runtime.protect.frameworks.import_check import check_imports
@@ -17,11 +17,12 @@ if TYPE_CHECKING:
 check_imports(["lightning", "pytorch_lightning"])
 
 
+@marks_default("every")
 def fit(
     trainer: Trainer,
     module: LightningModule,
     *loaders: Any,
-    every: int | Literal["auto"] = DEFAULT_EVERY,
+    every: int | Literal["auto"] = 1,
     extra: Extra = (),
     checkpoint_hooks: bool = True,
     skip_nonfinite: bool = False,

@@ -8,7 +8,7 @@ from typing import Any, Literal
 
 from transformers import Trainer
 
-from holdfast.proto.recovery.interval import DEFAULT_EVERY
+from holdfast.proto.recovery.interval import marks_default
 from holdfast.runtime.protect.frameworks.driver import Settings
 from holdfast.runtime.protect.frameworks.framework_state import Extra, named_extra
 from holdfast.runtime.protect.frameworks.import_check import check_imports
@@ -19,10 +19,11 @@ check_imports(["transformers.trainer"])
 watch_loading()
 
 
+@marks_default("every")
 def train(
     trainer: Trainer,
     *objects: Any,
-    every: int | Literal["auto"] = DEFAULT_EVERY,
+    every: int | Literal["auto"] = 1,
     extra: Extra = (),
     skip_nonfinite: bool = False,
     **options: Any,

@@ -28,7 +28,7 @@ from holdfast.ckpt.selection import tiles_of
 from holdfast.proto.errors import ConfigError, PeerLost
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase
-from holdfast.proto.recovery.interval import DEFAULT_EVERY
+from holdfast.proto.recovery.interval import marks_default
 from holdfast.proto.recovery.neighbours import NeighbourOptions
 
 from ..base.compat import features
@@ -248,6 +248,7 @@ class Trainer:
             `holdfast run`, the Trainer prints any ConfigError as one line, and the job exits with code 2.
     """
 
+    @marks_default("snapshot_every")
     def __init__(
         self,
         *,
@@ -290,7 +291,7 @@ class Trainer:
         tensor_slices: int | None = None,
         tensor_plan: Mapping[str, Any] | None = None,
         expert_slices: int | None = None,
-        snapshot_every: int | Literal["auto"] = DEFAULT_EVERY,
+        snapshot_every: int | Literal["auto"] = 1,
         seed: int = 0,
         shuffle: bool = True,
         state: Mapping[str, Any] = {},

@@ -34,6 +34,7 @@ from ..base.observer import CommittedStep, ObservedLoop, is_cut_short
 from ..base.rank.step_timing import PaceWindow
 from ..base.recovery.disk import Checkpoints
 from ..base.recovery.memory import Memory
+from ..base.snapshot.replica_check import UNEQUAL
 from ..base.snapshot.writer import Snapshots
 from ..base.state.optimizer_wrappers import layers_of
 from ..base.state.owner import Entry
@@ -45,7 +46,7 @@ from .engine import Engine
 from .gather_weights import WeightGatherer
 from .guard.redo import Halted
 from .guard.repeatability import check_repeatable
-from .guard.replicas import UNEQUAL, ReplicaCheck
+from .guard.replicas import ReplicaCheck
 from .guard.skipping import failure_of, is_skippable, repeated_failure, watching_step
 from .guard.state_check import NOT_FINITE, StateCheck
 from .initial_weights import fill_divided, share_initial_weights

@@ -5,6 +5,7 @@ import json
 import pytest
 
 from support import jobs
+from support.loopback import LoopbackJob
 
 LONG = pytest.mark.long
 pytestmark = pytest.mark.slow("several launches")
@@ -93,3 +94,15 @@ def test_a_newer_checkpoint_that_a_loop_has_loaded_wins_unless_another_is_named(
     assert (min(steps), "NOT exact" in ended.err) == (3 if is_named else 9, False), ended.err
     assert launch(tmp_path, 20, "--experiment=run")[0] == list(range(15, 20))
     assert (tmp_path / "weights").read_text() == (tmp_path / "plain/weights").read_text()
+
+
+@LONG
+def test_several_hosts_save_to_the_scripts_folder(tmp_path):
+    grouped = 'import holdfast\ntorch.distributed.init_process_group("gloo")\n'
+    (tmp_path / "train.py").write_text(SCRIPT.replace("import holdfast\n", f"{grouped}os.chdir({str(tmp_path)!r})\n"))
+    options = ("--experiment", str(tmp_path / "run"), "--nproc-per-node", "1", "--standbys", "0")
+    with LoopbackJob(tmp_path, 2) as job:
+        for host in range(2):
+            job.start(host, *options, str(tmp_path / "train.py"), "8", json.dumps({"checkpoint_dir": "saved"}))
+        assert job.wait(range(2), jobs.DEADLINE_S) == [0, 0], job.output()
+    assert (saved(tmp_path / "run"), saved(tmp_path / "saved")[-1]) == ([], 8)

@@ -231,7 +231,7 @@ def _from_snapshots(job: Job, reachable: Callable[[int], Reachable]) -> Division
     joins = without_live_states(job.membership.joins)
     division = job.partitioner.decide(joins, job.membership.generation, reachable)
     decision = division.decision
-    if not isinstance(decision, Resume) or not decision.step:
+    if not isinstance(decision, Resume) or decision.fresh:
         return None
     return None if any(source.kind in INEXACT for source in decision.sources.values()) else division
 

@@ -22,7 +22,7 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode, _get_current_dispatch_mode, _pop_mode, _push_mode
 
 from ..compat.accelerator import accelerator_type
-from .backend import is_capturing
+from .backend import is_capturing, pinned_like
 
 PRODUCTS: Final = (
     *("mm", "addmm", "bmm", "baddbmm", "addbmm", "mv", "addmv", "dot", "vdot"),
@@ -118,7 +118,7 @@ class ProductAudit(TorchDispatchMode):
         """Queue a copy of a device's answer (any thread)."""
         self._devices.add(flag.device)
         while (target := next(self._free_flags, None)) is None:
-            self._free_flags = iter(torch.zeros(FLAGS_PINNED, dtype=torch.bool, device="cpu", pin_memory=True))
+            self._free_flags = iter(pinned_like(flag.expand(FLAGS_PINNED)))
         return target.copy_(flag, non_blocking=True)
 
 

@@ -34,7 +34,7 @@ def checksums(tensors: Sequence[torch.Tensor], device: torch.device) -> list[int
 
 
 def _row_sums(piece: torch.Tensor, keys: torch.Tensor) -> torch.Tensor:
-    data = piece.to(keys.device, non_blocking=not keys.is_cpu).resolve_conj().resolve_neg().contiguous()
+    data = piece.to(keys.device, non_blocking=keys.device.type != "cpu").resolve_conj().resolve_neg().contiguous()
     data = data.as_strided((data.numel(),), (1,)).view(torch.uint8)
     if (padding := -len(data) % (4 * ROW_WORDS)) or data.storage_offset() % 4:
         data = torch.cat([data, data.new_zeros(padding)])

@@ -41,7 +41,7 @@ from holdfast.proto.messages.replicas import disagree
 from holdfast.proto.planning.plan import Partition
 
 from ..rank.session import Session
-from ..snapshot.replica_check import sums_of_share
+from ..snapshot.replica_check import UNEQUAL, sums_of_share
 from ..snapshot.writer import Snapshots
 from ..state.owner import MODEL_STATES, Region, StateOwner, mark_of
 from ..state.tensor_views import tensor_of
@@ -106,7 +106,7 @@ class Memory:
         if disagree(sums_of_share(buffer.table.metadata) for buffer in buffers):
             self.mixed_steps.add(step)
             self._session.send(Fingerprint(self._session.generation, step, {DIVERGED: 1}))
-            raise SnapshotIncomplete("the snapshots are shares of replicas that differ", step=step)
+            raise SnapshotIncomplete(f"the snapshots are shares of states that {UNEQUAL}", step=step)
 
     def discard(self, step: int) -> None:
         """Discard this rank's snapshots of `step`, because its state after that step changes."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, Final
 
 import torch
 
@@ -20,6 +20,9 @@ from ..state.digest import hash_of
 from ..state.owner import Entry
 from .buffer import CopyJob
 from .replica_shards import marked
+
+UNEQUAL: Final = "differ between ranks"
+"""Part of the reason for a generation that undoes steps. They should differ from their first computation."""
 
 
 def replica_checksum(entries: Iterable[Entry]) -> int:

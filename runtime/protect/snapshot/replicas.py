@@ -64,7 +64,7 @@ class ReplicaCheck:
                 state.generators.keep_shared([not any(each) for each in zip(*differing, strict=True)])
         elif len(state.peers()) > 1:
             # After a failure, loading a kernel that has never run may wait for a collective whose peer is lost.
-            self._sums(entry for entry in state.entries() if not entry.tensor.is_cpu)
+            self._sums(entry for entry in state.entries() if entry.tensor.device.type != "cpu")
 
     def _check_restored(self, group: ReplicaGroup, sums: dict[str, int], seeds: Sequence[int | None]) -> list[bool]:
         """Return for each of the `seeds` whether it differs in the group."""

@@ -23,7 +23,7 @@ from holdfast.proto.messages.replicas import DIFFER, ReplicaSums
 
 from ...base.rank.session import Session
 from ...base.snapshot.buffer import CopyJob
-from ...base.snapshot.replica_check import replica_checksum, stamped
+from ...base.snapshot.replica_check import UNEQUAL, replica_checksum, stamped
 from ...base.snapshot.writer import Snapshots
 from ...base.state.owner import Entry
 from ..comm.group import allgather_json
@@ -31,8 +31,6 @@ from ..engine import Engine
 from ..parallel.step_barrier import HASHED, BarrierResult
 from .state_check import StateCheck
 
-UNEQUAL: Final = "differ between ranks"
-"""Part of the reason for a generation that undoes steps. They should differ from their first computation."""
 _FIRST_STEP: Final = 2
 
 

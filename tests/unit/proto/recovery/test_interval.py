@@ -11,8 +11,10 @@ from holdfast.proto.recovery.interval import (
     Burst,
     best_interval,
     checked_every,
+    chosen_every,
     failure_rate,
     fallback_fraction,
+    marks_default,
 )
 
 
@@ -57,3 +59,15 @@ def test_a_burst_lasts_from_a_failure_that_undoes_all_progress_until_a_long_calm
         burst.resumed(1, step, after_failure=after_failure)
         found.append(burst.is_on)
     assert found == [False, False, False, True, True, False]
+
+
+@pytest.mark.parametrize(
+    ("named", "is_implied", "expected"),
+    [({}, True, "auto"), ({"every": 1}, True, 1), ({"every": 5}, True, 5), ({"every": 5}, False, "auto")],
+)
+def test_the_scripts_interval_beats_an_implied_one_even_if_it_equals_the_default(named, is_implied, expected):
+    @marks_default("every")
+    def protect(*, every=1):
+        return chosen_every(checked_every(every), "auto", is_implied=is_implied)
+
+    assert protect(**named) == expected

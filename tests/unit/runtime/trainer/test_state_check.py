@@ -246,7 +246,7 @@ def test_a_restore_refuses_shares_of_replicas_that_differ(host: Host) -> None:
     job.leave()
     worker = job.workers[1]
     formed = Form(2, tuple(Participant(rank, 0, 0, Source("snapshot")) for rank in (0, 1)), 4)
-    with pytest.raises(SnapshotIncomplete, match="replicas that differ"):
+    with pytest.raises(SnapshotIncomplete, match="differ between ranks"):
         worker.memory.restore(formed)
     assert (worker.session.sent[-1].step, list(worker.session.sent[-1].parts)) == (4, [DIVERGED])
     worker.memory.restore(replace(formed, resume_step=3))
