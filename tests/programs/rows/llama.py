@@ -23,5 +23,6 @@ PROGRAM = Program(
     variables={"FORCE_TORCHRUN": "1", "NPROC_PER_NODE": "2"},
     weights=inputs.TRAINER_WEIGHTS,
     kill_step=14,
+    true_warnings=("which the script has loaded from its own checkpoint",),
     known_faults=("the script has loaded its own checkpoint",),  # Lost steps have written it, so the advice is wrong.
 )
