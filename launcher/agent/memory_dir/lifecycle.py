@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from holdfast.ckpt.remote.location import Location
+from holdfast.ckpt.universal.own_files import head_of, own_place
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.inputs.records import load_record
@@ -98,8 +99,8 @@ def save_to_disk(memory: MemoryFolder, saving: Saving, run_folder: Path | None) 
             path = path or mirrored
         if path is None:
             return None
-        if memory.hosts > 1 or (folder / HOST_COUNT_FILE).exists():
-            (folder / HOST_COUNT_FILE).write_text(str(memory.hosts))
+        if (count := _host_count_file(folder)).exists() or memory.hosts > 1:
+            count.write_text(str(memory.hosts))
     except OSError as error:
         job_log.warning(f"the checkpoint in {env.MEMORY} cannot be saved and is lost: {error}")
         return False
@@ -116,13 +117,20 @@ def load_from_disk(memory: MemoryFolder, folder: Path) -> None:
     """
     hosts = memory.hosts
     with contextlib.suppress(FileNotFoundError, ValueError):
-        hosts = load_record(folder / HOST_COUNT_FILE, int)
+        hosts = load_record(_host_count_file(folder), int)
     if any(_disk_folder(folder, host).is_dir() for host in range(memory.hosts, hosts)):
         raise ConfigError(
             f"{folder} has checkpoint parts of {hosts} hosts: resume on {hosts} hosts, not {memory.hosts}"
         )
     if memory.number < hosts:
         memory.fill(_disk_folder(folder, memory.number))
+
+
+def _host_count_file(folder: Path) -> Path:
+    """It is empty for a moment while another host writes it."""
+    return own_place(
+        folder / HOST_COUNT_FILE, lambda path: (text := head_of(path, 64)) == b"" or (text or b"").isdigit()
+    )
 
 
 def _disk_folder(folder: Path, host: int) -> Path:
