@@ -134,6 +134,7 @@ class ClusterState:
     tie_epoch: int = 0  # grows when a leader gives up the casting vote; 0 if no rendezvous file breaks ties
     drill: DrillState = field(default_factory=DrillState)
     global_batches: tuple[GlobalBatch, ...] = ()  # those that the script's trainings keep
+    lacks_parity: bool = False  # none of the placements is in use, as when only one host is left
 
 
 GONE: Final = -1

@@ -1398,7 +1398,7 @@ class Promise(_message.Message):
     def __init__(self, term: _Optional[_Union[Term, _Mapping]] = ...) -> None: ...
 
 class ClusterState(_message.Message):
-    __slots__ = ("number", "generation", "step", "members", "incarnations", "holders", "hosts", "placements", "before", "term", "policy", "partitions", "tie_epoch", "drill", "global_batches")
+    __slots__ = ("number", "generation", "step", "members", "incarnations", "holders", "hosts", "placements", "before", "term", "policy", "partitions", "tie_epoch", "drill", "lacks_parity", "global_batches")
     class MembersEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -1434,6 +1434,7 @@ class ClusterState(_message.Message):
     PARTITIONS_FIELD_NUMBER: _ClassVar[int]
     TIE_EPOCH_FIELD_NUMBER: _ClassVar[int]
     DRILL_FIELD_NUMBER: _ClassVar[int]
+    LACKS_PARITY_FIELD_NUMBER: _ClassVar[int]
     GLOBAL_BATCHES_FIELD_NUMBER: _ClassVar[int]
     number: int
     generation: int
@@ -1449,8 +1450,9 @@ class ClusterState(_message.Message):
     partitions: _containers.RepeatedCompositeFieldContainer[Partition]
     tie_epoch: int
     drill: DrillState
+    lacks_parity: bool
     global_batches: _containers.RepeatedCompositeFieldContainer[GlobalBatch]
-    def __init__(self, number: _Optional[int] = ..., generation: _Optional[int] = ..., step: _Optional[int] = ..., members: _Optional[_Mapping[int, int]] = ..., incarnations: _Optional[_Mapping[int, int]] = ..., holders: _Optional[_Mapping[int, int]] = ..., hosts: _Optional[_Iterable[_Union[Host, _Mapping]]] = ..., placements: _Optional[_Iterable[_Union[Placement, _Mapping]]] = ..., before: _Optional[_Iterable[_Union[Voters, _Mapping]]] = ..., term: _Optional[_Union[Term, _Mapping]] = ..., policy: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[Partition, _Mapping]]] = ..., tie_epoch: _Optional[int] = ..., drill: _Optional[_Union[DrillState, _Mapping]] = ..., global_batches: _Optional[_Iterable[_Union[GlobalBatch, _Mapping]]] = ...) -> None: ...
+    def __init__(self, number: _Optional[int] = ..., generation: _Optional[int] = ..., step: _Optional[int] = ..., members: _Optional[_Mapping[int, int]] = ..., incarnations: _Optional[_Mapping[int, int]] = ..., holders: _Optional[_Mapping[int, int]] = ..., hosts: _Optional[_Iterable[_Union[Host, _Mapping]]] = ..., placements: _Optional[_Iterable[_Union[Placement, _Mapping]]] = ..., before: _Optional[_Iterable[_Union[Voters, _Mapping]]] = ..., term: _Optional[_Union[Term, _Mapping]] = ..., policy: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[Partition, _Mapping]]] = ..., tie_epoch: _Optional[int] = ..., drill: _Optional[_Union[DrillState, _Mapping]] = ..., lacks_parity: bool = ..., global_batches: _Optional[_Iterable[_Union[GlobalBatch, _Mapping]]] = ...) -> None: ...
 
 class ClusterChange(_message.Message):
     __slots__ = ("since", "news", "placements", "before")

@@ -41,6 +41,13 @@ def test_a_job_that_has_returned_to_a_checkpoint_saves_its_last_step() -> None:
     assert world.disk.newest == world.newest_step > world.forms[-1][0].resume_step
 
 
+def test_a_new_coordinator_awaits_no_parity_once_one_host_is_left() -> None:
+    faults = Fault("kill", 0, "commit", 54, hosts=(0, 2)), Fault("coordinator", 0, "commit", 75, hosts=(1,))
+    world = simulate(2, lambda _: replace(PREEMPTED, encode_steps=1, faults=faults))
+    assert world.leader().job.parity.recent
+    assert world.disk.newest == world.newest_step
+
+
 def test_the_simulation_detects_buffers_that_wait_for_a_step_that_no_rank_can_copy(monkeypatch) -> None:
     def retain_all(held, decided, durability, **options):
         decision = decide_retention(held, decided, durability, **options)

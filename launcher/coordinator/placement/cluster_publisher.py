@@ -75,6 +75,7 @@ class ClusterPublisher:
             holders=self.assignment.holders(),
             hosts=tuple(replace(host) for host in book.all.values()),
             placements=tuple(map(self._message, self.parity.recent)),
+            lacks_parity=self.parity.current is None,
             before=self.quorum.before,
             term=self.term,
             tie_epoch=self.quorum.tie_epoch,

@@ -65,6 +65,8 @@ class ParityPlacements:
         if self.current is not None and self.current.number < self._partitioner.now.number:  # both are generations
             self._use(None)
             self.is_deferred = cluster.policy.owns_step and len({*cluster.members.values()}) > 1
+        elif cluster.lacks_parity:  # The ranks would retain their snapshots for parity that nothing computes.
+            self._use(None)
 
     def is_expected(self) -> bool:
         """Whether the job has a placement, or will have one in its next generation."""

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from .machine import Machine
     from .world import World
 
-POLL_NS = 20 * MS
+POLL_NS = 50 * MS
 SETTLE_NS = 5 * S
 """How long a stopped host's ranks may take to snapshot their last step."""
 
@@ -29,6 +29,7 @@ class Disk:
     def __init__(self, world: World) -> None:
         self.world = world
         self.steps: list[int] = []
+        self.stopping: set[tuple[Machine, int]] = set()  # with their boot counts; they retain only one step
         self._every = world.scenario.checkpoint_every
         self._write_ns = world.scenario.write_steps * world.step_ms * MS
         self._reading = NO_STEP
@@ -57,8 +58,7 @@ class Disk:
         if first is None or self._reading != NO_STEP:
             return
         named = reserved(first.steps(), first.kept)
-        ready = [step for step in self._complete(first.machine) if step >= self.due()]
-        if named >= self.due() and ready:
+        if named >= self.due() and (ready := [step for step in self._complete(first.machine) if step >= self.due()]):
             self._reading = named if named in ready else ready[0]
             self.world.after(self._write_ns, lambda: self._written(first.machine))
 
@@ -73,6 +73,7 @@ class Disk:
     def stop(self, machines: Sequence[Machine], then: Call, waited_ns: int = 0) -> None:
         """Let the ranks of these hosts snapshot their last step, and save the newest complete one."""
         ranks = [process for process in self.world.processes() if process.machine in machines]
+        self.stopping.update((machine, machine.boot) for machine in machines if not waited_ns)
         for process in ranks:
             process.run(process.on_stop_request)
         has_settled = waited_ns > 2 * self.world.step_ms * MS and not any(p.waiting or p.copying for p in ranks)

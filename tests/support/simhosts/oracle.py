@@ -25,7 +25,7 @@ from holdfast.proto.messages.rank import Fence, Form
 from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition
 from holdfast.proto.recovery.durability import Durability
 
-from .services import LEASE_NS
+from .services import CONNECT_NS, LEASE_NS
 
 if TYPE_CHECKING:
     from .disk import Disk
@@ -92,6 +92,7 @@ class Oracle:
         self.redone = 0  # steps that all members had committed and then repeated
         self.cut_off: dict[Coordinator, set[Machine]] = {}  # unreachable when it decided on its last Form
         self.cut_ns = -2 * SILENT_NS  # when the newest cut began
+        self.healed_ns: dict[int, int] = {}  # machine -> when its last cut ended
         self.decided_ns: dict[Coordinator, int] = {}
         self.partitions: dict[int, Partition] = {0: INITIAL_PARTITION}
         self.kept = Durability()  # the result of the newest barrier
@@ -190,6 +191,9 @@ class Oracle:
         for machine, (boot, number) in self.keeping.items():
             there = machine.agent is not None and self.reach(machine, coordinator.machine) and machine.boot == boot
             there = there and machine not in self.cut_off[coordinator]  # a Form may be sent a lease later
+            there = there and (machine, boot) not in self.disk.stopping
+            is_dialling = self.now_ns - self.healed_ns.get(machine.number, -CONNECT_NS) < CONNECT_NS
+            there = there and not (is_dialling and number not in job.book.live())  # its lease expired meanwhile
             lost += not there or machine.agent is None or machine.agent.protocol.me.index != number
             silent += machine.agent is not None and not machine.agent.running  # no rank reports its parity
         placement = next((one for one in job.parity.recent if one.number == kept.placement), None)

@@ -372,6 +372,7 @@ class World(Oracle):
 
     def heal(self, cut: frozenset[int]) -> None:
         self.cuts.remove(cut)
+        self.healed_ns |= dict.fromkeys(cut, self.now_ns)
         self.note_fault(f"healed {sorted(cut)} at {self.now_ns / 1e9:.3f}")
         self.flush()
 
