@@ -71,8 +71,9 @@ def count_in_loop(state: ScriptState) -> UpdateCount:
 
 
 def _if_complete(saved: Saved, updates: int) -> int | None:
-    """Only Holdfast's checkpoint has `run.memory`."""
-    return updates if updates == saved.step and not saved.objects[OWN_NAME]["memory"] else None
+    """Only Holdfast's checkpoint has `run.memory`, and shows whether the code after an epoch of epochs() has run."""
+    loop = saved.objects[OWN_NAME]
+    return updates if updates == saved.step and not loop["memory"] and loop.get("turn") is None else None
 
 
 def own_progress(count: UpdateCount, checkpoints: Checkpoints, session: Session) -> OwnProgress:
@@ -84,20 +85,27 @@ def own_progress(count: UpdateCount, checkpoints: Checkpoints, session: Session)
     if known is None:
         known = _read(count, checkpoints, session)
         setup.remember(key, known, at_once=True)
-    if not known or count.now <= known[1]:
+    if not known:
         return OwnProgress()
-    step, updates = known
+    step, updates, is_copy = known
+    if count.now < updates or (count.now == updates and not is_copy):
+        return OwnProgress()
     return OwnProgress(step + count.now - updates, outdated_step=step)
 
 
 def _read(count: UpdateCount, checkpoints: Checkpoints, session: Session) -> list[int]:
-    """The checkpoint's step and its count of updates. Empty if they are unknown, or if that training is over."""
+    """The checkpoint's step, its count of updates, and whether it is only a copy of the script's, without a step since.
+
+    Empty if they are unknown, or if that training is over. A copy lacks what a framework loads in its first step.
+    """
     with contextlib.suppress(CheckpointError, KeyError):
         start = checkpoints.open_first()
         if start is not None and not session.has_successor():
             saved = _described(start)
             updates = count.saved(saved)
-            return [] if updates is None else [saved.step, updates]
+            position = saved.objects[OWN_NAME]["data"]
+            is_copy = isinstance(position, dict) and "foreign" in position
+            return [] if updates is None else [saved.step, updates, is_copy]
     return []
 
 

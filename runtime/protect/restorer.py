@@ -79,6 +79,8 @@ class Restorer:
         notify: Callable[[str], None],
         updates: UpdateCount,
     ) -> None:
+        self.is_from_script = False
+        """Whether the job counts on from a checkpoint that the script has loaded."""
         self.source = "fresh"
         """Where the initial state came from: "fresh", "memory", "parity" (other hosts' memory) or "disk"."""
         self.generators: Any = None
@@ -155,6 +157,7 @@ class Restorer:
             return
         state = self._state
         state.step = own.step
+        self.is_from_script = True
         if moves_loader:
             self._loop.position = {"epoch": 0, "foreign": astuple(SavedProgress(own.step, None, None))}
         self._session.lease.joined(self._session.generation, own.step)

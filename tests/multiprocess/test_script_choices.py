@@ -1,10 +1,12 @@
 """What a script has chosen or loaded itself beats what --experiment implies."""
 
 import json
+import shutil
+import textwrap
 
 import pytest
 
-from support import jobs
+from support import jobs, warm
 from support.loopback import LoopbackJob
 
 LONG = pytest.mark.long
@@ -38,12 +40,33 @@ for step, batch in run.batches(loader, until=until):
 torch.save([model.state_dict(), optimizer.state_dict()], "last.pt")
 Path("weights").write_text(repr(model.weight.tolist()))
 """
+FRAMEWORK = """
+import sys
+from pathlib import Path
+
+import torch
+from transformers import Trainer, TrainingArguments
 
 
-def launch(folder, until, *options, code=0, faults=(), env=None, **named):
+class Net(torch.nn.Linear):
+    def forward(self, x):
+        return {"loss": super().forward(torch.nn.functional.dropout(x)).square().mean()}
+
+
+torch.manual_seed(0)
+model = Net(3, 2)
+options = {"lr_scheduler_type": "constant", "per_device_train_batch_size": 2, "use_cpu": True, "disable_tqdm": True}
+arguments = TrainingArguments("out", max_steps=int(sys.argv[1]), learning_rate=0.05, **options)
+trainer = Trainer(model, arguments, train_dataset=[{"x": row} for row in torch.randn(8, 3)])
+trainer.train(resume_from_checkpoint=any(Path("out").glob("checkpoint-*")))
+Path("weights").write_text(repr(model.weight.tolist()))
+"""
+
+
+def launch(folder, until, *options, code=0, faults=(), env=None, script=SCRIPT, **named):
     """The steps that the launch has trained, and its result."""
     folder.mkdir(exist_ok=True)
-    (folder / "train.py").write_text(SCRIPT)
+    (folder / "train.py").write_text(script)
     (folder / "steps").write_text("")
     arguments = (str(until), json.dumps(named))
     ended = jobs.job(folder, 1, folder / "train.py", *arguments, options=options, faults=list(faults), env=env or {})
@@ -94,6 +117,39 @@ def test_a_newer_checkpoint_that_a_loop_has_loaded_wins_unless_another_is_named(
     assert (min(steps), "NOT exact" in ended.err) == (3 if is_named else 9, False), ended.err
     assert launch(tmp_path, 20, "--experiment=run")[0] == list(range(15, 20))
     assert (tmp_path / "weights").read_text() == (tmp_path / "plain/weights").read_text()
+
+
+@LONG
+def test_the_code_after_an_epoch_is_not_repeated_for_a_checkpoint_that_it_has_written(tmp_path):
+    loop = "for step, batch in run.batches(loader, until=until):\n"
+    head, body = SCRIPT.split(loop)
+    body, tail = body.split("torch.save([model")
+    epochs = "for epoch in run.epochs(until):\n    for step, batch in run.batches(loader):\n"
+    script = head + epochs + textwrap.indent(body, "    ") + "    model.weight.data.mul_(0.5)\ntorch.save([model" + tail
+    launch(tmp_path / "plain", 3, script=script)
+    launch(tmp_path / "own", 2, script=script)
+    launch(tmp_path, 1, "--experiment=run", script=script)
+    (tmp_path / "own/last.pt").rename(tmp_path / "own.pt")
+    launch(tmp_path, 3, "--experiment=run", script=script)
+    assert (tmp_path / "weights").read_text() == (tmp_path / "plain/weights").read_text()
+
+
+@LONG
+@pytest.mark.usefixtures("with_transformers")
+def test_a_finished_checkpoint_of_transformers_is_saved_and_still_wins_when_the_job_is_extended(tmp_path):
+    launch(tmp_path, 3, "--experiment=run", script=FRAMEWORK)
+    launch(tmp_path, 8, script=FRAMEWORK)
+    shutil.copytree(tmp_path / "out", tmp_path / "plain/out")
+    launch(tmp_path, 8, "--experiment=run", script=FRAMEWORK)
+    assert saved(tmp_path / "run") == [3, 8]
+    launch(tmp_path, 12, "--experiment=run", script=FRAMEWORK)
+    launch(tmp_path / "plain", 12, script=FRAMEWORK)
+    assert (tmp_path / "weights").read_text() == (tmp_path / "plain/weights").read_text()
+
+
+@pytest.fixture
+def with_transformers(monkeypatch):
+    monkeypatch.setenv(warm.MODULES, warm.TRANSFORMERS)
 
 
 @LONG

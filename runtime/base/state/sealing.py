@@ -7,7 +7,7 @@
     KEY_FILE in the checkpoint folder        a launch on any host that has the folder
     a private file in the home folder        a launch from a bucket, or from a copy of a checkpoint
 
-Invariants: nothing is sealed in a job without a checkpoint folder, whose state reaches no file that others can read.
+Invariants: nothing is sealed in a job with neither an agent nor a checkpoint folder, whose state reaches no file.
 The files are created only when there is text. Equal data is sealed alike (AES-SIV), so states can still be compared.
 """
 
@@ -119,7 +119,7 @@ _keys = _Keys()
 
 
 def use_keys(*, token: str, folder: str, resumed: str) -> None:
-    """Seal from now on, if there is a checkpoint `folder`. `resumed` is the checkpoint that the launch began with."""
+    """Seal from now on, if there is a `token` or a `folder`. `resumed` is the checkpoint that the launch began with."""
     _keys.token = token
     _keys.folder = folder
     _keys.resumed = resumed
@@ -128,8 +128,8 @@ def use_keys(*, token: str, folder: str, resumed: str) -> None:
 
 
 def is_sealing() -> bool:
-    """Whether this job writes checkpoints."""
-    return bool(_keys.folder)
+    """Whether this job may write a checkpoint. Without a folder, an agent writes one when the job stops or fails."""
+    return bool(_keys.folder or _keys.token)
 
 
 def unsealed(data: bytes) -> bytes:

@@ -221,8 +221,19 @@ class Driver:
         """Call when the loop has ended, after resume(). Only the first call has an effect."""
         if self.has_begun and not self._has_ended:
             self._has_ended = True
+            if not self._has_stepped and not self._run.step:
+                self._end_with_own()
             self._commit()
             self._run.end(why=self._integration.why_finished())
+
+    def _end_with_own(self) -> None:
+        """Save a newer checkpoint of the script's that has left no step. The framework has not moved the loader."""
+        restorer = self._run.restorer
+        restorer.continue_from_own(moves_loader=True)
+        if restorer.is_from_script:
+            self._committed = self._integration.completed_steps()
+            if self._epochs is not None:
+                restorer.move(self._epochs, self._parts.batches_per_step)
 
     # ---- what a framework may declare -----------------------------------------------------------------
 

@@ -109,6 +109,15 @@ def test_pruning_spares_links_and_their_targets_and_additions(tmp_path, launch, 
     assert list(committed_steps(run)) == [10, 20, 30, 40, 50, 80]
 
 
+def test_pruning_spares_the_targets_of_links_in_neighbouring_folders(tmp_path, launch):
+    (tmp_path / "runs").mkdir()
+    launch(run := tmp_path / "runs/first", 10, 20, 30, 40, keep=9)
+    for step, link in ((10, "best"), (20, "models/best"), (30, "runs/second/picked/start")):
+        (tmp_path / link).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / link).symlink_to(run / name_of(step))
+    assert launch(run, 50, keep=1) == [10, 20, 30, 50]
+
+
 @pytest.mark.slow("six checkpoints in a bucket")
 @pytest.mark.parametrize("folder", ["disk", pytest.param("bucket", marks=pytest.mark.job)], indirect=True)
 def test_names_that_the_user_has_taken_are_left_alone(folder, launch):

@@ -112,6 +112,13 @@ def test_text_of_any_shape_is_not_readable_and_comes_back(launch, value):
     assert (rows.before, rows.reads) == (value, 3)
 
 
+def test_text_is_sealed_without_a_checkpoint_folder_because_a_stop_saves_it_too(launch):
+    sealing.use_keys(token="first", folder="", resumed="")
+    state = trained()
+    launch(token="second")
+    assert restored(state).reporter.session == TEXT
+
+
 def test_a_workers_text_is_not_readable_and_comes_back(launch):
     def batches(value):
         return Batches(DataLoader(Rows(value), num_workers=1, multiprocessing_context="fork"))
