@@ -385,6 +385,7 @@ class Process(Client):
             self.say(Committed(self.form.generation, self.live, 1.0, self.first, *protected, "", self.world.now_ns))
         self.heard(kept)
         self.first = False
+        self.drop_foreign(kept)
         self.snapshot(kept)
         self.step()
 
@@ -404,6 +405,17 @@ class Process(Client):
             self.overflow(kept)
         else:
             self.copy(buffer, kept)
+
+    def drop_foreign(self, kept: Durability) -> None:
+        """Drop what a recovery has left here for the ranks of other hosts (Arenas.drop_foreign)."""
+        if self.form is None or kept.reached() <= self.form.resume_step:
+            return
+        hosts = {member.rank: member.host for member in self.form.members}
+        for slot, steps in self.machine.slots.items():
+            if hosts.get(slot, hosts[self.rank]) != hosts[self.rank]:
+                for buffer, step in enumerate(steps):
+                    if step < kept.reached():
+                        self.machine.put(slot, buffer, NO_STEP)
 
     def copy(self, buffer: int, kept: Durability) -> None:
         self.clear_spares(lambda step: step <= kept.sealed)

@@ -202,6 +202,7 @@ class ScriptProcess(Process):
                 protected = self.kept.protected_under(), self.kept.protected
                 self.say(Committed(generation, step, 1.0, self.first, *protected, "", self.world.now_ns))
             self.first = False
+            self.drop_foreign(self.kept)
             fingerprint = Fingerprint(generation, step, {WEIGHTS: step}, passive=self.world.scenario.passive)
             self.say(replace(self.holds(step - 1), fingerprint=fingerprint))
         if not finite:
