@@ -27,7 +27,7 @@ from .. import registry
 from ..base.compat import features
 from ..base.compat.torch_table import TORCH
 from ..base.device.backend import device_of
-from ..base.observer import ObservedLoop
+from ..base.observer import ObservedLoop, is_cut_short
 from ..base.rank.session import Session
 from ..base.repeat import setup
 from ..base.requirements import torch_classes_in
@@ -193,8 +193,9 @@ class _Assembly:
         session = self.session
         session.identity = disk.applied_to(session.identity, _launch_of(session))
         identity = session.identity
+        may_save = identity.checkpoints or not is_cut_short()  # `holdfast check` compares the text, and saves nothing.
         sealing.use_keys(
-            token=identity.token if identity.agent else "",
+            token=identity.token if identity.agent and may_save else "",
             folder=identity.checkpoints,
             resumed=identity.resume.partition(":")[2],
         )
