@@ -15,7 +15,7 @@ AGAIN: Final = 75
 
 MEANINGS: Final = {
     DONE: "done",
-    FAILED: "failed, or ended with state that could not be saved",
+    FAILED: "failed, or a checkpoint or model folder is missing",
     USAGE: "wrong arguments: do not run it again",
     AGAIN: "stopped or interrupted, and can resume: run it again",
 }

@@ -6,6 +6,7 @@ CI runs this file on transformers 4, whose loop has another form.
 import re
 import shutil
 import sys
+from importlib.metadata import version
 from pathlib import Path
 
 import pytest
@@ -91,7 +92,8 @@ def test_a_newer_own_checkpoint_wins_at_a_launch_and_through_kills(framework, fi
     assert "continuing from step 4, which the script has loaded" in messages
     assert (messages.count("recovered in"), "NOT exact" in messages) == (2, False), messages
     assert sorted(path.name[-2:] for path in (tmp_path / "saved").glob("step-*")) == ["02", "11"]
-    launcher = () if framework == "lightning" else None
+    # transformers 4 may resume an epoch in another order, which Holdfast does not follow, and says so.
+    launcher = () if framework == "lightning" or version("transformers").startswith("4.") else None
     assert result == trained(tmp_path / "original", framework, "11", options=launcher)[0], messages
 
 

@@ -175,12 +175,13 @@ def test_epochs_with_accumulation_and_a_loader_process_pass_when_cut_short_betwe
     )
 
 
-def test_a_script_that_refuses_its_own_save_is_killed_after_it_and_leaves_none(check, tmp_path):
+def test_a_script_that_refuses_its_own_save_is_killed_after_it_and_fails_without_leaving_it(check, tmp_path):
     refusal = "import os\nif os.path.exists('model.pt'): raise FileExistsError"
     (tmp_path / "train.py").write_text(refusal + EPOCHS + "    torch.save(model.state_dict(), 'model.pt')")
     checked = check("--json", "--steps", 14, "--kills", 1, "--", "train.py")
-    assert (checked.code, checked.result["killed_after"]) == (0, {"save": 12, "epoch": 12}), checked.out
-    assert [event["reason"] for event in checked.events("rank_lost")] == ["SIGKILL", "exit 1", "exit 1"]
+    assert (checked.code, checked.result["killed_after"]) == (1, {"save": 12, "epoch": 12}), checked.out
+    assert "FileExistsError" in checked.result["failure"]
+    assert checked.events("rank_lost")[0]["reason"] == "SIGKILL"
     assert not (tmp_path / "model.pt").exists()
 
 

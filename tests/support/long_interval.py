@@ -8,12 +8,12 @@ from holdfast.runtime.base.snapshot import schedule, writer
 
 
 class LongSchedule(schedule.Schedule):
-    def __init__(self, every):
-        super().__init__(AUTO if every == 1 else every)
+    def __init__(self, every, **options):
+        super().__init__(AUTO if every == 1 else every, **options)
 
     @property
     def proposal(self):
-        return INTERVALS[-1] if self.auto else 0
+        return INTERVALS[-1] if self.auto else super().proposal
 
 
 writer.Schedule = LongSchedule

@@ -21,7 +21,7 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 
@@ -46,8 +46,10 @@ from ..snapshot.writer import Snapshots
 from ..state.owner import MODEL_STATES, Region, StateOwner, mark_of
 from ..state.tensor_views import tensor_of
 from .assemble import Pieces, StoredKeeper, old_of
-from .distant import DistantSnapshot, open_distant
 from .remap import Ref, compose, wanted
+
+if TYPE_CHECKING:
+    from .distant import DistantSnapshot
 
 log = logging.getLogger(__name__)
 
@@ -159,6 +161,8 @@ class Memory:
             return []
         if all(entry.whole is None for entry in owner.entries()) and "pipeline" not in owner.metadata():
             return []  # All ranks of the host need all of them.
+        from .distant import open_distant  # Only a resized job needs the readers of parity.
+
         return open_distant(
             identity,
             self._snapshots.arenas.connect(),

@@ -253,6 +253,7 @@ class Snapshots:
     ) -> None:
         """See JustInTime.defer(). Call it after submit(), if a snapshot is due."""
         self._follow(decision)
+        self._session.lease.on_stop_request = self._stopped
         self.defers_steps = deferred is not None
         if self.schedule.auto:
             self._note_status(deferred, recorded=recorded)
@@ -317,6 +318,7 @@ class Snapshots:
         Otherwise the job waits for a later decision or a stop. If parity lags, it goes to a spare in the meantime.
         """
         with self._lock:
+            self._session.lease.on_stop_request = self._stopped
             self._waiting = job
             self.has_spare = False
             return self._start_if_free(decision)
@@ -333,7 +335,7 @@ class Snapshots:
 
     def _start_if_free(self, decision: RetentionDecision) -> bool:
         job = self._waiting
-        self._decided = decision.decided
+        self._decided = max(decision.decided, decision.sealed)
         if job is None or (
             decision.replicas_differ and job.replicas
         ):  # shares of differing replicas restore none of them

@@ -112,7 +112,7 @@ class FakeForkServer(ForkServer):
     """A fake fork server. The test holds the other end of the socket, and nothing is forked."""
 
     def __init__(self) -> None:
-        self.environment = {"A": "b"}
+        self.environment = standby.with_hash_seed({"A": "b"})
         self.preload = ()
         self.control, self.theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self.theirs.settimeout(10.0)

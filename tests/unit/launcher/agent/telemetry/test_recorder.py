@@ -139,10 +139,11 @@ def test_steps_of_short_lived_processes_are_recorded_after_a_partial_record(reco
 
 
 def test_a_full_disk_only_logs_two_lines(
-    recorder: Recorder, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    recorder: Recorder, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "events.d/steps-00000001.bin").symlink_to("/dev/full")
     (tmp_path / "report.html").mkdir()
+    monkeypatch.setattr("holdfast.launcher.observe.report.page_path", lambda wanted: wanted)  # so that the write fails
     live_and_die(recorder, 0, range(1, 4))
     live_and_die(recorder, 1, range(4, 6))
     recorder.close("finished", leads=True, deadline=None)
