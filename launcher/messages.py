@@ -11,7 +11,6 @@ from holdfast.ckpt.parity.placement.redundancy import (
     Placement,
     SlotInfo,
     make_stripe,
-    replica_sets,
 )
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.global_batch import GlobalBatch
@@ -283,14 +282,13 @@ def placement_message(placement: Placement) -> pb.Placement:
 def placement_of(message: pb.Placement) -> Placement:
     """Inverse of `placement_message`."""
     slots = tuple(of_proto(SlotInfo, slot) for slot in message.slots)
-    known, sets = {slot.slot: slot for slot in slots}, replica_sets(slots)
+    known = {slot.slot: slot for slot in slots}
     stripes = tuple(
         make_stripe(
             number,
             [(known[slot], index) for slot, index in zip(one.chunks[::2], one.chunks[1::2], strict=True)],
             list(one.parity),
             message.chunk,
-            sets,
         )
         for number, one in enumerate(message.stripes)
     )

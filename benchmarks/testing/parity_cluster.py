@@ -68,10 +68,9 @@ def content(seed: int, slot: int, step: int, nbytes: int) -> list[bytes]:
     return [generator.random_raw(size // 8 + 1).view(np.uint8)[:size].tobytes() for size in sizes]
 
 
-def metadata(slot: int, step: int, *, replicated: bool = False) -> dict[str, Any]:
+def metadata(slot: int, step: int) -> dict[str, Any]:
     """Return metadata that must survive a JSON round trip unchanged."""
-    value: dict[str, Any] = {"lr": 0.1 / (step + 1), "slot": slot, "names": ["é", 'q"', None]}
-    return {**value, "replicated": True} if replicated else value
+    return {"lr": 0.1 / (step + 1), "slot": slot, "names": ["é", 'q"', None]}
 
 
 @dataclass
@@ -184,7 +183,6 @@ class ParityCluster:
         self.number = 0
         self.placement: Placement | None = None
         self.turn: dict[int, int] = {}
-        self.replicated = False
 
     def start(self, only: Sequence[int] | None = None) -> None:
         """Start all hosts, or only the given ones."""
@@ -235,7 +233,7 @@ class ParityCluster:
     def fill(self, host: ParityHost, slot: int, buffer: int, step: int) -> MappedBuffer:
         """Write one snapshot buffer as a rank would."""
         assert host.writer is not None
-        entries, meta = entries_of(slot, self.sizes[slot]), metadata(slot, step, replicated=self.replicated)
+        entries, meta = entries_of(slot, self.sizes[slot]), metadata(slot, step)
         mapped = host.buffers.get((slot, buffer))
         if mapped is None:
             mapped = host.buffers[slot, buffer] = host.writer.arena(slot, buffer, arena_bytes(entries, meta))
@@ -271,7 +269,7 @@ class ParityCluster:
         with host.writer.open(slot, buffer) as mapped:
             table = mapped.buffer.read(step, PLAN)
             mapped.buffer.verify()
-            assert table.metadata == metadata(slot, step, replicated=self.replicated)
+            assert table.metadata == metadata(slot, step)
             assert table.incarnation == 3
             found = [bytes(mapped.buffer.view(entry)) for entry in table.entries]
         assert found == self.content(slot, step)

@@ -1,11 +1,11 @@
 """A small model for multi-host jobs, with configurable state size and step duration.
 
-    small_job [--steps N] [--step-seconds S] [--width N] [--stages N] [--replicas N] [--flip RANK:STEP] [--out DIR]
+    small_job [--steps N] [--step-seconds S] [--width N] [--stages N] [--replicas N] [--out DIR]
 
 With AdamW the full state is about 72 * width**2 bytes: 0.3 MB at --width 64, 16 MB at --width 470. Each rank prints a
 line per step, so that a test can wait for it. One process without an agent is the reference: any layout on any hosts
 must end bit-identical to it. --step-seconds does not affect the result, and stops applying once the file named by
---hurry exists. --flip does affect it: it flips one bit of a weight, as faulty memory would.
+--hurry exists.
 """
 
 from __future__ import annotations
@@ -79,7 +79,6 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--snapshot-every", type=int, default=1)
     parser.add_argument("--stages", type=int)
     parser.add_argument("--replicas", type=int)
-    parser.add_argument("--flip", default="", help="damage the first layer of that rank after that step")
     parser.add_argument("--times", type=Path, help="rank 0 appends there when each step ended")
     parser.add_argument("--out", type=Path)
     return parser.parse_args()
@@ -91,11 +90,9 @@ def main() -> None:
     # The replicas of the first stage share a step's microbatches, and wait at the same time.
     wait_s = arguments.step_seconds * (arguments.replicas or 1) / microbatches
     layout = {name: value for name in ("stages", "replicas") if (value := getattr(arguments, name)) is not None}
-    built: list[Words] = []
 
     def words() -> Words:
-        built.append(Words(width, wait_s, arguments.hurry))
-        return built[-1]
+        return Words(width, wait_s, arguments.hurry)
 
     trainer = Trainer(
         layers=[
@@ -116,8 +113,6 @@ def main() -> None:
     for step in trainer.steps(until=arguments.steps):
         result = step.run()
         told.append({"step": result.step, "loss": result.loss, "norm": result.grad_norm, "skipped": result.skipped})
-        if arguments.flip == f"{trainer.rank}:{result.step}":
-            built[-1].embed.weight.data.view(torch.int32)[0, 0] ^= 1
         print(f"hostjob: rank {trainer.rank} step {result.step}", flush=True)
         if arguments.times is not None and trainer.rank == 0:
             with arguments.times.open("a") as times:

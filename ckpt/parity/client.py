@@ -1,7 +1,6 @@
 """The client of a host's parity service: blocking calls with deadlines, for agents, ranks and tests.
 
     agents:     topology(), reserve(), bye()
-    ranks:      announce(), deliver(), withdraw()        see replica_delivery.py
     all roles:  rebuild(), status(), hosts(), keep(), page()
 
 A connection carries one request at a time, so rebuilding two slots concurrently takes two clients. The client neither
@@ -10,7 +9,6 @@ retries nor reconnects, and it is closed after PeerLost. A received descriptor i
 
 from __future__ import annotations
 
-import socket
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
@@ -19,7 +17,6 @@ from ..deprecated import install_aliases
 from ..ipc.rpc import Client, FrameLimits
 from ..memory.budget import PARITY_SLOT
 from ..memory.deadlines import allowance_s
-from .options import BLOCK_BYTES
 from .shared_page import NO_DUTY, ProtectedPage
 
 if TYPE_CHECKING:
@@ -27,8 +24,8 @@ if TYPE_CHECKING:
 
 __all__ = ["NO_DUTY", "PARITY_SLOT", "ParityServiceClient", "ProtectedPage", "Rebuilt"]
 
-LIMITS: Final = FrameLimits(4 << 20, BLOCK_BYTES)
-"""A header fits a placement of 128 hosts or the status of its stripes. A payload fits one parity block."""
+LIMITS: Final = FrameLimits(4 << 20)
+"""A header fits a placement of 128 hosts or the status of its stripes."""
 _GRACE_S: Final = 2.0
 """How long past the service's own deadline a caller waits for the reply."""
 
@@ -59,8 +56,6 @@ class ParityServiceClient(Client):
     ) -> None:
         identity = {"job": job, "token": token, "role": role}
         super().__init__(control_name, "protector", limits=LIMITS, timeout_s=timeout_s, hello_s=timeout_s, **identity)
-        # With the default buffer size, both processes wake several times for each block that a rank delivers.
-        self._channel.sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * BLOCK_BYTES)
 
     # ---- agents -----------------------------------------------------------------------------------------
 
@@ -120,23 +115,6 @@ class ParityServiceClient(Client):
     def page(self) -> ProtectedPage:
         """Map the shared page, which can be read without a call. Map it again after the service restarts."""
         return ProtectedPage(self._call("page", want_fd=True)["fd"])
-
-    # ---- ranks, through replica_delivery.Delivery-------------------------------------------------------
-
-    def announce(self, slot: int, step: int, placement: int) -> dict[str, Any]:
-        """Announce that the rank of `slot` is about to snapshot `step`. Returns the parity that it should compute."""
-        return self._call("announce", slot=slot, step=step, placement=placement)
-
-    def deliver(
-        self, slot: int, order: int, row: tuple[int, int], block: int, digests: Sequence[str], parity: memoryview
-    ) -> None:
-        """Send one block of the parity chunk `row` (stripe, index), with the digests of its data blocks by column."""
-        values: dict[str, Any] = {"slot": slot, "order": order, "stripe": row[0], "index": row[1], "block": block}
-        self._call("deliver", payload=parity, digests=list(digests), **values)
-
-    def withdraw(self, slot: int, order: int) -> None:
-        """Cancel the part of an announcement that has not been delivered yet."""
-        self._call("withdraw", slot=slot, order=order)
 
 
 install_aliases(globals())

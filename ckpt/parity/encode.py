@@ -5,7 +5,6 @@ Once every slot of this host's group is SEALED at a step, the encoder opens a fi
 - If parity[0] is this host, it encodes k data blocks into m rows, stores its own row, and pushes the others to their
   hosts. Each data byte crosses the network once, and parity m-1 times.
 - If another host is the encoder and does not deliver, it fetches the data and computes only its own row.
-- For a local stripe, it uses the row that a rank of this host delivered (replicas.py), or else fetches the data.
 
 Stripes are encoded one at a time, and the blocks of a large stripe by several threads. A failed attempt is retried at
 the next change; training never waits for it. Invariants:
@@ -33,12 +32,14 @@ from .local_snapshots import is_spare
 from .options import BLOCK_BYTES, ParityOptions
 from .peers import LOST, Peers, Sealed
 from .placement.redundancy import Placement, Stripe
-from .replicas import Found, Replicas
 from .seal_record import SealRecord, blocks_of, digest_of_block
 from .store import ParityStore
 from .stripe_reader import Sources, StripeReader, StripeShard
 
 log = logging.getLogger("holdfast.protect")
+
+Found = tuple[int, int, Sealed]
+"""The host, fill token and record of a slot."""
 
 
 @dataclass(slots=True)
@@ -84,14 +85,13 @@ class Duty:
 class Encoder:
     """The encoding thread, with its view of the hosts in its group."""
 
-    def __init__(self, sources: Sources, store: ParityStore, changes: ChangeCounter, replicas: Replicas) -> None:
+    def __init__(self, sources: Sources, store: ParityStore, changes: ChangeCounter) -> None:
         self._local = sources.local
         self._peers: Final[Peers] = sources.peers
         self._sources = sources
         self._options: Final[ParityOptions] = sources.options
         self._store = store
         self._changes = changes
-        self._replicas = replicas
         self.duty: Duty | None = None
         """This host's work under the current placement."""
         self._ended = threading.Event()
@@ -178,8 +178,8 @@ class Encoder:
             duty = self.duty
             if duty is None or duty.placement.number != number:
                 raise SnapshotIncomplete("the placement is not the current one", wanted=number)
-            if self._store.open_step()[0] > step or self._replicas.condemned(number, step):
-                raise SnapshotIncomplete("a newer step is being protected, or replicas differ at this one", step=step)
+            if self._store.open_step()[0] > step:
+                raise SnapshotIncomplete("a newer step is being protected", step=step)
             records = self.records(duty, step)
             if records is not None:
                 self._store.open(number, step, {slot: sealed for slot, (_, _, sealed) in records.items()})
@@ -213,7 +213,7 @@ class Encoder:
         number = duty.placement.number
         held = self.steps(duty)
         step = max(held, default=-1)
-        if step < 0 or self._replicas.condemned(number, step):
+        if step < 0:
             return False
         records = self.records(duty, step)
         if records is None:
@@ -237,23 +237,14 @@ class Encoder:
             stripe = placement.stripes[number]
             if not self._store.lacks(number, index):
                 continue  # completed in an earlier attempt
-            if stripe.local:
-                later.append((number, index))
-            elif index == 0:
+            if index == 0:
                 _StripeEncoder(self, placement, stripe, step, records).run(None)
             elif stripe.parity[0] != self._sources.me():
                 later.append((number, index))
         for number, index in later:
-            stripe = placement.stripes[number]
-            if stripe.local:
-                for chunk in stripe.data:
-                    _check_size(placement, chunk.slot, records[chunk.slot][2].record)
-                there = self._replicas.take(placement, step, (number, index), records)
-            else:
-                there = not self._wait_for(step, number, index)
-            if not there:
+            if self._wait_for(step, number, index):
                 self.counters.fetched_rows += 1
-                _StripeEncoder(self, placement, stripe, step, records).run(index)
+                _StripeEncoder(self, placement, placement.stripes[number], step, records).run(index)
         self.counters.encoded_steps += 1
         self.error = ""
 

@@ -27,7 +27,6 @@ from holdfast.proto.net.address import split
 from ..ipc.handshake import Key
 from ..ipc.rpc import WIDE, Call, FrameLimits, LocalAuthenticator, Operations, Server
 from ..memory.client import ManagerClient
-from ..memory.digest import from_hex
 from .change_signal import ChangeCounter
 from .client import LIMITS, NO_DUTY
 from .encode import Duty, Encoder
@@ -39,7 +38,6 @@ from .placement.redundancy import Placement
 from .rebuild import RebuildCounters, RebuildTurns, SlotRebuild
 from .record_relay import RecordRelay
 from .replacement_memory import replacement_buffers
-from .replicas import Replicas
 from .shared_page import ProtectedPageWriter
 from .store import ParityStore
 from .stripe_reader import Sources
@@ -49,7 +47,6 @@ log = logging.getLogger("holdfast.protect")
 _MANAGER_S: Final = 10.0
 ROLES: Final = ("agent", "rank", "admin", "saver")
 AGENTS: Final = ("agent", "admin")
-RANKS: Final = ("rank", "admin")
 
 
 class ParityService:
@@ -82,8 +79,7 @@ class ParityService:
         self._peers = Peers(key, self._changes, options)
         self._store = ParityStore(self._client(), self._local, self._page)
         self._sources = Sources(self._local, self._peers, options, lambda: self._me, self._suspect)
-        self._replicas = Replicas(self._store, self._changes, self._page, options)
-        self._encoder = Encoder(self._sources, self._store, self._changes, self._replicas)
+        self._encoder = Encoder(self._sources, self._store, self._changes)
         self._rebuilds = RebuildCounters()
         self._turns = RebuildTurns()
         self._peer_service = PeerService(self._local, self._store, suspect=self._suspect, changes=self._local_changes)
@@ -159,7 +155,7 @@ class ParityService:
         duty = self._encoder.duty
         if duty is not None and duty.stripes and (silent := duty.hosts - {self._me, *self._peers.inventories()}):
             return f"the parity service of host {min(silent)} cannot be reached"
-        return self._replicas.error or self._local.error or self._encoder.error
+        return self._local.error or self._encoder.error
 
     def _suspect(self, held: LocalBuffer) -> None:
         """Ask the manager to verify a buffer that a reader found corrupt. The manager marks it if it is damaged."""
@@ -195,9 +191,6 @@ class ParityService:
             "hosts": (ROLES, self._hosts),
             "keep": (ROLES, self._keep),
             "page": (ROLES, lambda call: call.answer({}, fd=self._page.descriptor())),
-            "announce": (RANKS, self._announce),
-            "deliver": (RANKS, self._deliver),
-            "withdraw": (RANKS, self._withdraw),
             **self._relay.for_ranks,
             "bye": (AGENTS, self._bye),
         }
@@ -220,7 +213,6 @@ class ParityService:
         duty = Duty.of(placement, me) if placement is not None else None
         self._local.placement = placement
         self._store.set_placement(placement, me)
-        self._replicas.lay(placement, me)
         if duty is not None and duty.stripes:
             self._peers.watch(duty.hosts - {me}, duty.slots, duty.placement.number)
         else:
@@ -280,25 +272,6 @@ class ParityService:
         self._changes.bump()
         return {}
 
-    def _announce(self, call: Call) -> dict[str, Any]:
-        slot, step, number = call.integer("slot"), call.integer("step"), call.integer("placement")
-        return self._replicas.announce(slot, step, number)
-
-    def _deliver(self, call: Call) -> dict[str, Any]:
-        digests = call.header.get("digests")
-        if not isinstance(digests, list):
-            raise ProtocolViolation("the parity delivery has no digests")
-        row = call.integer("stripe"), call.integer("index")
-        found = [from_hex(column) for column in digests]
-        self._replicas.deliver(
-            call.integer("slot"), call.integer("order"), row, call.integer("block"), found, call.payload
-        )
-        return {}
-
-    def _withdraw(self, call: Call) -> dict[str, Any]:
-        self._replicas.withdraw(call.integer("slot"), call.integer("order"))
-        return {}
-
     def _bye(self, call: Call) -> None:
         call.answer({})
         self.stop("bye")
@@ -310,7 +283,7 @@ class ParityService:
         protected = self._store.protected() if duty is not None and duty.stripes else NO_DUTY
         newest = max(self._encoder.steps(duty), default=-1) if duty is not None else -1
         stripes = self._stripes(duty, protected) if duty is not None and duty.stripes else []
-        errors = (self._replicas.error, self._encoder.error, self._local.error)
+        errors = (self._encoder.error, self._local.error)
         status = {
             "host": me,
             "topology": number,
@@ -325,14 +298,12 @@ class ParityService:
             "counters": {
                 **asdict(self._encoder.counters),
                 **asdict(self._rebuilds),
-                **asdict(self._replicas.counters),
                 "refused": self._remote.refused,
                 "read_bytes": self._peer_service.read_bytes,
                 "written_bytes": self._peer_service.written_bytes,
             },
             "error": next((error for error in errors if error), ""),
-            "errors": dict(zip(("replicas", "encode", "digest"), errors, strict=True)),
-            "mismatch": self._replicas.mismatch,
+            "errors": dict(zip(("encode", "digest"), errors, strict=True)),
             "hosts": sorted(self._peers.inventories()),
             "pid": os.getpid(),
         }

@@ -1,6 +1,6 @@
 """A shared memory page from which ranks read the step that this host has protected, without a call.
 
-    memfd, one page:   | sequence | placement + 1 | step + 1 | alarms | progress | obstacle |   8-byte words, one writer
+    memfd, one page:   | sequence | placement + 1 | step + 1 | progress | obstacle |   8-byte words, one writer
 
 The page is a sequence lock. The writer makes the sequence odd, stores the placement and the step, and makes it even. A
 reader retries until it sees the same even sequence before and after reading.
@@ -23,8 +23,7 @@ NO_DUTY: Final = (1 << 62) - 1
 """The step of a host that holds no parity. It exceeds every real step, so a minimum over hosts ignores it."""
 PAGE_BYTES: Final = 4096
 _TRIES: Final = 1 << 16
-_ALARMS: Final = 3
-_PROGRESS: Final = 4
+_PROGRESS: Final = 3
 _OBSTACLE: Final = slice(64, 512)
 
 
@@ -49,10 +48,6 @@ class ProtectedPage:
                 return placement - 1, step - 1
         # The writer died in the middle of an update, so report that nothing is known.
         return -1, -1
-
-    def alarms(self) -> int:
-        """Return the number of replica mismatches. When it increases, query the status for details."""
-        return self._words[_ALARMS]
 
     def progress(self) -> int:
         """Return the number of parity blocks that this host has stored, not counting repeated attempts."""
@@ -93,10 +88,6 @@ class ProtectedPageWriter:
 
     def load(self) -> tuple[int, int]:
         return self._words[1] - 1, self._words[2] - 1
-
-    def alarm(self) -> None:
-        """Increment the alarm count, so that readers query the status."""
-        self._words[_ALARMS] += 1
 
     def advance(self) -> None:
         """Count a stored block, which shows readers that parity is making progress."""

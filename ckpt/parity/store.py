@@ -10,8 +10,6 @@ Invariants:
 - The buffer with the step marked by keep() is not overwritten. Neither is a buffer that is complete on all hosts, if
   the other buffer is not known to be.
 - Bytes are stored only while their fill is open. One lock covers both the check and the write.
-- An *early* fill, opened before its records have arrived, accepts bytes only from this host's ranks. It is never
-  finished as such, and it yields to any step whose records have arrived.
 """
 
 from __future__ import annotations
@@ -27,7 +25,6 @@ from ..memory.arena import HEADER_BYTES, RESTORABLE, ArenaEntry, BufferState, ar
 from ..memory.client import ManagerClient, MappedBuffer
 from .client import NO_DUTY, PARITY_SLOT
 from .local_snapshots import Local, LocalBuffer
-from .options import BLOCK_BYTES
 from .peers import Sealed
 from .placement.redundancy import Placement
 from .seal_record import BlockDigests, SealRecord, blocks_of, digest_of_block
@@ -68,17 +65,6 @@ def choose_buffer(kept: Sequence[CompleteParity], keep: int, everywhere: Callabl
 
 
 @dataclass(slots=True)
-class Delivered:
-    """What a rank of this host has delivered of one parity chunk."""
-
-    order: int
-    """The number of the announcement that it belongs to."""
-    digests: tuple[bytearray, ...]
-    """The block digests of each data shard."""
-    blocks: int = 0
-
-
-@dataclass(slots=True)
 class _Fill:
     """The open fill of a parity buffer."""
 
@@ -88,11 +74,6 @@ class _Fill:
     mapped: MappedBuffer
     entries: dict[str, ArenaEntry]
     remaining: set[tuple[int, int]]
-    delivered: dict[tuple[int, int], Delivered] = field(default_factory=dict)
-    """Carried over, with the bytes, when an early fill becomes a regular one."""
-    early: bool = False
-    fetched: set[tuple[int, int]] = field(default_factory=set)
-    """Chunks that come over the network."""
     progress: int = 0
     stored: set[tuple[int, int, int]] = field(default_factory=set)
     """(stripe, index, offset) of each block so far. An attempt that keeps failing stores the same ones again."""
@@ -164,15 +145,15 @@ class ParityStore:
                 self._page.store(*word)
 
     def open_step(self) -> tuple[int, int]:
-        """Return (step, progress) of the open fill, or (-1, 0) if there is none or it is an early fill."""
+        """Return (step, progress) of the open fill, or (-1, 0) if there is none."""
         with self._lock:
             fill = self._fill
-            return (-1, 0) if fill is None or fill.early else (fill.step, fill.progress)
+            return (-1, 0) if fill is None else (fill.step, fill.progress)
 
     def lacks(self, stripe: int, index: int) -> bool:
         """Whether the open fill still needs this chunk."""
         with self._lock:
-            return self._fill is not None and not self._fill.early and (stripe, index) in self._fill.remaining
+            return self._fill is not None and (stripe, index) in self._fill.remaining
 
     def matches(self, number: int, step: int, sealed: Mapping[int, Sealed]) -> bool:
         """Whether the stored parity was computed from exactly these snapshots. A repeated step may have other bytes."""
@@ -213,7 +194,7 @@ class ParityStore:
             if placement is None or placement.number != number:
                 raise SnapshotIncomplete("the placement is not the current one", wanted=number)
             fill = self._fill
-            if fill is not None and not fill.early and fill.step >= step:
+            if fill is not None and fill.step >= step:
                 if fill.step > step:
                     raise SnapshotIncomplete("a newer step is being protected", step=step, newer=fill.step)
                 return
@@ -221,10 +202,8 @@ class ParityStore:
                 raise SnapshotIncomplete("that step is protected here already", step=step)
             self._fill = None
             entries, metadata = self._contents(placement, sealed)
-            early = fill if fill is not None and fill.early and (fill.number, fill.step) == (number, step) else None
-            buffer = early.buffer if early is not None else choose_buffer(self._kept(), self.keep, self.everywhere)
+            buffer = choose_buffer(self._kept(), self.keep, self.everywhere)
             mapped = self._map(buffer, arena_bytes(entries, metadata))
-            delivered = early.delivered if early is not None and mapped is early.mapped else {}
             self._last.pop(buffer, None)
             before = self._local.at(PARITY_SLOT, buffer)
             same = before is not None and before.memory == mapped.memory_number and before.current()
@@ -232,7 +211,7 @@ class ParityStore:
             named = {entry.name: entry for entry in placed}
             for slot, one in sealed.items():
                 mapped.buffer.view(named[f"tail.{slot}"])[:] = one.tail
-            self._fill = _Fill(number, step, buffer, mapped, named, set(self.duty()), delivered)
+            self._fill = _Fill(number, step, buffer, mapped, named, set(self.duty()))
             if same and before is not None and before.table and before.table.plan_digest == placement.digest():
                 self._fill.before = before
 
@@ -247,7 +226,6 @@ class ParityStore:
             before, entry = fill.before, fill.entries[f"stripe.{row[0]}.{row[1]}"]
             if before is None or before.record is None or before.table is None or entry not in before.table.entries:
                 return 0
-            fill.fetched.add(row)  # a late delivery must not write here
         records = {record.slot: record for record in records_of(before)}
         pairs = [(records[slot].chunk(blocks.start), blocks) for slot, blocks in data]
         parity = before.record.chunk(entry.offset - HEADER_BYTES)
@@ -256,48 +234,6 @@ class ParityStore:
             if not unchanged or digest_of_block(before.view(start, stop)) != parity.digest(block):
                 return block
         return blocks_of(entry.nbytes)
-
-    def deliver(
-        self,
-        number: int,
-        step: int,
-        row: tuple[int, int],
-        block: int,
-        data: memoryview,
-        order: int,
-        digests: Sequence[bytes],
-    ) -> int:
-        """Store the next block that a local rank delivers, and return the chunk's block count. Needs no records.
-
-        Raises SnapshotIncomplete if another step is being protected, or if the buffer to overwrite is still needed.
-        """
-        with self._lock:
-            fill = self._early(number, step)
-            if row in fill.fetched:
-                raise SnapshotIncomplete("the chunk is already being fetched", stripe=row[0], index=row[1])
-            found = fill.delivered.get(row)
-            if found is None or found.order != order:
-                found = Delivered(order, tuple(bytearray() for _ in digests))
-            if found.blocks != block:
-                raise SnapshotIncomplete("a block was delivered out of order", stripe=row[0], index=row[1], block=block)
-            self._store(fill, *row, block * BLOCK_BYTES, data)
-            for column, more in zip(found.digests, digests, strict=True):
-                column += more
-            found.blocks += 1
-            fill.delivered[row] = found
-            return found.blocks
-
-    def delivered(self, number: int, step: int) -> Mapping[tuple[int, int], Delivered]:
-        """Return what has been delivered into this step's fill, by chunk."""
-        with self._lock:
-            fill = self._fill
-            return fill.delivered if fill is not None and (fill.number, fill.step) == (number, step) else {}
-
-    def abandon(self, number: int, step: int) -> None:
-        """Discard the fill of this step. Its buffer stays FILLING until another step uses it."""
-        with self._lock:
-            if self._fill is not None and (self._fill.number, self._fill.step) == (number, step):
-                self._fill = None
 
     def accept(self, number: int, step: int, stripe: int, index: int, offset: int, data: memoryview) -> None:
         """Store bytes that a stripe's encoder pushed. Raises SnapshotIncomplete if they are not needed."""
@@ -309,8 +245,14 @@ class ParityStore:
         """Store bytes of a parity chunk. Raises SnapshotIncomplete if this step's fill is no longer open."""
         with self._lock:
             fill = self._need(number, step)
-            self._store(fill, stripe, index, offset, data)
-            fill.fetched.add((stripe, index))
+            entry = fill.entries.get(f"stripe.{stripe}.{index}")
+            if entry is None or (stripe, index) not in fill.remaining or not 0 <= offset <= entry.nbytes - len(data):
+                raise SnapshotIncomplete("the fill has no such open chunk", stripe=stripe, index=index, offset=offset)
+            fill.mapped.buffer.view(entry)[offset : offset + len(data)] = data
+            fill.progress += 1
+            if (stripe, index, offset) not in fill.stored:
+                fill.stored.add((stripe, index, offset))
+                self._page.advance()
 
     def complete(self, number: int, step: int, stripe: int, index: int) -> None:
         """Mark a chunk as complete, and finish the buffer after its last chunk."""
@@ -352,43 +294,10 @@ class ParityStore:
 
     # ---- internals--------------------------------------------------------------------------------------
 
-    def _early(self, number: int, step: int) -> _Fill:
-        """Return the fill for `step`. If needed, open an early fill in the buffer that open() would choose."""
-        placement, fill = self._placement, self._fill
-        if placement is None or placement.number != number:
-            raise SnapshotIncomplete("the placement is not the current one", wanted=number)
-        if fill is not None and (fill.number, fill.step) == (number, step):
-            return fill
-        if fill is not None and (not fill.early or fill.step > step):  # or another rank on this host is a step ahead
-            raise SnapshotIncomplete("another step is being protected", step=step, other=fill.step)
-        if self._is_complete(number, step):
-            raise SnapshotIncomplete("that step is protected here already", step=step)
-        if 0 <= self.keep < self.protected():
-            raise SnapshotIncomplete("the delivery would overwrite parity that ranks are about to retain", step=step)
-        self._fill = None
-        entries = self._chunks(placement)
-        buffer = choose_buffer(self._kept(), self.keep, self.everywhere)
-        mapped = self._map(buffer, parity_room(placement, self._me))
-        self._last.pop(buffer, None)
-        placed = mapped.buffer.begin(step, placement.digest(), number, entries, {"placement": number})
-        named = {entry.name: entry for entry in placed}
-        self._fill = _Fill(number, step, buffer, mapped, named, set(self.duty()), early=True)
-        return self._fill
-
-    def _store(self, fill: _Fill, stripe: int, index: int, offset: int, data: memoryview) -> None:
-        entry = fill.entries.get(f"stripe.{stripe}.{index}")
-        if entry is None or (stripe, index) not in fill.remaining or not 0 <= offset <= entry.nbytes - len(data):
-            raise SnapshotIncomplete("the fill has no such open chunk", stripe=stripe, index=index, offset=offset)
-        fill.mapped.buffer.view(entry)[offset : offset + len(data)] = data
-        fill.progress += 1
-        if (stripe, index, offset) not in fill.stored:
-            fill.stored.add((stripe, index, offset))
-            self._page.advance()
-
     def _is_open(self, number: int, step: int) -> bool:
         with self._lock:
             fill = self._fill
-            return fill is not None and not fill.early and (fill.number, fill.step) == (number, step)
+            return fill is not None and (fill.number, fill.step) == (number, step)
 
     def _need(self, number: int, step: int) -> _Fill:
         if self._fill is None or not self._is_open(number, step):
@@ -396,17 +305,13 @@ class ParityStore:
         return self._fill
 
     def _contents(self, placement: Placement, sealed: Mapping[int, Sealed]) -> tuple[list[ArenaEntry], Any]:
-        entries = self._chunks(placement)
+        # The chunks come first, so that their offsets do not depend on the tails.
+        names = [f"stripe.{stripe}.{index}" for stripe, index in self.duty()]
+        entries = [ArenaEntry(name, "parity", "U8", (placement.chunk,), 0, placement.chunk) for name in names]
         for slot, one in sorted(sealed.items()):
             entries.append(ArenaEntry(f"tail.{slot}", "tail", "U8", (len(one.tail),), 0, len(one.tail)))
         records = [one.record.to_json() for _, one in sorted(sealed.items())]
         return entries, {"placement": placement.number, "layout": placement.to_json(), "records": records}
-
-    def _chunks(self, placement: Placement) -> list[ArenaEntry]:
-        """Return the chunk entries. They come first in a buffer, so their offsets do not depend on later entries."""
-        chunk = placement.chunk
-        names = [f"stripe.{stripe}.{index}" for stripe, index in self.duty()]
-        return [ArenaEntry(name, "parity", "U8", (chunk,), 0, chunk) for name in names]
 
     def _is_complete(self, number: int, step: int) -> bool:
         whole = any((kept.placement, kept.step) == (number, step) for kept in self._kept())

@@ -73,8 +73,6 @@ def on_rank_message(  # noqa: C901
             job.parity.monitor.note_obstacle(rank, message)
             if rank == 0:
                 actions += [*job.parity.on_progress(now_ns, message), *job.recoveries.on_interval(message)]
-            if message.replica_mismatch:
-                actions += job.parity.on_mismatch(rank, step, message.replica_mismatch)
             return actions
         case Suspect(generation, what):
             return job.membership.on_suspect(now_ns, rank, generation, what)

@@ -449,14 +449,13 @@ class Restored(_message.Message):
     def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., sources: _Optional[_Iterable[_Union[Fetched, _Mapping]]] = ..., note: _Optional[str] = ..., inexact_since: _Optional[int] = ..., restored_ns: _Optional[int] = ..., doubt: _Optional[str] = ..., choice: _Optional[_Union[RebuildChoice, _Mapping]] = ..., unprotected: _Optional[_Iterable[str]] = ..., compares: bool = ..., lost: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Committed(_message.Message):
-    __slots__ = ("generation", "step", "loss", "first", "protected_placement", "protected_step", "replica_mismatch", "committed_ns", "sealed_step", "due_step", "snapshot_every", "obstacle")
+    __slots__ = ("generation", "step", "loss", "first", "protected_placement", "protected_step", "committed_ns", "sealed_step", "due_step", "snapshot_every", "obstacle")
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     LOSS_FIELD_NUMBER: _ClassVar[int]
     FIRST_FIELD_NUMBER: _ClassVar[int]
     PROTECTED_PLACEMENT_FIELD_NUMBER: _ClassVar[int]
     PROTECTED_STEP_FIELD_NUMBER: _ClassVar[int]
-    REPLICA_MISMATCH_FIELD_NUMBER: _ClassVar[int]
     COMMITTED_NS_FIELD_NUMBER: _ClassVar[int]
     SEALED_STEP_FIELD_NUMBER: _ClassVar[int]
     DUE_STEP_FIELD_NUMBER: _ClassVar[int]
@@ -468,13 +467,12 @@ class Committed(_message.Message):
     first: bool
     protected_placement: int
     protected_step: int
-    replica_mismatch: str
     committed_ns: int
     sealed_step: int
     due_step: int
     snapshot_every: int
     obstacle: str
-    def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., loss: _Optional[float] = ..., first: bool = ..., protected_placement: _Optional[int] = ..., protected_step: _Optional[int] = ..., replica_mismatch: _Optional[str] = ..., committed_ns: _Optional[int] = ..., sealed_step: _Optional[int] = ..., due_step: _Optional[int] = ..., snapshot_every: _Optional[int] = ..., obstacle: _Optional[str] = ...) -> None: ...
+    def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., loss: _Optional[float] = ..., first: bool = ..., protected_placement: _Optional[int] = ..., protected_step: _Optional[int] = ..., committed_ns: _Optional[int] = ..., sealed_step: _Optional[int] = ..., due_step: _Optional[int] = ..., snapshot_every: _Optional[int] = ..., obstacle: _Optional[str] = ...) -> None: ...
 
 class StepRedone(_message.Message):
     __slots__ = ("generation", "step", "trigger", "cause", "action", "rank", "microbatch", "layer", "samples", "operator")

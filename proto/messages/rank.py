@@ -295,8 +295,6 @@ class Committed:
     """The placement under which `protected_step` is protected; 0 if there is none."""
     protected_step: int = NO_STEP
     """Newest step that every host has protected under that placement."""
-    replica_mismatch: str = ""
-    """A difference between replicas that this rank's host has found since the last report."""
     committed_ns: int = 0
     sealed_step: int = NO_STEP
     """Newest step of which every rank has a complete snapshot."""

@@ -186,7 +186,7 @@ class _Assembly:
         self.release.callback(self.rebuild.detach)
         if not session.identity.incarnation:
             self.rebuild.announce(partial(notify, session))
-        self.snapshots = Snapshots(self.state, session, self.device, every=every, exact=True)
+        self.snapshots = Snapshots(self.state, session, self.device, every=every)
         self.release.callback(self.snapshots.leave)
 
     def _use_checkpoints(self, disk: CheckpointRequest) -> None:

@@ -89,8 +89,7 @@ class StepCounter:
         self._lease.committed(state.step, loss, now_s - self._began_s, 0, session.trainer)
         self._pace.committed(now_s - self._began_s)
         self._began_s = now_s
-        alarm = self._snapshots.redundancy.alarm()
-        session.committed(state.step, loss, self._snapshots.durability, first=self.is_first, alarm=alarm)
+        session.committed(state.step, loss, self._snapshots.durability, first=self.is_first)
         self.is_first = False
 
     def next_step(self, await_stop: Callable[[], None]) -> None:

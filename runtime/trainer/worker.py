@@ -92,8 +92,8 @@ class Worker:
             self.runner.audit = Audit(engine, session, self._report_redone)
         session.use_device(engine.device.device)
         self.checkpoints = Checkpoints(engine, session, lambda: setup_of(engine.state, engine.model))
-        exact = config.exact and is_repeatable(engine.device.device)
-        self.snapshots = Snapshots(engine, session, engine.device, every=config.snapshot_every, exact=exact)
+        self._is_exact = config.exact and is_repeatable(engine.device.device)
+        self.snapshots = Snapshots(engine, session, engine.device, every=config.snapshot_every)
         self.snapshots.arenas.reserve()
         self._retention = BarrierRetention(self.snapshots, session, engine.device.device, engine.loop.is_lost)
         self._state_check = StateCheck(engine, self.snapshots, session)
@@ -176,9 +176,7 @@ class Worker:
         self._losses.committed(step, gathered.loss)
         urgent = first or durability.protected_under() != before.protected_under()
         urgent = urgent or before.sealed < self._began <= durability.sealed  # a planned membership change may start
-        session.committed(
-            step, gathered.loss, durability, first=first, urgent=urgent, alarm=snapshots.redundancy.alarm()
-        )
+        session.committed(step, gathered.loss, durability, first=first, urgent=urgent)
         pace = self._pace.add(self.runner.pace(session.generation, seconds), seconds)
         if (pace := self.runner.phases.committed(session.generation, pace)) and (pace.seconds or pace.phases):
             session.send(pace)
@@ -211,7 +209,7 @@ class Worker:
                 # Only now, because the loop's body may prepare the layers for a step.
                 if engine.unrepeatable is None and not engine.skips.covers(self.step + 1):
                     check_repeatable(engine, self.session)
-                    self.snapshots.exact &= not engine.unrepeatable
+                    self._is_exact &= not engine.unrepeatable
                 started = time.monotonic()
                 gathered, gradients = self.runner.compute(lambda: self._ready(redo=next(passes) > 0))
         except Halted as halted:
@@ -378,7 +376,7 @@ class Worker:
                 rejected=self._candidates.rejected,
                 tensor_parallel=engine.config.tensor_parallel,
                 one_stage=engine.config.in_rounds,
-                loop_step=self._loop_step if snapshots.exact and snapshots.schedule.auto else 0,
+                loop_step=self._loop_step if self._is_exact and snapshots.schedule.auto else 0,
                 left_step=self.early_end.left_step,
                 passed_step=self.early_end.passed_step,
                 can_start=self._can_start(),
@@ -451,7 +449,7 @@ class Worker:
         engine.begun = self._first = True
         self._pace = PaceWindow()
         session.lease.set_snapshot_pending(True)  # other ranks may already have reported this step
-        snapshots.exact &= not engine.unrepeatable
+        self._is_exact &= not engine.unrepeatable
         repeats = engine.unrepeatable == ""
         self._retention.resumed(engine.step, holdings, formed.kept.number, engine.partition, repeats=repeats)
         if snapshots.settled:

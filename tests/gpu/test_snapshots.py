@@ -1,7 +1,5 @@
 """Snapshots of device memory neither delay training's own reads, nor copy frozen weights again, nor get skipped."""
 
-import contextlib
-
 import numpy as np
 import pytest
 import torch
@@ -13,9 +11,7 @@ from holdfast.runtime.base.state.owner import Entry
 
 from support import jobs
 from support.loss_terms import Net, one_step, samples
-from support.replicated import Replicated
 from support.snapshot_rank import Rank
-from support.waiting import wait_for
 
 MIB = 1 << 20
 
@@ -164,22 +160,6 @@ def test_frozen_weights_are_copied_if_the_gpu_has_no_memory_for_their_checksum(m
     monkeypatch.setenv("CUDA_MOCK_MIB", "0")
     rank.train()
     assert_stored(host, rank.step, weight)
-
-
-def test_the_parity_of_replicas_does_not_read_frozen_weights_from_the_gpu(mock):
-    weight = WEIGHTS["dense"]()
-    with contextlib.closing(Replicated({0: 2 * MIB, 1: 2 * MIB}, 2)) as made:
-        made.start()
-        ranks = [on_gpu(host, weight, rank=host.number, ranks=2, parity_service=host.control) for host in made.hosts]
-        made.tell(made.place((1, 1)))
-        for step in range(1, 5):
-            copied, sent = mock.bytes_to_host(), made.crossed()
-            for rank in ranks:
-                rank.snapshots.redundancy.placement, rank.step = made.placement.number, step
-                rank.retention.begin(step)
-            wait_for(lambda: all(one.snapshots.holdings().parity == one.step for one in ranks), 60, "parity")
-        assert mock.bytes_to_host() - copied < 1000
-        assert made.crossed() - sent < weight.nbytes / 2
 
 
 SLOW_KERNELS = """

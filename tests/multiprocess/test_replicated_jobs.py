@@ -1,11 +1,10 @@
-"""Data-parallel jobs on several hosts: their parity needs no network transfer and still recovers lost hosts."""
+"""Data-parallel jobs on several hosts: the parity of their shares recovers lost hosts."""
 
 from __future__ import annotations
 
 import contextlib
 import json
 from collections.abc import Iterator
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -93,39 +92,24 @@ def unbroken(tmp_path_factory: pytest.TempPathFactory) -> Any:
         ("2+1", 3, 1),
     ],
 )
-def test_replicated_state_is_protected_without_the_network_and_survives_a_host(
+def test_replicated_state_is_protected_by_parity_and_survives_a_host(
     run: Any, unbroken: Any, code: str, size: int, nproc: int
 ) -> None:
     """Each host runs one replica of a pipeline with `nproc` stages."""
     job = run(code, size, "--replicas", str(size), "--stages", str(nproc), nproc=nproc)
-
-    def once_delivered(host: Host) -> dict[str, Any] | None:
-        status = status_of(host)
-        return status if status["counters"]["delivered_rows"] > 0 else None
-
-    found = [wait_for(partial(once_delivered, host), END_S, "a complete delivery") for host in job.hosts]
-    assert [status["mismatch"] for status in found] == [""] * size
-    counters = [status["counters"] for status in found]
-    names = ("encoded_bytes", "pushed_bytes", "read_bytes", "written_bytes", "not_delivered", "replica_mismatches")
-    moved = {name: sum(one[name] for one in counters) for name in names}
-    # Training does not wait for deliveries, so an update may interrupt one. Only then does the rest cross the network.
-    assert moved["replica_mismatches"] == 0
-    # The hosts are asked in turn, so the host that fetched may have been asked before it did.
-    assert set(moved.values()) == {0} or any(one["not_delivered"] for one in counters_of(job)), moved
+    assert all(counters["encoded_bytes"] > 0 for counters in counters_of(job))
     job.hosts[1].kill()
     ended = finish(job, only=set(range(size)) - {1})
     assert ended.code == 0, ended.err
     assert compare(ended, unbroken) == []
     assert count(job, "recovery") == 1
-    assert count(job, "replica_mismatch") == 0
 
 
 def test_optimizer_state_that_only_a_lost_host_had_is_decoded_from_parity(run: Any, unbroken: Any) -> None:
-    """With ZeRO-1 no replica has that state, so parity is computed from the owners' data and crosses the network."""
+    """With ZeRO-1 no replica has that state."""
     job = run("1+1", 2, "--replicas", "2", "--stages", "1", more=("--zero", "1"))
     for one in counters_of(job):
         assert one["encoded_bytes"] > 0, one
-        assert one["delivered_rows"] == one["replica_mismatches"] == 0, one
     job.hosts[1].kill()
     ended = finish(job, only={0})
     assert ended.code == 0, ended.err
@@ -133,20 +117,3 @@ def test_optimizer_state_that_only_a_lost_host_had_is_decoded_from_parity(run: A
     assert any("@exp_avg[" in name for name in ended.state_by_rank()), "nothing was sharded"
     (recovery,) = [event for event in job.events() if event["event"] == "recovery"]
     assert "parity" in recovery["sources"], recovery
-
-
-@pytest.mark.long
-def test_a_diverged_replica_is_reported_and_its_steps_are_not_protected(run: Any) -> None:
-    flip = 8
-    job = run("1+1", 2, "--replicas", "2", "--stages", "1", "--flip", f"1:{flip}")
-    wait_for(lambda: count(job, "replica_mismatch") > 0, END_S, "the difference")
-    told = next(event for event in job.events() if event["event"] == "replica_mismatch")
-    assert flip < told["step"] <= flip + 12, "not noticed for long"
-    for words in ("slot", "first at block", "silent corruption"):
-        assert words in told["reason"], told["reason"]
-    seen = steps_of(job)
-    wait_for(lambda: steps_of(job) >= min(seen + 4, STEPS - 2), END_S, "training goes on")
-    assert min(status_of(host)["protected"] for host in job.hosts) <= flip
-    ended = finish(job)
-    assert ended.code == 0, ended.err
-    assert "warning: replicas differ after step" in ended.err

@@ -194,9 +194,7 @@ def test_a_wide_replica_set_stores_its_parity_on_its_own_hosts(case: Case) -> No
         sets = {set_of[chunk.slot] for chunk in stripe.data}
         if sets & wide:
             assert len(sets) == 1
-            assert stripe.local
-        shared = sets.pop() if len(sets) == 1 else -1
-        assert stripe.local == (shared >= 0 and set(stripe.parity) <= spans[shared])
+            assert set(stripe.parity) <= spans[sets.pop()]
 
 
 @exactly

@@ -38,7 +38,7 @@ class Keeper:
         )
         self.owner = owner
         self.session = FakeSession(identity)
-        self.snapshots = Snapshots(owner, self.session, CpuDevice(), every=1, exact=True)  # type: ignore[arg-type]
+        self.snapshots = Snapshots(owner, self.session, CpuDevice(), every=1)  # type: ignore[arg-type]
         self.snapshots.arenas.reserve()
         self.retention = BarrierRetention(self.snapshots, self.session, CpuDevice().device)
 

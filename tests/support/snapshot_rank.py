@@ -46,7 +46,7 @@ class Rank(StateOwner):
         own = Identity(rank, rank, ranks, 0, JOB, TOKEN, "", host.manager_socket, "", "", snapshots=True)
         self.session: Any = FakeSession(replace(own, **identity))
         self.device = device or Counting()
-        self.snapshots = Snapshots(self, self.session, self.device, every=1, exact=True)
+        self.snapshots = Snapshots(self, self.session, self.device, every=1)
         self.snapshots.arenas.reserve()
         self.retention = BarrierRetention(self.snapshots, self.session, CpuDevice().device)
 

@@ -17,7 +17,7 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from .redundancy import HostInfo, Redundancy, SlotInfo, chunk_count, replica_sets
+from .redundancy import HostInfo, Redundancy, SlotInfo, chunk_count
 
 
 @dataclass(frozen=True)
@@ -71,18 +71,18 @@ def parts(
 ) -> Iterator[list[HostGroup]]:
     """Yield the groups of each replica set that is wide enough to store its own parity, then those of all other slots.
 
-    The other slots use all hosts. The domain rule has priority over saved traffic, so a replica set that would violate
-    it on its own is placed with the other slots.
+    The images of a set are about equally large, so their stripes need little padding. The other slots use all hosts,
+    and so does a set that would violate the domain rule on its own.
     """
-    sets = replica_sets(tuple(slots))
     rest: list[SlotInfo] = [slot for slot in slots if slot.replicas < 0]
     of_set: dict[int, list[SlotInfo]] = {}
     for slot in slots:
         of_set.setdefault(slot.replicas, []).append(slot)
-    for replicas in sorted(sets):
+    for replicas in sorted(of_set.keys() - {-1}):
         members = of_set[replicas]
-        if len(sets[replicas]) >= redundancy.k + redundancy.m:
-            part = _cut(members, [host for host in hosts if host.host in sets[replicas]], redundancy, beside)
+        homes = {slot.host for slot in members}
+        if len(homes) >= redundancy.k + redundancy.m:
+            part = _cut(members, [host for host in hosts if host.host in homes], redundancy, beside)
             if all(group.cap_least <= redundancy.m for group in part):
                 yield part
                 continue

@@ -41,7 +41,6 @@ from .redundancy import (
     SlotInfo,
     Stripe,
     make_stripe,
-    replica_sets,
 )
 from .stripes import Row, fill
 
@@ -87,8 +86,7 @@ def place(
     load: Counter[int] = Counter()
     duties: Counter[int] = Counter()
     rows = [row for g in groups for row in fill(g.hosts, g.slots, redundancy, chunk, g.shape(chunk), load, duties)]
-    sets = replica_sets(ordered)
-    stripes = tuple([make_stripe(i, row.data, row.parity, chunk, sets) for i, row in enumerate(rows)])
+    stripes = tuple([make_stripe(i, row.data, row.parity, chunk) for i, row in enumerate(rows)])
     weak = _weakest(rows, machines, redundancy)
     if strict and weak:
         raise ConfigError(weak[0])

@@ -155,8 +155,6 @@ class Stripe:
     number: int
     data: tuple[Chunk, ...]
     parity: tuple[int, ...]
-    local: bool
-    """Whether every parity host has a slot in the replica set of all the data, so that parity needs no network."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -260,26 +258,12 @@ def chunk_count(nbytes: int, chunk: int) -> int:
     return max(1, -(-nbytes // chunk))
 
 
-def make_stripe(number: int, data: list[tuple[SlotInfo, int]], parity: list[int], chunk: int, sets: Sets) -> Stripe:
-    """Build a stripe from (slot, chunk index) pairs. `sets`, from `replica_sets`, determines whether it is local."""
+def make_stripe(number: int, data: list[tuple[SlotInfo, int]], parity: list[int], chunk: int) -> Stripe:
+    """Build a stripe from (slot, chunk index) pairs."""
     chunks = tuple(
         [Chunk(slot.slot, index * chunk, min((index + 1) * chunk, slot.nbytes)) for slot, index in data],
     )
-    shared = data[0][0].replicas
-    local = shared >= 0 and all(slot.replicas == shared for slot, _ in data) and sets[shared].issuperset(parity)
-    return Stripe(number, chunks, tuple(parity), local)
-
-
-Sets = dict[int, frozenset[int]]
-
-
-def replica_sets(slots: tuple[SlotInfo, ...]) -> Sets:
-    """Replica set -> hosts that have a slot of it."""
-    hosts: dict[int, set[int]] = {}
-    for slot in slots:
-        if slot.replicas >= 0:
-            hosts.setdefault(slot.replicas, set()).add(slot.host)
-    return {replicas: frozenset(of) for replicas, of in hosts.items()}
+    return Stripe(number, chunks, tuple(parity))
 
 
 # ---- parsing and validation --------------------------------------------------------------------------------
@@ -288,7 +272,7 @@ def replica_sets(slots: tuple[SlotInfo, ...]) -> Sets:
 def _stripes(
     value: object, redundancy: Redundancy, chunk: int, slots: tuple[SlotInfo, ...], hosts: set[int]
 ) -> tuple[Stripe, ...]:
-    by_number, sets = {slot.slot: slot for slot in slots}, replica_sets(slots)
+    by_number = {slot.slot: slot for slot in slots}
     counts = {slot.slot: chunk_count(slot.nbytes, chunk) for slot in slots}
     wanted = sum(counts.values()) if redundancy.k else 0
     entries = _list(value, 0, wanted)
@@ -307,7 +291,7 @@ def _stripes(
                 "placement has a chunk twice, or a stripe with two chunks of one host", stripe=number
             )
         seen.update(chunks)
-        stripes.append(make_stripe(number, [(by_number[s], index) for s, index in chunks], parity, chunk, sets))
+        stripes.append(make_stripe(number, [(by_number[s], index) for s, index in chunks], parity, chunk))
     if len(seen) != wanted:
         raise ProtocolViolation("placement leaves chunks unprotected", chunks=wanted, protected=len(seen))
     return tuple(stripes)

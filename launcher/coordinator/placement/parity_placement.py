@@ -56,7 +56,6 @@ class ParityPlacements:
         self._rebuilding = (-1, 0)  # a step, and how many consecutive generations have tried to rebuild it
         self.monitor = ProtectionMonitor()
         self._last_warning = ""
-        self._last_mismatch = ""
 
     def take_over(self, cluster: ClusterState) -> None:
         """Continue with the previous coordinator's placements."""
@@ -239,14 +238,6 @@ class ParityPlacements:
         if not self.recent:
             return self.monitor.observe(now_ns, report, None)
         return self.monitor.observe(now_ns, report, self.recent[-1], alone=self.current is None)
-
-    def on_mismatch(self, rank: int, step: int, reason: str) -> list[Action]:
-        """Warn that a host found replicas that differ. Every rank of that host may report it; it is printed once."""
-        if reason == self._last_mismatch:
-            return []
-        self._last_mismatch = reason
-        found = {"rank": rank, "host": self._membership.ranks[rank].host, "step": step, "reason": reason}
-        return [Record({"event": "replica_mismatch", **found}), Announce(f"warning: {reason}")]
 
     def status(self) -> dict[str, object] | None:
         """The redundancy section of `holdfast status`."""

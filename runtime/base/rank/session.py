@@ -337,10 +337,8 @@ class Session:
         if self._member is not None:
             self._member.check()
 
-    def committed(
-        self, step: int, loss: float, durability: Durability, *, first: bool, urgent: bool = False, alarm: str = ""
-    ) -> None:
-        """Report a generation's first commit, an alarm, or periodically the progress and the loss. Never blocks."""
+    def committed(self, step: int, loss: float, durability: Durability, *, first: bool, urgent: bool = False) -> None:
+        """Report a generation's first commit, or periodically the progress and the loss. Never blocks."""
         now = time.monotonic()
         every = self.snapshot_every
         waited_s = now - self._reported_at
@@ -350,14 +348,14 @@ class Session:
         if self.identity.rank and not self.lease.page.get(Word.HAS_LOSS):
             loss = math.nan
         reports = self.identity.rank == 0 or not math.isnan(loss)
-        if self._member is not None and (first or alarm or has_news or (reports and due)):
+        if self._member is not None and (first or has_news or (reports and due)):
             self._reported_obstacle = self.obstacle
             self._reported_at = now
             self._reported_every = every
             protected = (durability.protected_under(), durability.protected)
             snapshots = {"sealed_step": durability.sealed, "due_step": self.snapshot_due, "snapshot_every": every}
             self._member.committed(
-                Committed(self.generation, step, loss, first, *protected, alarm, obstacle=self.obstacle, **snapshots)
+                Committed(self.generation, step, loss, first, *protected, obstacle=self.obstacle, **snapshots)
             )
 
     def _is_quiet(self, step: int, durability: Durability) -> bool:

@@ -318,6 +318,6 @@ class Arenas:
 
     def _sizes(self, *, at_most: bool = False) -> tuple[int, int]:
         """Return the image and arena sizes after the first step. `at_most` is for parity, whose size cannot grow."""
-        entries, meta, split = capture(self._owner, self._slot)
+        entries, meta, is_share = capture(self._owner, self._slot)
         future = [entry for entry in self._owner.future_entries(at_most=at_most) if not entry.shared]
-        return whole_sizes(entries, future, meta, replicated=len(split) > 1)
+        return whole_sizes(entries, future, meta, replicated=is_share)

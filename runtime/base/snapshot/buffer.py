@@ -44,8 +44,8 @@ class CopyJob:
     mark: Any
     plan: bytes
     """The result of mark_of() for the owner."""
-    replicas: dict[int, list[Entry]]
-    """Each holder's share of the replicated state. Empty if this rank does not compute its parity."""
+    is_share: bool = False
+    """Whether the entries are only this rank's share of a replicated state."""
     buffer: int = -1
     protected: int = NO_STEP
     sealed: int = NO_STEP
@@ -57,26 +57,12 @@ class CopyJob:
     """Whether the copy starts long after the commit, so that a change may also have been undone by its end."""
 
     @staticmethod
-    def of(live: LiveState, slot: int, *, exact: bool = True) -> CopyJob:
-        """Describe the snapshot of rank `slot`. `exact` means that a recomputed step is bit-identical."""
-        entries, meta, split = live.stored_by(slot)
-        # Unless steps are exact, a recomputed step may have different bytes, so replicas are not compared.
-        replicas = split if len(split) > 1 and exact else {}
+    def of(live: LiveState, slot: int) -> CopyJob:
+        """Describe the snapshot of rank `slot`."""
+        entries, meta, is_share = live.stored_by(slot)
         return CopyJob(
-            live.step, entries, meta, live.mark, live.plan, replicas, changed=live.changed, all_entries=live.entries
+            live.step, entries, meta, live.mark, live.plan, is_share, changed=live.changed, all_entries=live.entries
         )
-
-    @property
-    def delivers_parity(self) -> bool:
-        """Whether this rank computes parity from its replica, which reads all of it.
-
-        If that is mostly frozen weights on a GPU, the parity service does better by fetching only what has changed.
-        """
-        entries = [entry for share in self.replicas.values() for entry in share]
-        frozen_bytes = sum(
-            entry.tensor.nbytes for entry in entries if entry.frozen and entry.tensor.device.type != "cpu"
-        )
-        return bool(self.replicas) and (not frozen_bytes or 2 * frozen_bytes <= sum(e.tensor.nbytes for e in entries))
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,7 +124,7 @@ class SnapshotBuffer:
         same = intact and frozen is not None and (frozen.entries, frozen.version) == (placed[:count], version)
         if frozen and not (same and self._scrub(frozen, (fill - frozen.fill) % SCRUB_FILLS)):
             frozen = None
-        if job.replicas or (count and not frozen):
+        if job.is_share or (count and not frozen):
             clear_gaps(buffer, placed)
         first = count if frozen else 0
         sources = [entry.tensor for entry in job.entries]

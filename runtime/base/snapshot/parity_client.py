@@ -2,7 +2,7 @@
 
     shared page     ──▶ protected(): newest step whose parity this host holds, read without an RPC
                         is_stalled(): whether this host has stopped storing parity
-    parity service  ◀── keep(step), rebuild(slot, step), announce(step) and deliver(parity of replicated state)
+    parity service  ◀── keep(step), rebuild(slot, step)
 
 Everything except rebuild() is best effort: without the service, training continues unprotected and logs a warning.
 ckpt/parity encodes and decodes, and the coordinator decides the placement.
@@ -13,13 +13,11 @@ from __future__ import annotations
 import contextlib
 import logging
 import time
-from collections.abc import Mapping
 from typing import Final
 
 from holdfast.ckpt.memory.client import ManagerClient
 from holdfast.ckpt.memory.deadlines import allowance_s
 from holdfast.ckpt.parity.client import NO_DUTY, PARITY_SLOT, ParityServiceClient, ProtectedPage, Rebuilt
-from holdfast.ckpt.parity.replica_delivery import Delivery, Image, ParityWork
 from holdfast.ckpt.parity.seal_record import SealRecord
 from holdfast.proto.errors import HoldfastError, PeerLost, SnapshotError
 from holdfast.proto.ids import NO_STEP
@@ -39,20 +37,14 @@ REBUILD_MAX_S: Final = 86_000.0
 
 
 class ParityClient:
-    """The main thread calls `protected`, and the copy thread calls `keep` and `announce`, never concurrently.
-
-    A delivery may overlap with either. If it finds that the service is lost, the next of those calls handles it.
-    """
+    """The main thread calls `protected`, and the copy thread calls `keep`, never concurrently."""
 
     def __init__(self, identity: Identity) -> None:
         self._identity = identity
         self._client: ParityServiceClient | None = None
         self._page: ProtectedPage | None = None
         self._rebuilding: ParityServiceClient | None = None
-        self._delivery: Delivery | None = None
         self._missed = False
-        self._alarms = 0
-        self._alarm = ""
         self._blocks = 0
         self._progress = ParityProgress()
         self.placement = 0
@@ -69,7 +61,6 @@ class ParityClient:
                 self._page = self._connected().page()
             placement, step = self._page.read()
             self._blocks = self._page.progress()
-            self._look(self._page.alarms())
         except (HoldfastError, OSError) as error:  # mapping the page takes a descriptor
             self._lost(error)
             return 0, NO_STEP
@@ -89,45 +80,14 @@ class ParityClient:
             return "the parity service is not running"
         return self._page.obstacle() if self._page is not None else ""
 
-    def alarm(self) -> str:
-        """Return the pending message about a mismatch between replicas, once. Empty if there is none."""
-        found, self._alarm = self._alarm, ""
-        return found
-
-    def keep(self, step: int) -> bool:
-        """Retain the parity of `step`, protected on all hosts, until a newer step is. False if not delivered."""
-        if not self._identity.parity_service:
-            return False
-        if step == NO_STEP:
-            return True
+    def keep(self, step: int) -> None:
+        """Retain the parity of `step`, protected on all hosts, until a newer step is."""
+        if not self._identity.parity_service or step == NO_STEP:
+            return
         try:
             self._connected().keep(step)
         except HoldfastError as error:
             self._lost(error)
-            return False
-        return True
-
-    def announce(self, slot: int, step: int) -> ParityWork | None:
-        """Announce a snapshot of `step` in `slot`. Returns the parity that this rank can compute for its host."""
-        if not self._identity.parity_service or not self.placement:
-            return None
-        try:
-            if self._delivery is None:
-                self._delivery = Delivery(self._connected(), slot)
-            return self._delivery.announce(step, self.placement)
-        except HoldfastError as error:
-            self._lost(error)
-            return None
-
-    def deliver(self, work: ParityWork, images: Mapping[int, Image]) -> None:
-        """Compute parity from the live state until stop_reading(). After an error the service fetches the data."""
-        if (delivery := self._delivery) is not None:
-            delivery.deliver(work, images)
-
-    def stop_reading(self) -> None:
-        """Stop reading the live state, which is about to change. Returns once the reads have stopped (any thread)."""
-        if (delivery := self._delivery) is not None:
-            delivery.stop()
 
     def rebuild(self, slot: int, step: int, partition: int, host_bytes: int) -> Rebuilt:
         """Rebuild the snapshot of `slot` for that step and partition in this host's snapshot manager.
@@ -147,17 +107,9 @@ class ParityClient:
             self._rebuilding = None
 
     def interrupt(self) -> None:
-        """Abort a rebuild or delivery in progress, because a newer generation supersedes it (any thread)."""
-        self.stop_reading()
+        """Abort a rebuild in progress, because a newer generation supersedes it (any thread)."""
         if (client := self._rebuilding) is not None:
             client.close()
-
-    def _look(self, alarms: int) -> None:
-        """Fetch and log the details of a new mismatch between replicas."""
-        if alarms > self._alarms:
-            self._alarm = str(self._connected().status()["mismatch"])
-            self._alarms = alarms
-            log.error("%s", self._alarm)
 
     def _connected(self) -> ParityServiceClient:
         if self._client is None:
@@ -177,7 +129,8 @@ class ParityClient:
                 self._page.close()
             if self._client is not None:
                 self._client.close()
-        self._client, self._page, self._delivery, self._alarms = None, None, None, 0
+        self._client = None
+        self._page = None
 
 
 def held_parity(client: ManagerClient) -> tuple[HeldParity, ...]:

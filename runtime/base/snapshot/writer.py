@@ -4,11 +4,10 @@
     next forward/backward ▸ wait_before_update(): until the copy of s is complete ◀─────────────────────────┘
 
 Parameters and optimizer state change only inside optimizer.step(), so a copy between two steps is consistent without
-copy-on-write. Each of n replicas copies 1/n of the replicated state, and then computes parity of the other shares from
-its own replica until that changes (replica_shards.py). A manager failure never reaches training: the snapshot is
-skipped and counted. A RetentionDecision says what may be overwritten: trainer/retention.py derives it from the barrier,
-and protect/snapshot/retention.py receives it. commit_decision.py chooses the steps. buffer.py copies, and
-recovery/memory.py reads. Invariants:
+copy-on-write. Each of n replicas copies 1/n of the replicated state (replica_shards.py). A manager failure never
+reaches training: the snapshot is skipped and counted. A RetentionDecision says what may be overwritten:
+trainer/retention.py derives it from the barrier, and protect/snapshot/retention.py receives it. commit_decision.py
+chooses the steps. buffer.py copies, and recovery/memory.py reads. Invariants:
 
 * The buffers with the newest step that all ranks hold, and the newest step with parity, are never overwritten. Only a
 host that is being stopped retains just one step that all ranks hold, to store its last step.
@@ -32,7 +31,6 @@ from typing import Final
 import torch
 
 from holdfast.ckpt.memory.arena import BUFFERS, SPARES, arena_bytes
-from holdfast.ckpt.parity.replica_delivery import ParityWork
 from holdfast.proto.errors import ConfigError, PeerLost, SnapshotError
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import JUST_IN_TIME_S, MAY_EXIT, MUST_WAIT, Word
@@ -53,7 +51,7 @@ from .deferred import DEFERRED_BYTES, DeferredSnapshot, Deferrer, Listing
 from .double_buffer import SaverReservation, buffer_for_stop, choose_spare, free_buffer, handed_over
 from .just_in_time import JustInTime
 from .parity_client import ParityClient
-from .replica_shards import LiveState, capture, images_of
+from .replica_shards import LiveState, capture
 from .schedule import Exposure, Schedule
 
 log = logging.getLogger(__name__)
@@ -73,13 +71,12 @@ def _competes(device: Device, local_ranks: int) -> bool:
 class Snapshots:
     """Runs the copies of one rank's state, and owns the copy thread. Main thread only, unless noted."""
 
-    def __init__(self, owner: StateOwner, session: Session, device: Device, *, every: Every, exact: bool) -> None:
-        """`every` is the number of steps between snapshots. `exact` means that a recomputed step is bit-identical."""
+    def __init__(self, owner: StateOwner, session: Session, device: Device, *, every: Every) -> None:
+        """`every` is the number of steps between snapshots."""
         identity = session.identity
         self.owner = owner
         self._session = session
         self._device = device
-        self.exact = exact
         self._slot = identity.rank
         every = chosen_every(every, identity.snapshot_every, is_implied="snapshot_every" in identity.implied)
         self.schedule = Schedule(every, has_checkpoints=bool(identity.checkpoints))
@@ -246,7 +243,7 @@ class Snapshots:
         """Describe this rank's copy of a state (any thread). Raises ConfigError."""
         self._session.snapshot_due = self.submitted = live.step
         with self.charged():
-            return CopyJob.of(live, self._slot, exact=self.exact)
+            return CopyJob.of(live, self._slot)
 
     def defer(
         self, step: int, deferred: DeferredSnapshot | None, decision: RetentionDecision, *, recorded: bool
@@ -336,9 +333,8 @@ class Snapshots:
     def _start_if_free(self, decision: RetentionDecision) -> bool:
         job = self._waiting
         self._decided = max(decision.decided, decision.sealed)
-        if job is None or (
-            decision.replicas_differ and job.replicas
-        ):  # shares of differing replicas restore none of them
+        # Shares of replicas that differ restore none of them.
+        if job is None or (decision.replicas_differ and job.is_share):
             return False
         former = handed_over(self._table.contents(), self.owner.partition, self.handover_step, self._table.former)
         if (buffer := free_buffer(self.arenas.steps(), decision, former)) is not None:
@@ -348,7 +344,7 @@ class Snapshots:
         spare = choose_spare(self._table.spares, self.durability)
         if spare is not None and not self.has_spare and decision.decided >= job.step - 1:
             self.has_spare = True
-            self._start(spare, replace(job, replicas={}))
+            self._start(spare, job)
         return False
 
     def _stopped(self) -> None:
@@ -406,12 +402,11 @@ class Snapshots:
         return self._idle.wait(timeout_s)
 
     def wait_before_update(self) -> None:
-        """Before the live state changes, wait for the copy in progress and stop all other readers of the state."""
+        """Before the live state changes, wait for the copy in progress, and for all other readers of the state."""
         self.just_in_time.release()
         self.cancel()
         with self.charged():
             self.wait_for_copy()
-            self.redundancy.stop_reading()
 
     def discard(self, step: int, among: Sequence[int] = (*BUFFERS, *SPARES)) -> None:
         """Clear those of the buffers whose step in the table is `step`, unless a copy is in progress."""
@@ -429,7 +424,6 @@ class Snapshots:
         """After training, release everything except the last snapshot, which a late replacement may need."""
         if self.enabled:
             self.just_in_time.reset()
-            self.redundancy.stop_reading()  # the script may change the state now
             self._jobs.put(None)
             self.arenas.release()
 
@@ -476,13 +470,13 @@ class Snapshots:
 
     def _copy_loop(self) -> None:
         while (job := self._jobs.get()) is not None:
-            work = None
             began_s = time.thread_time()
             try:
                 with self._device.after(job.mark):
                     copies = self.admits(job) and job.buffer >= 0
                     job = self.before_copy(job) if copies else job
-                work = self._copy(job) if copies else None
+                if copies:
+                    self._copy(job)
             except Exception as error:  # after any error, training continues unprotected, with a warning
                 self.skipped += 1
                 self._session.obstacle = self._copy_error = str(error)
@@ -498,24 +492,15 @@ class Snapshots:
                     self._copies -= 1
                     if not self._copies:
                         self._idle.set()
-            if work is not None:
-                self._deliver(job, work)
             self.schedule.charge((time.thread_time() - began_s) * self._competes)
             del job
 
-    def _deliver(self, job: CopyJob, work: ParityWork) -> None:
-        """Compute parity from this rank's replica. Training does not wait for it: the next update interrupts it."""
-        try:
-            self.redundancy.deliver(work, images_of(job.replicas, work.slots, self._device, job.mark))
-        except Exception as error:  # the parity service then fetches the data; losing this thread would stop training
-            log.info("could not compute the parity of step %d locally: %s", job.step, error)
-
-    def _copy(self, job: CopyJob) -> ParityWork | None:
-        """Fill a main buffer or a spare. Returns the parity to compute next."""
+    def _copy(self, job: CopyJob) -> None:
+        """Fill a main buffer or a spare."""
         if self.is_ending or self._session.lease.page.get(Word.STOP_REQUEST):
             self.arenas.await_manager()
-        delivered = job.buffer in BUFFERS and self.redundancy.keep(job.protected)
-        work = self.redundancy.announce(self._slot, job.step) if delivered and job.delivers_parity else None
+        if job.buffer in BUFFERS:
+            self.redundancy.keep(job.protected)
         for spare, step in list(self._table.spares.items()):
             if NO_STEP < step <= job.sealed:
                 self.arenas.buffer(spare, 1)
@@ -532,7 +517,7 @@ class Snapshots:
             self.count_skipped()
             if not self._table.spares:
                 log.warning("snapshots are skipped while parity lags, for lack of a spare buffer: %s", error)
-            return None
+            return
         midway = partial(self._session.injector.at, "snapshot", job.step)
         buffer.write(job, self._session.identity.incarnation, self._tracker, midway)
         self.after_copy()
@@ -541,4 +526,3 @@ class Snapshots:
         self._table.record(job.buffer, job.step)
         self._copy_error = ""
         self._session.lease.snapshot(job.step, self.skipped)
-        return work

@@ -106,13 +106,13 @@ class ReplicaCheck:
     def _stamped(self, job: CopyJob) -> CopyJob:
         """Add the checksums to a snapshot's metadata (copy thread). Raises SnapshotError for a share without them."""
         self._pending = None
-        if not (job.replicas or self._is_wanted(job)):
+        if not (job.is_share or self._is_wanted(job)):
             return job
-        self._pending = self._report(job.step, job.all_entries, is_shared=bool(job.replicas))
+        self._pending = self._report(job.step, job.all_entries, is_shared=job.is_share)
         return _with_sums(job, self._pending)
 
     def _stamped_for_lost_replica(self, job: CopyJob) -> CopyJob:
-        return _with_sums(job, self._report(job.step, job.all_entries, is_shared=True)) if job.replicas else job
+        return _with_sums(job, self._report(job.step, job.all_entries, is_shared=True)) if job.is_share else job
 
     def _report_copy(self) -> None:
         """Only a complete copy shows that the state did not change while it was read (copy thread)."""

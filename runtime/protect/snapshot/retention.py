@@ -162,7 +162,7 @@ class ScriptRetention:
         elif (
             self.decision.replicas_differ
             and (job := self._snapshots.waiting)
-            and job.replicas
+            and job.is_share
             and self._snapshots.cancel()
         ):
             self._mixed = job.step

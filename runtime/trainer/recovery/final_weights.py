@@ -52,7 +52,7 @@ def keep_final_weights(engine: Engine, session: Session) -> None:
     if local == holders or local[0] != engine.rank or not session.identity.snapshots:
         return
     entries = [engine.state.unsharded(key) for key in shards.gathered if key not in shards.same]
-    job = CopyJob(engine.step, entries, {}, engine.device.mark(), mark_of(engine), {})
+    job = CopyJob(engine.step, entries, {}, engine.device.mark(), mark_of(engine))
     try:
         with connect_manager(session, ANNEX + session.trainer) as client:
             mapped = client.arena(holders[0], 0, arena_bytes([*map(arena_entry, entries)], job.metadata))

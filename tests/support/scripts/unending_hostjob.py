@@ -1,16 +1,12 @@
-"""hostjob.py, but it cannot end before the file named by --hurry exists.
-
-With --flip, each step also waits for its parity delivery. Replicas are compared only if that is not interrupted.
-"""
+"""hostjob.py, but it cannot end before the file named by --hurry exists."""
 
 from holdfast.benchmarks.testing import small_job
 from holdfast.runtime import Trainer
-from holdfast.runtime.base.snapshot.writer import Snapshots
 
 from support.pacing import hold_back
 
 HELD_STEPS = 10
-arguments, copy = small_job.parse_arguments(), Snapshots._copy
+arguments = small_job.parse_arguments()
 
 
 class HeldTrainer(Trainer):
@@ -20,12 +16,5 @@ class HeldTrainer(Trainer):
             hold_back(step.number - (until - HELD_STEPS), arguments.hurry)
 
 
-def copy_and_deliver(snapshots, job):
-    if (work := copy(snapshots, job)) is not None:
-        snapshots._deliver(job, work)
-
-
-if arguments.flip:
-    Snapshots._copy = copy_and_deliver
 small_job.Trainer = HeldTrainer
 small_job.main()

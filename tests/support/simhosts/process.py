@@ -382,7 +382,7 @@ class Process(Client):
         first = first or self.kept.sealed < self.began <= kept.sealed
         if self.first or (self.rank == 0 and (first or self.live % 8 == 0)):
             protected = kept.protected_under(), kept.protected
-            self.say(Committed(self.form.generation, self.live, 1.0, self.first, *protected, "", self.world.now_ns))
+            self.say(Committed(self.form.generation, self.live, 1.0, self.first, *protected, self.world.now_ns))
         self.heard(kept)
         self.first = False
         self.drop_foreign(kept)

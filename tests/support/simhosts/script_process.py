@@ -200,7 +200,7 @@ class ScriptProcess(Process):
             self.world.committed(self, self.form)
             if self.first or (self.rank == 0 and step % 8 == 0):
                 protected = self.kept.protected_under(), self.kept.protected
-                self.say(Committed(generation, step, 1.0, self.first, *protected, "", self.world.now_ns))
+                self.say(Committed(generation, step, 1.0, self.first, *protected, self.world.now_ns))
             self.first = False
             self.drop_foreign(self.kept)
             fingerprint = Fingerprint(generation, step, {WEIGHTS: step}, passive=self.world.scenario.passive)

@@ -195,22 +195,19 @@ def test_hosts_without_slots_keep_parity() -> None:
 def test_replicas_keep_their_own_parity_where_they_are_enough_hosts() -> None:
     slots = [SlotInfo(i, i // 2, 64 * MB, replicas=i % 2) for i in range(16)]
     placement = place(slots, machines(8), Redundancy(6, 2), 1)
-    assert all(stripe.local for stripe in placement.stripes)
     assert all(len({chunk.slot % 2 for chunk in stripe.data}) == 1 for stripe in placement.stripes)
     parity = {placement.parity_bytes(host) for host in range(8)}
     assert max(parity) - min(parity) <= placement.chunk
-    # Sets of four hosts are too narrow for 6+2; a stripe that mixes sets is encoded over the network.
+    # Sets of four hosts are too narrow for 6+2, so their stripes are mixed.
     narrow = [SlotInfo(i, i, 64 * MB, replicas=i // 4) for i in range(8)]
-    assert not any(stripe.local for stripe in place(narrow, machines(8), Redundancy(6, 2), 1).stripes)
-    alone = [SlotInfo(i, i, 64 * MB) for i in range(8)]
-    assert not any(stripe.local for stripe in place(alone, machines(8), Redundancy(6, 2), 1).stripes)
+    stripes = place(narrow, machines(8), Redundancy(6, 2), 1).stripes
+    assert all(len({chunk.slot // 4 for chunk in stripe.data}) == 2 for stripe in stripes)
 
 
-def test_the_domain_rule_comes_before_local_parity() -> None:
+def test_the_domain_rule_comes_before_a_replica_sets_own_parity() -> None:
     # Each set fills one rack: it survives the rack's loss only if mixed with other sets.
     slots = [SlotInfo(i, i, 64 * MB, replicas=i // 4) for i in range(8)]
     placement = place(slots, machines(8, 4), Redundancy(2, 2), 1, strict=True)
-    assert not any(stripe.local for stripe in placement.stripes)
     assert tolerance(placement) == 2
 
 

@@ -35,6 +35,6 @@ def test_the_agent_sends_the_topology_again_after_it_had_no_free_descriptor(tmp_
 
 def test_an_encoder_waits_for_the_ranks_only_while_they_still_hold_its_newest_step():
     sources = SimpleNamespace(local=None, peers=None, options=ParityOptions(keep_s=600.0))
-    encoder = Encoder(sources, SimpleNamespace(keep=5, protected=lambda: 6), None, None)
+    encoder = Encoder(sources, SimpleNamespace(keep=5, protected=lambda: 6), None)
     assert encoder._spare(14, {6, 14})
     assert not encoder._spare(14, {5, 14})

@@ -36,8 +36,8 @@ from holdfast.runtime.base.state.optimizer import OptimizerState
 from holdfast.runtime.base.state.owner import Entry
 from holdfast.runtime.protect.state.script_state import ScriptState
 
+from support.meter import Meter
 from support.protected import DEADLINE_S, Host, cluster, wait_for
-from support.replicated import Meter
 from support.snapshot_rank import Rank
 
 pytestmark = pytest.mark.job

@@ -43,7 +43,7 @@ class Replica(StateOwner):
         self.running_mean, self.seen = torch.zeros(4), []
         identity = Identity(rank, rank, ranks, 0, JOB, TOKEN, "", host.manager_socket, "", "", snapshots=True)
         self.session = FakeSession(identity)
-        self.snapshots = Snapshots(self, self.session, CpuDevice(), every="auto", exact=True)
+        self.snapshots = Snapshots(self, self.session, CpuDevice(), every="auto")
         self.snapshots.just_in_time._process = f"rank {rank}"
         self.snapshots.arenas.reserve()
         atexit.unregister(self.snapshots._at_exit)  # the manager is gone by then

@@ -5,15 +5,12 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import torch
 from torch import nn
 
-from holdfast.ckpt.parity.replica_delivery import Delivery, ParityRow, ParityWork
-from holdfast.proto.errors import SnapshotError
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Word
 from holdfast.proto.messages.rank import Form, Participant, Source
@@ -86,7 +83,7 @@ def test_a_module_with_an_optimizer_is_restored_from_the_shares_of_two_processes
     def begun(rank: int, incarnation: int) -> tuple[Plain, Snapshots, Memory]:
         torch.manual_seed(incarnation)
         owner, session = Plain(), FakeSession(replace(identity, rank=rank, incarnation=incarnation))
-        snapshots = Snapshots(owner, session, CpuDevice(), every=1, exact=True)  # type: ignore[arg-type]
+        snapshots = Snapshots(owner, session, CpuDevice(), every=1)  # type: ignore[arg-type]
         snapshots.arenas.reserve()
         return owner, snapshots, Memory(owner, snapshots, session)  # type: ignore[arg-type]
 
@@ -118,7 +115,7 @@ def test_a_buffer_that_the_next_forward_changes_before_the_copy_is_snapshotted_u
     monkeypatch.setattr(owner, "peers", lambda: (0,))
     monkeypatch.setattr(owner, "entries", lambda: [Entry("mean", "buffer", mean, early=True)])
     monkeypatch.setattr(owner, "load", lambda step, tensors, _: loaded.extend(tensors["mean", "buffer"].tolist()))
-    snapshots = Snapshots(owner, session, CpuDevice(), every=1, exact=True)
+    snapshots = Snapshots(owner, session, CpuDevice(), every=1)
     snapshots.arenas.reserve()
     monkeypatch.setattr(snapshots, "_start", lambda *job: held_back.append(job))
     retention_of(snapshots).record([snapshots.holdings()])
@@ -128,18 +125,6 @@ def test_a_buffer_that_the_next_forward_changes_before_the_copy_is_snapshotted_u
     snapshots.wait_before_update()
     Memory(owner, snapshots, session).restore(Form(2, (Participant(0, 0, 0, Source("snapshot")),), 1))
     assert loaded == [1, 1, 1]
-
-
-def test_the_state_is_not_read_for_parity_after_training_ends(host: Host) -> None:
-    """The script may then modify the state, and replicas would appear to differ."""
-    session: Any = FakeSession(Identity(0, 0, 2, 0, JOB, TOKEN, "", host.manager_socket, "", "", snapshots=True))
-    snapshots = Snapshots(Plain(), session, CpuDevice(), every=1, exact=True)
-    client: Any = SimpleNamespace(withdraw=lambda slot, order: None)
-    delivery = snapshots.redundancy._delivery = Delivery(client, 0)
-    snapshots.leave()
-    work = ParityWork(1, 5, k=1, m=1, chunk=4096, rows=(ParityRow(0, 0, ((0, 0, 4096),)),))
-    with pytest.raises(SnapshotError, match="changed during parity delivery"):
-        delivery.deliver(work, {0: SimpleNamespace(nbytes=4096)})  # type: ignore[dict-item]
 
 
 class Locking(CpuDevice):
@@ -165,7 +150,7 @@ def test_arenas_are_page_locked_before_the_first_copy_and_no_more_when_they_are_
     session: Any = FakeSession(Identity(0, 0, 1, 0, JOB, TOKEN, "", host.manager_socket, "", "", snapshots=True))
     owner, device = Plain(), Locking()
     owner.peers = lambda: (0,)  # type: ignore[method-assign]
-    snapshots = Snapshots(owner, session, device, every=1, exact=True)
+    snapshots = Snapshots(owner, session, device, every=1)
     snapshots.arenas.reserve()
     assert not device.locked  # a recovery does not wait for it
     for step in range(4):

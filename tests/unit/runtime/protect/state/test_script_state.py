@@ -350,7 +350,7 @@ def test_a_step_executes_only_a_few_lines_for_each_parameter() -> None:
 
 def snapshot_parts(state, session):
     device = CpuDevice()
-    snapshots = Snapshots(state, session, device, every=1, exact=True)
+    snapshots = Snapshots(state, session, device, every=1)
     reporter = Reporter(state, session, device, lambda report: None, passive=False)
     retention = ScriptRetention(session, snapshots, reporter)
     snapshotter = Snapshotter(
