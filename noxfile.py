@@ -363,7 +363,7 @@ def interop_smoke(session: nox.Session) -> None:
 
 @nox.session(python=False, requires=["interop"])
 def stacks(session: nox.Session) -> None:
-    """Run each training stack with a drill and a kill."""
+    """Run each training stack through a kill."""
     pytest(session, "interop", "tests/interop/test_stacks.py", HOLDFAST_LONG="1")
 
 

@@ -35,7 +35,6 @@ from holdfast.proto.messages.agent import (
 )
 from holdfast.proto.messages.bad_device import PLACE, BadDevice
 from holdfast.proto.messages.bad_steps import BatchFailed
-from holdfast.proto.messages.drill import DrillState
 from holdfast.proto.messages.rank import HeldBefore, HeldParity, PlannedEnd, RestartPolicy, local
 from holdfast.proto.messages.stalls import CheckDevice, KillRank, Stalls
 from holdfast.proto.net.codec import of_proto, to_proto
@@ -131,7 +130,6 @@ class ClusterState:
     policy: RestartPolicy = RestartPolicy.REPLACE_ONE
     partitions: tuple[Partition, ...] = ()  # partitions under which snapshots may exist
     tie_epoch: int = 0  # grows when a leader gives up the casting vote; 0 if no rendezvous file breaks ties
-    drill: DrillState = field(default_factory=DrillState)
     global_batches: tuple[GlobalBatch, ...] = ()  # those that the script's trainings keep
     lacks_parity: bool = False  # none of the placements is in use, as when only one host is left
 
@@ -252,8 +250,6 @@ AgentOrder = (
     | StopJob
     | JobDone
 )
-HostOrder = AgentOrder | DrillState
-"""What a host acts on. It learns of a drill's new phase from the cluster state."""
 
 
 # ---- placements --------------------------------------------------------------------------------

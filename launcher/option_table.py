@@ -423,12 +423,6 @@ GROUPS: Final = {
             "serve /metrics for Prometheus and /healthz over HTTP (default HOST: all addresses, or 127.0.0.1 in a "
             "one-host job)",
         ),
-        Option(
-            "--drill",
-            "",
-            "rehearse a recovery in the first steps, and exit with code 2 if the script does not recover correctly",
-            variable=env.DRILL,
-        ),
         Option("--faults", "SPEC", "faults to inject, separated by ';', such as rank=2,step=5,at=backward:3,kind=kill"),
     ),
 }

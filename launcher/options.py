@@ -85,7 +85,6 @@ class JobOptions:
     resume_map: str = ""
     experiment: str = ""
     protect: bool = False
-    drill: bool = False
     heuristics: str = "on"
     warm_standbys: bool = False
     keep_ranks: bool = False

@@ -33,8 +33,6 @@ MTBF: Final = "HOLDFAST_MTBF"  # --mtbf, in seconds
 MEMORY: Final = "HOLDFAST_MEMORY"  # folder in memory for a script's own checkpoints; unset: there is no room
 PROTECT: Final = "HOLDFAST_PROTECT"  # "1": --protect
 EXPERIMENT: Final = "HOLDFAST_EXPERIMENT"  # --experiment
-DRILL: Final = "HOLDFAST_DRILL"  # "1": --drill
-STARTS_OVER: Final = "over"  # a value of DRILL: the drill is over, and this process begins where the launch began
 HANDOVER: Final = "HOLDFAST_HANDOVER"  # abstract unix socket for a program that would start its own ranks
 HANDED_OVER: Final = "HOLDFAST_HANDED_OVER"  # "1": an outer `holdfast run` has started this one with the same options
 WARM_STANDBYS: Final = "HOLDFAST_WARM_STANDBYS"  # "1": --warm-standbys
@@ -80,7 +78,7 @@ OF_RANK: Final = (
     *(JOB, TOKEN, AGENT, SNAPSHOT_MANAGER, PARITY_SERVICE, SAVER, COORDINATOR, RUN_DIR, ADDRESS, HOST, HOST_LEASE),
     *(INCARNATION, FAULTS, PRELOADED, MIN_RANKS, MAX_RANKS, CHECKPOINTS, RESUME, TRANSPORT, ZERO, RECOVERY, MEMORY),
     *(SNAPSHOT_EVERY, SNAPSHOTS, PROTECT, HANDOVER, WARM_STANDBYS, KEEP_RANKS, SETUP_RECORDS, SETUP_ALONE),
-    *(SEED, TRAINING_SINCE, OWNER, TRACE, PROBE, MTBF, RESUME_NAMED, RESUME_STEP, RESUME_MAP, DRILL),
+    *(SEED, TRAINING_SINCE, OWNER, TRACE, PROBE, MTBF, RESUME_NAMED, RESUME_STEP, RESUME_MAP),
     *(KEEP_GLOBAL_BATCH, GLOBAL_BATCHES, EXPERIMENT, IMPLIED),
     *(SKIP_BAD_STEPS, SKIP_STEPS, AUDIT_EVERY, EXPORT_DIR),
 )

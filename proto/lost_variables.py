@@ -1,4 +1,4 @@
-"""Decides whether a restart has lost a variable, for recoveries, the drill and `holdfast check`. No I/O.
+"""Decides whether a restart has lost a variable, for recoveries and `holdfast check`. No I/O.
 
 A variable is *lost* if a new process begins with another value than training had given it. The loss *lasts* unless one
 of the next steps overwrites the variable.

@@ -48,7 +48,7 @@ def packages() -> list[str]:
 
 
 def setup_hooks(setup: Setup) -> list[SetupHook]:
-    """The file guard, the trackers, and the drill's part in a script's setup."""
+    """The file guard and the trackers."""
     if not has_heuristics():
         return []
     from .heuristics.hooks import for_setup
@@ -75,10 +75,9 @@ def loop_observers(loop: ObservedLoop) -> list[LoopObserver]:
 
 
 def _inferring_observers(loop: ObservedLoop) -> list[LoopObserver]:
-    """The search for state, the experiment's check, the trace of `holdfast check`, and the drill."""
+    """The search for state, the experiment's check, and the trace of `holdfast check`."""
     if not has_heuristics():
         return []
-    from .heuristics.drill.rehearsal import Rehearsal
     from .heuristics.drill.trace import Tracer
     from .heuristics.experiment.observer import ExperimentObserver
     from .heuristics.search.observer import StateSearch
@@ -86,7 +85,7 @@ def _inferring_observers(loop: ObservedLoop) -> list[LoopObserver]:
     observers: list[LoopObserver] = [StateSearch(loop), ExperimentObserver(loop)]
     if request := os.environ.get(env.TRACE):
         observers.append(Tracer(loop, request))
-    return [*observers, Rehearsal(loop)]
+    return observers
 
 
 def watch_files(folder: str) -> None:

@@ -188,10 +188,6 @@ class ManagerClient(Client):
 
     # ---- all processes----------------------------------------------------------------------------------
 
-    def drop_all(self) -> None:
-        """Remove every buffer of the trainer."""
-        self._call("drop_all", self._quick_s + allowance_s(self.held_bytes()))
-
     def list(self) -> tuple[BufferInfo, ...]:
         """Return every buffer that the manager holds, sorted by slot and index."""
         return tuple(BufferInfo(**row) for row in self._call("list", self._quick_s)["halves"])

@@ -136,7 +136,6 @@ class Manager:
             "prepare": (("protector",), self._prepare),
             "adopt": (ROLES, self._adopt),
             "drop": (("rank",), self._drop),
-            "drop_all": (("agent",), self._drop_all),
             **RecordStore().operations(("rank",)),
             "stats": (ROLES, self._stats),
             "bye": (("agent", "admin"), self._bye),
@@ -221,12 +220,6 @@ class Manager:
 
     def _drop(self, call: Call) -> dict[str, Any]:
         self._store(call).drop(*_place(call))
-        return {}
-
-    def _drop_all(self, call: Call) -> dict[str, Any]:
-        store = self._store(call)
-        for row in store.listing():
-            store.drop(row["slot"], row["half"])
         return {}
 
     def _stats(self, call: Call) -> dict[str, Any]:

@@ -140,13 +140,6 @@ class MultiHostSaver(Saver):
             self._store.refresh()  # a host that writes no part can miss a whole attempt
         return due or other is not None
 
-    def _paused_turn(self) -> None:
-        """Take part in the final checkpoint of a host that alone was stopped."""
-        if time.monotonic() >= self._look_at:
-            self._look_at = time.monotonic() + LOOK_S
-            if (other := self._begun()) is not None:
-                self._join(other)
-
     def _save_standstill(self) -> bool:
         """Save the newest recoverable step of a job that lacks hosts. Returns whether that was attempted."""
         step = self._lost.step_to_save(self._slots, self._saved)

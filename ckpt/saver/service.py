@@ -172,7 +172,6 @@ class Saver:
                 quiet = time.monotonic() - changed_s > QUIET_S
                 if quiet and self._stopping.wait(self.rest_s):
                     break
-                was_paused = self._page.paused
                 try:
                     self._need_client()
                     self._watcher = self._watcher or self._connect()
@@ -184,11 +183,6 @@ class Saver:
                     continue
                 if version != since:
                     since, changed_s = version, time.monotonic()
-                if was_paused or self._page.paused:
-                    self._page.due = NO_STEP
-                    changed_s = time.monotonic()
-                    self._paused_turn()
-                    continue
                 self._schedule(buffers)
                 if self._turn(buffers):
                     since = 0  # changes during the save have not been seen
@@ -209,9 +203,6 @@ class Saver:
 
     def _companions(self) -> dict[str, bytes]:
         return {} if self.exporter is None else self.exporter.companions()
-
-    def _paused_turn(self) -> None:
-        """Do what a pause still allows, which on a single host is nothing."""
 
     def _schedule(self, buffers: tuple[BufferInfo, ...]) -> None:
         """Update the due step. If a write may outlast the grace period, the first is early, in order to measure it."""

@@ -11,7 +11,6 @@
     saver   SAVED_MS             when the newest checkpoint was written
     agent   TRAINER              number of the script's current trainer
     agent   DUTY                 whether to save now, because hosts are missing
-    agent   PAUSED               whether to write only a final checkpoint, because a drill may discard the steps
 
 The agent creates the one-page file before the saver and the ranks start. Each word has one writer and is stored
 atomically. Invariants: an unset due step reads as NO_STEP, and a loss is always read together with its step.
@@ -54,7 +53,6 @@ class SaverWord(IntEnum):
     CHECKPOINTS = 8  # LISTED_STEPS words, newest first: step + 1, or 0
     READING = 12  # step + 1; 0 if none
     BUSY_NS = 13  # monotonic clock
-    PAUSED = 14
     WRITE_MS = 15  # 0 until a checkpoint is written
     LOSSES = 16  # a ring of VALIDATIONS pairs: the key of a trainer's step, or 0, and the bits of a double
     SAVED_MS = LOSSES + 2 * VALIDATIONS  # since the epoch; 0 if unknown
@@ -146,15 +144,6 @@ class SaverPage:
     @duty.setter
     def duty(self, duty: SaveDuty) -> None:
         self._words[SaverWord.DUTY] = duty
-
-    @property
-    def paused(self) -> bool:
-        """Whether the agent has asked the saver to write nothing until it is stopped."""
-        return bool(self._words[SaverWord.PAUSED])
-
-    @paused.setter
-    def paused(self, paused: bool) -> None:
-        self._words[SaverWord.PAUSED] = int(paused)
 
     @property
     def failed(self) -> bool:

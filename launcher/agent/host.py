@@ -335,7 +335,6 @@ class HostServices:
             supervisor.relay_by(daemons.coordinator.address)
         if daemons.parity_service is not None:
             supervisor.on_topology = daemons.parity_service.topology
-        supervisor.on_drill = daemons.follow_drill
         supervisor.on_trainer = daemons.follow
         supervisor.on_checkpoints = partial(daemons.enable_checkpoints, self._parts.loop)
         daemons.on_folder_lost = supervisor.refuse

@@ -19,7 +19,6 @@ from holdfast.ckpt.saver.ownership import CLAIMING_HOSTS
 from holdfast.ckpt.saver.shared_page import SaverPage
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
-from holdfast.proto.messages.drill import DrillPhase
 from holdfast.proto.net.address import join
 from holdfast.proto.net.tls.credentials import check_tls, encrypts_transfers
 
@@ -205,16 +204,6 @@ class HostDaemons:
         for part in (self.saver, self.parity_service):
             if part is not None:
                 part.follow(trainer)
-
-    def follow_drill(self, phase: DrillPhase) -> None:
-        """Keep a drill's steps out of the checkpoints, and drop their snapshots when the job starts over."""
-        if phase is DrillPhase.STARTING_OVER:
-            if self.parity_service is not None:
-                self.parity_service.restart()
-            self.manager.drop_all()
-        self.restore_directory()
-        with contextlib.closing(SaverPage(self.local.saver_page)) as page:
-            page.paused = phase in (DrillPhase.RECORDING, DrillPhase.REPEATING)
 
     def restore_directory(self) -> None:
         """Recreate the temporary directory if it is gone, since cleaners of /tmp remove files after a few days.

@@ -23,7 +23,6 @@ from holdfast.proto.faults import parse_faults
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Word
 from holdfast.proto.log import job_log
-from holdfast.proto.messages.drill import DrillPhase
 from holdfast.proto.messages.rank import PlannedEnd
 
 from .. import job_registry
@@ -149,7 +148,7 @@ class HostShutdown:
         self._stopped_at = max((slot.live_step for slot in supervisor.watcher.running()), default=NO_STEP)
         self.awaits_ranks = stopped and not self._handed_over
         saver = self._parts.daemons.saver
-        if self.awaits_ranks and are_killed and saver is not None and not self._discards():
+        if self.awaits_ranks and are_killed and saver is not None:
             saver.begin_final()  # A rank needs seconds to release its GPU and its locked memory.
         return max(1, int(grace_s * SCRIPT_EXIT_FRACTION))
 
@@ -173,11 +172,6 @@ class HostShutdown:
             stack.callback(self._kill_untracked_ranks)
             stack.callback(daemons.manager.close)
             stack.callback(self._save_memory_folder)
-            if self._run.options.drill and session is not None:
-                # A host that is cut off may not have heard that the drill is over, and that the files are training's.
-                is_informed = not self._site.several or session.silence_s < self._run.options.host_lease_s
-                for hook in self._run.hooks:
-                    stack.callback(hook.drill_ended, discards=is_informed and self._discards())
             if daemons.parity_service is not None:  # the last checkpoint may need parity
                 stack.callback(daemons.parity_service.close)
             # A stopped host leaves the job only after it has saved. The other hosts, which may be stopped later or not
@@ -215,7 +209,7 @@ class HostShutdown:
         grace_s = max(self._parts.daemons.saving.grace_s, left_s if is_near else 0)
         self._deadline = self._deadline or time.monotonic() + grace_s
 
-    def _save_snapshot(self, *, finished: bool, idle: bool) -> None:  # noqa: C901
+    def _save_snapshot(self, *, finished: bool, idle: bool) -> None:
         """Write the newest snapshot after the ranks have exited, with the running saver or with a temporary one."""
         run, daemons, supervisor = self._run, self._parts.daemons, self._parts.supervisor
         manager, saver, saving = daemons.manager, daemons.saver, daemons.saving
@@ -225,12 +219,7 @@ class HostShutdown:
             timeout_s = max(1.0, self._deadline - time.monotonic())
         stall_s = 0.0 if self._has_fixed_deadline() else GRACE_S
         finish = partial(SaverProcess.finish, patience_s=timeout_s, stall_s=stall_s, signals=run.signals)
-        if self._discards():
-            run.saved = True  # The state is not wanted.
-            if saver is not None:
-                saver.child.end(0.0)
-                run.disk = saver.on_disk(NO_STEP)
-        elif self._handed_over or (self._parts.session is not None and self._parts.session.me.unfit):
+        if self._handed_over or (self._parts.session is not None and self._parts.session.me.unfit):
             run.saved = True  # the other hosts have the state
             if saver is not None:
                 saver.child.end(0.0)
@@ -256,14 +245,6 @@ class HostShutdown:
 
     def _has_fixed_deadline(self) -> bool:
         return self._deadline is not None and self._parts.daemons.saving.is_grace_given
-
-    def _discards(self) -> bool:
-        """Whether the job ends in the middle of a drill, with a state that the drill's restart may have damaged."""
-        session = self._parts.session
-        supervisor = self._parts.supervisor
-        if session is None or supervisor is None or supervisor.status.finished:
-            return False
-        return session.cluster.drill.phase in (DrillPhase.REPEATING, DrillPhase.STARTING_OVER)
 
     def _has_other_hosts(self) -> bool:
         session = self._parts.session

@@ -18,7 +18,7 @@ from typing import Final
 
 from holdfast.proto import env
 from holdfast.proto.log import job_log
-from holdfast.proto.messages.drill import listed
+from holdfast.proto.phrases import listed
 from holdfast.runtime.base.compat.own_code import is_installed
 from holdfast.runtime.base.repeat.file_times import birth_time, file_time, is_since
 from holdfast.runtime.heuristics.drill.rehearsed import RehearsedFiles

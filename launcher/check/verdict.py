@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass, field
 from typing import Any, Final
 
 from holdfast.proto.faults import ScriptedFault
-from holdfast.proto.messages.drill import listed
+from holdfast.proto.phrases import listed
 from holdfast.proto.trace import GENERATORS_NAME, KIND_NAMES, users_names
 
 from .compare import Determinism, Divergence, LostVariable, Reproduction

@@ -110,8 +110,6 @@ def job_options(arguments: argparse.Namespace) -> JobOptions:
     fields = checked_fields(arguments)
     fields["preload"] = tuple(arguments.preload.replace(",", " ").split())
     fields["heuristics"] = heuristics_mode(arguments)
-    if arguments.drill and fields["heuristics"] != "on":
-        raise ConfigError("--drill is one of the heuristics, which are off: remove it, or pass --heuristics on")
     _check(arguments)
     _check_startup(arguments)
     return JobOptions(
@@ -207,7 +205,7 @@ def _interval(text: str) -> Every:
     return int(word or 0)
 
 
-def _check(arguments: argparse.Namespace) -> None:  # noqa: C901
+def _check(arguments: argparse.Namespace) -> None:
     if arguments.host_lease < LEASE_LEAST_S:
         raise ConfigError(
             f"--host-lease must be at least {LEASE_LEAST_S:g} seconds, got {arguments.host_lease:g}: with less, hosts "
@@ -226,10 +224,6 @@ def _check(arguments: argparse.Namespace) -> None:  # noqa: C901
         raise ConfigError(
             "--min-ranks needs the state of the lost ranks: use --snapshots on and --recovery exact or auto"
         )
-    if arguments.drill and (arguments.recovery not in ("exact", "auto") or arguments.snapshots == "off"):
-        raise ConfigError("--drill restores all ranks from a snapshot: use --snapshots on and --recovery exact or auto")
-    if arguments.drill and arguments.max_restarts == 0:
-        raise ConfigError("--drill rehearses a recovery, but --max-restarts 0 allows none: remove one of them")
     for name in ("coordinator_bind", "join"):
         try:
             split(getattr(arguments, name) or "none:0")

@@ -278,8 +278,6 @@ def launch(arguments: argparse.Namespace, run: LocalRun, early: Sequence[int] = 
         if not code:
             for hook in run.hooks:
                 hook.job_succeeded(is_resume_named=run.saving.is_named)
-        if run.options.drill and run.local and not (run.host and run.host.protects):
-            job_log.warning("warning: the drill did not run, because the script has protected nothing")
         if arguments.experiment and not arguments.protect and run.local and not (run.host and run.host.protects):
             job_log.warning("warning: nothing was protected: the program used neither protect() nor holdfast.Trainer")
     except _expected_errors() as error:

@@ -32,7 +32,6 @@ import grpc.aio
 from holdfast.ckpt.ipc import daemon
 from holdfast.proto.gen import control_pb2_grpc
 from holdfast.proto.log import terminal
-from holdfast.proto.messages.drill import DrillPhase, DrillState
 from holdfast.proto.net.address import join, split
 from holdfast.proto.net.tls.channels import add_port, call_metadata
 
@@ -116,7 +115,6 @@ async def serve(arguments: argparse.Namespace, token: str) -> int:
     if job is not None:
         job.book.reserved = arguments.hosts
         job.quorum.tie_epoch = 1 if asked.tie_folder else 0
-        job.drill.recall(DrillState(phase=DrillPhase.WANTED if asked.drill else DrillPhase.OFF))
     server = grpc.aio.server(interceptors=[TokenCheck(token)], options=SERVER)
     protocol = CoordinatorProtocol(arguments.world_size, job, options)
     control = Control(arguments.job, protocol, log, token, asked.tie_folder)

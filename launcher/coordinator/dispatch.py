@@ -20,7 +20,6 @@ from holdfast.proto.messages.agent import (
     StopJob,
 )
 from holdfast.proto.messages.bad_steps import BatchFailed, ProductDiffers, StepAudited, StepRedone
-from holdfast.proto.messages.drill import DrillReport
 from holdfast.proto.messages.fingerprint import Compared, Fingerprint
 from holdfast.proto.messages.rank import (
     Address,
@@ -92,8 +91,8 @@ def on_rank_message(  # noqa: C901
             return rank_events.redo_if_due(job, now_ns)
         case CanStay() | CannotStay():
             return rank_events.on_keep_report(job, now_ns, rank, incarnation, message)
-        case DrillReport() | ReplayDiffers():
-            return _on_notice(job, rank, message, now_ns)
+        case ReplayDiffers(generation, step) if job.membership.is_running(generation):
+            return start.replace_all(job, now_ns, f"step {step} differs when it is repeated without its loop's body")
         case Ready():
             return elastic.on_ready(job, now_ns, rank)
         case Goodbye(_, step, ledger):
@@ -110,15 +109,6 @@ def on_rank_message(  # noqa: C901
         case ReplicaSums():
             actions = job.recoveries.on_replica_sums(rank, message)
             return [*actions, *rank_events.redo_if_due(job, now_ns), *job.recoveries.amended_keep()]
-    return []
-
-
-def _on_notice(job: Job, rank: int, message: RankMessage, now_ns: int) -> list[Action]:
-    match message:
-        case DrillReport():
-            return rank_events.on_drill_report(job, now_ns, rank, message)
-        case ReplayDiffers(generation, step) if job.membership.is_running(generation):
-            return start.replace_all(job, now_ns, f"step {step} differs when it is repeated without its loop's body")
     return []
 
 
@@ -195,8 +185,7 @@ def on_agent_hello(
     for rank, incarnation, pid in ranks:
         running[rank] = incarnation
         actions += rank_events.on_rank_started(job, now_ns, rank, incarnation, pid, host.index, "")
-    actions += host_events.on_connected(job, now_ns, host, running, published or {})
-    return [*actions, *rank_events.continue_drill(job, now_ns)]
+    return [*actions, *host_events.on_connected(job, now_ns, host, running, published or {})]
 
 
 def on_tick(job: Job, now_ns: int) -> list[Action]:

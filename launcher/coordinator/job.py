@@ -15,7 +15,6 @@ from .placement.parity_placement import ParityPlacements
 from .placement.planned_change import PlannedChange
 from .placement.rank_assignment import RankAssignment
 from .placement.repartition import Partitioner
-from .recovery.drill import Drill
 from .recovery.hangs import HangDetector
 from .recovery.host_wait import HostWait
 from .recovery.tracker import RecoveryTracker
@@ -66,7 +65,6 @@ class Job:
         )
         self.planned = PlannedChange(partitioner)
         self.recoveries = RecoveryTracker(membership, searches=searches)
-        self.drill = Drill(membership)
         self.parity = parity = ParityPlacements(membership, book, partitioner, redundancy)
         self.publisher = publisher = ClusterPublisher(membership, book, partitioner, assignment, parity)
         self.handover = Handover(book, partitioner, assignment, parity)
@@ -112,7 +110,6 @@ class Job:
         """Restore hosts and ranks from the previous coordinator's cluster state. Its event log has only the members."""
         self.membership.policy = max(self.membership.policy, cluster.policy)
         self.managed |= cluster.policy.coordinated  # restarted ranks cannot connect until all of them have started
-        self.drill.recall(cluster.drill)
         for batch in cluster.global_batches:
             self.membership.global_batches.setdefault(batch.trainer, batch)
         # Parity services ignore a topology with a lower number than the one that they have.

@@ -444,7 +444,7 @@ class RunModel:
             self._members if self.generation == int(event["generation"]) else (),
         )
         self.outages.append(outage)
-        if [cause["reason"] for cause in causes] != ["drill"]:  # The drill makes its own comparison.
+        if [cause["reason"] for cause in causes] != ["drill"]:  # Run folders of 0.8.0 may have those events.
             self.outcomes.add(outage.outcome)
         self._differs(time, event)
         self._lost_values(time, event)

@@ -6,7 +6,7 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class RankMessage(_message.Message):
-    __slots__ = ("hello", "join", "address", "restored", "committed", "suspect", "goodbye", "holds", "ready", "where_are", "pace", "fingerprint", "compared", "replica_sums", "step_redone", "step_audited", "product_differs", "non_finite", "step_failed", "can_stay", "cannot_stay", "drill_report", "replay_differs")
+    __slots__ = ("hello", "join", "address", "restored", "committed", "suspect", "goodbye", "holds", "ready", "where_are", "pace", "fingerprint", "compared", "replica_sums", "step_redone", "step_audited", "product_differs", "non_finite", "step_failed", "can_stay", "cannot_stay", "replay_differs")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     JOIN_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -28,7 +28,6 @@ class RankMessage(_message.Message):
     STEP_FAILED_FIELD_NUMBER: _ClassVar[int]
     CAN_STAY_FIELD_NUMBER: _ClassVar[int]
     CANNOT_STAY_FIELD_NUMBER: _ClassVar[int]
-    DRILL_REPORT_FIELD_NUMBER: _ClassVar[int]
     REPLAY_DIFFERS_FIELD_NUMBER: _ClassVar[int]
     hello: Hello
     join: Join
@@ -51,9 +50,8 @@ class RankMessage(_message.Message):
     step_failed: StepFailed
     can_stay: CanStay
     cannot_stay: CannotStay
-    drill_report: DrillReport
     replay_differs: ReplayDiffers
-    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., join: _Optional[_Union[Join, _Mapping]] = ..., address: _Optional[_Union[Address, _Mapping]] = ..., restored: _Optional[_Union[Restored, _Mapping]] = ..., committed: _Optional[_Union[Committed, _Mapping]] = ..., suspect: _Optional[_Union[Suspect, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., holds: _Optional[_Union[SnapshotReport, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., where_are: _Optional[_Union[WhereAre, _Mapping]] = ..., pace: _Optional[_Union[Pace, _Mapping]] = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ..., compared: _Optional[_Union[Compared, _Mapping]] = ..., replica_sums: _Optional[_Union[ReplicaSums, _Mapping]] = ..., step_redone: _Optional[_Union[StepRedone, _Mapping]] = ..., step_audited: _Optional[_Union[StepAudited, _Mapping]] = ..., product_differs: _Optional[_Union[ProductDiffers, _Mapping]] = ..., non_finite: _Optional[_Union[NonFinite, _Mapping]] = ..., step_failed: _Optional[_Union[StepFailed, _Mapping]] = ..., can_stay: _Optional[_Union[CanStay, _Mapping]] = ..., cannot_stay: _Optional[_Union[CannotStay, _Mapping]] = ..., drill_report: _Optional[_Union[DrillReport, _Mapping]] = ..., replay_differs: _Optional[_Union[ReplayDiffers, _Mapping]] = ...) -> None: ...
+    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., join: _Optional[_Union[Join, _Mapping]] = ..., address: _Optional[_Union[Address, _Mapping]] = ..., restored: _Optional[_Union[Restored, _Mapping]] = ..., committed: _Optional[_Union[Committed, _Mapping]] = ..., suspect: _Optional[_Union[Suspect, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., holds: _Optional[_Union[SnapshotReport, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., where_are: _Optional[_Union[WhereAre, _Mapping]] = ..., pace: _Optional[_Union[Pace, _Mapping]] = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ..., compared: _Optional[_Union[Compared, _Mapping]] = ..., replica_sums: _Optional[_Union[ReplicaSums, _Mapping]] = ..., step_redone: _Optional[_Union[StepRedone, _Mapping]] = ..., step_audited: _Optional[_Union[StepAudited, _Mapping]] = ..., product_differs: _Optional[_Union[ProductDiffers, _Mapping]] = ..., non_finite: _Optional[_Union[NonFinite, _Mapping]] = ..., step_failed: _Optional[_Union[StepFailed, _Mapping]] = ..., can_stay: _Optional[_Union[CanStay, _Mapping]] = ..., cannot_stay: _Optional[_Union[CannotStay, _Mapping]] = ..., replay_differs: _Optional[_Union[ReplayDiffers, _Mapping]] = ...) -> None: ...
 
 class HostMessages(_message.Message):
     __slots__ = ("messages",)
@@ -110,7 +108,7 @@ class Hello(_message.Message):
     def __init__(self, rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., pid: _Optional[int] = ..., host: _Optional[int] = ..., world_size: _Optional[int] = ..., generation: _Optional[int] = ..., live_step: _Optional[int] = ..., inexact_since: _Optional[int] = ..., trainer: _Optional[int] = ..., policy: _Optional[int] = ...) -> None: ...
 
 class Join(_message.Message):
-    __slots__ = ("rank", "live_step", "peers", "held", "disk", "generation", "incarnation", "plan", "compute", "until", "image_bytes", "parity", "trainer", "inexact_since", "partitions", "held_under", "before", "defers_steps", "of_trainer", "of_script", "drill", "code", "is_outdated", "libraries", "lacks_heuristics")
+    __slots__ = ("rank", "live_step", "peers", "held", "disk", "generation", "incarnation", "plan", "compute", "until", "image_bytes", "parity", "trainer", "inexact_since", "partitions", "held_under", "before", "defers_steps", "of_trainer", "of_script", "code", "is_outdated", "libraries", "lacks_heuristics")
     RANK_FIELD_NUMBER: _ClassVar[int]
     LIVE_STEP_FIELD_NUMBER: _ClassVar[int]
     PEERS_FIELD_NUMBER: _ClassVar[int]
@@ -131,7 +129,6 @@ class Join(_message.Message):
     DEFERS_STEPS_FIELD_NUMBER: _ClassVar[int]
     OF_TRAINER_FIELD_NUMBER: _ClassVar[int]
     OF_SCRIPT_FIELD_NUMBER: _ClassVar[int]
-    DRILL_FIELD_NUMBER: _ClassVar[int]
     CODE_FIELD_NUMBER: _ClassVar[int]
     IS_OUTDATED_FIELD_NUMBER: _ClassVar[int]
     LIBRARIES_FIELD_NUMBER: _ClassVar[int]
@@ -156,12 +153,11 @@ class Join(_message.Message):
     defers_steps: bool
     of_trainer: TrainerJoin
     of_script: ScriptJoin
-    drill: DrillState
     code: str
     is_outdated: bool
     libraries: str
     lacks_heuristics: bool
-    def __init__(self, rank: _Optional[int] = ..., live_step: _Optional[int] = ..., peers: _Optional[_Union[Ranks, _Mapping]] = ..., held: _Optional[_Union[Slots, _Mapping]] = ..., disk: _Optional[_Iterable[int]] = ..., generation: _Optional[int] = ..., incarnation: _Optional[int] = ..., plan: _Optional[str] = ..., compute: _Optional[str] = ..., until: _Optional[int] = ..., image_bytes: _Optional[int] = ..., parity: _Optional[_Union[Chunks, _Mapping]] = ..., trainer: _Optional[int] = ..., inexact_since: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[Partition, _Mapping]]] = ..., held_under: _Optional[int] = ..., before: _Optional[_Union[Earlier, _Mapping]] = ..., defers_steps: bool = ..., of_trainer: _Optional[_Union[TrainerJoin, _Mapping]] = ..., of_script: _Optional[_Union[ScriptJoin, _Mapping]] = ..., drill: _Optional[_Union[DrillState, _Mapping]] = ..., code: _Optional[str] = ..., is_outdated: bool = ..., libraries: _Optional[str] = ..., lacks_heuristics: bool = ...) -> None: ...
+    def __init__(self, rank: _Optional[int] = ..., live_step: _Optional[int] = ..., peers: _Optional[_Union[Ranks, _Mapping]] = ..., held: _Optional[_Union[Slots, _Mapping]] = ..., disk: _Optional[_Iterable[int]] = ..., generation: _Optional[int] = ..., incarnation: _Optional[int] = ..., plan: _Optional[str] = ..., compute: _Optional[str] = ..., until: _Optional[int] = ..., image_bytes: _Optional[int] = ..., parity: _Optional[_Union[Chunks, _Mapping]] = ..., trainer: _Optional[int] = ..., inexact_since: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[Partition, _Mapping]]] = ..., held_under: _Optional[int] = ..., before: _Optional[_Union[Earlier, _Mapping]] = ..., defers_steps: bool = ..., of_trainer: _Optional[_Union[TrainerJoin, _Mapping]] = ..., of_script: _Optional[_Union[ScriptJoin, _Mapping]] = ..., code: _Optional[str] = ..., is_outdated: bool = ..., libraries: _Optional[str] = ..., lacks_heuristics: bool = ...) -> None: ...
 
 class TrainerJoin(_message.Message):
     __slots__ = ("ready_step", "partial_step", "reported_step", "layers", "all_layers", "recovery", "stages", "costs", "replicates", "sharded", "by_hand", "has_initial", "rejected", "tensor_parallel", "one_stage", "loop_step", "left_step", "passed_step", "can_start", "fewest_ranks", "address", "links", "address_since", "last_form", "replicas_differ", "is_audited")
@@ -582,50 +578,6 @@ class StepFailed(_message.Message):
     is_repeated: bool
     def __init__(self, generation: _Optional[int] = ..., remedy: _Optional[_Union[Skip, _Mapping]] = ..., trigger: _Optional[str] = ..., what: _Optional[str] = ..., where: _Optional[str] = ..., samples: _Optional[_Iterable[int]] = ..., limit: _Optional[int] = ..., used: _Optional[_Iterable[int]] = ..., is_repeated: bool = ...) -> None: ...
 
-class DrillReport(_message.Message):
-    __slots__ = ("generation", "base_step", "last_step", "outcome", "difference", "lost", "equal", "unrepeatable", "api", "is_intact", "starts_alike")
-    GENERATION_FIELD_NUMBER: _ClassVar[int]
-    BASE_STEP_FIELD_NUMBER: _ClassVar[int]
-    LAST_STEP_FIELD_NUMBER: _ClassVar[int]
-    OUTCOME_FIELD_NUMBER: _ClassVar[int]
-    DIFFERENCE_FIELD_NUMBER: _ClassVar[int]
-    LOST_FIELD_NUMBER: _ClassVar[int]
-    EQUAL_FIELD_NUMBER: _ClassVar[int]
-    UNREPEATABLE_FIELD_NUMBER: _ClassVar[int]
-    API_FIELD_NUMBER: _ClassVar[int]
-    IS_INTACT_FIELD_NUMBER: _ClassVar[int]
-    STARTS_ALIKE_FIELD_NUMBER: _ClassVar[int]
-    generation: int
-    base_step: int
-    last_step: int
-    outcome: str
-    difference: str
-    lost: _containers.RepeatedScalarFieldContainer[str]
-    equal: _containers.RepeatedScalarFieldContainer[str]
-    unrepeatable: _containers.RepeatedScalarFieldContainer[str]
-    api: str
-    is_intact: bool
-    starts_alike: bool
-    def __init__(self, generation: _Optional[int] = ..., base_step: _Optional[int] = ..., last_step: _Optional[int] = ..., outcome: _Optional[str] = ..., difference: _Optional[str] = ..., lost: _Optional[_Iterable[str]] = ..., equal: _Optional[_Iterable[str]] = ..., unrepeatable: _Optional[_Iterable[str]] = ..., api: _Optional[str] = ..., is_intact: bool = ..., starts_alike: bool = ...) -> None: ...
-
-class DrillState(_message.Message):
-    __slots__ = ("phase", "version", "number", "base_step", "hosts", "passed", "lost")
-    PHASE_FIELD_NUMBER: _ClassVar[int]
-    VERSION_FIELD_NUMBER: _ClassVar[int]
-    NUMBER_FIELD_NUMBER: _ClassVar[int]
-    BASE_STEP_FIELD_NUMBER: _ClassVar[int]
-    HOSTS_FIELD_NUMBER: _ClassVar[int]
-    PASSED_FIELD_NUMBER: _ClassVar[int]
-    LOST_FIELD_NUMBER: _ClassVar[int]
-    phase: int
-    version: int
-    number: int
-    base_step: int
-    hosts: int
-    passed: bool
-    lost: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, phase: _Optional[int] = ..., version: _Optional[int] = ..., number: _Optional[int] = ..., base_step: _Optional[int] = ..., hosts: _Optional[int] = ..., passed: bool = ..., lost: _Optional[_Iterable[str]] = ...) -> None: ...
-
 class PlannedEnd(_message.Message):
     __slots__ = ("generation",)
     GENERATION_FIELD_NUMBER: _ClassVar[int]
@@ -805,28 +757,18 @@ class SnapshotReport(_message.Message):
     def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., steps: _Optional[_Iterable[int]] = ..., placement: _Optional[int] = ..., parity: _Optional[int] = ..., due: _Optional[int] = ..., protected: _Optional[int] = ..., last: bool = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ..., stalled: bool = ..., every: _Optional[int] = ..., count_only: bool = ...) -> None: ...
 
 class RankOrder(_message.Message):
-    __slots__ = ("fence", "form", "addresses", "keep", "drill_order", "planned_end")
+    __slots__ = ("fence", "form", "addresses", "keep", "planned_end")
     FENCE_FIELD_NUMBER: _ClassVar[int]
     FORM_FIELD_NUMBER: _ClassVar[int]
     ADDRESSES_FIELD_NUMBER: _ClassVar[int]
     KEEP_FIELD_NUMBER: _ClassVar[int]
-    DRILL_ORDER_FIELD_NUMBER: _ClassVar[int]
     PLANNED_END_FIELD_NUMBER: _ClassVar[int]
     fence: Fence
     form: Form
     addresses: Addresses
     keep: RetentionDecision
-    drill_order: DrillOrder
     planned_end: PlannedEnd
-    def __init__(self, fence: _Optional[_Union[Fence, _Mapping]] = ..., form: _Optional[_Union[Form, _Mapping]] = ..., addresses: _Optional[_Union[Addresses, _Mapping]] = ..., keep: _Optional[_Union[RetentionDecision, _Mapping]] = ..., drill_order: _Optional[_Union[DrillOrder, _Mapping]] = ..., planned_end: _Optional[_Union[PlannedEnd, _Mapping]] = ...) -> None: ...
-
-class DrillOrder(_message.Message):
-    __slots__ = ("generation", "proceed")
-    GENERATION_FIELD_NUMBER: _ClassVar[int]
-    PROCEED_FIELD_NUMBER: _ClassVar[int]
-    generation: int
-    proceed: bool
-    def __init__(self, generation: _Optional[int] = ..., proceed: bool = ...) -> None: ...
+    def __init__(self, fence: _Optional[_Union[Fence, _Mapping]] = ..., form: _Optional[_Union[Form, _Mapping]] = ..., addresses: _Optional[_Union[Addresses, _Mapping]] = ..., keep: _Optional[_Union[RetentionDecision, _Mapping]] = ..., planned_end: _Optional[_Union[PlannedEnd, _Mapping]] = ...) -> None: ...
 
 class Fence(_message.Message):
     __slots__ = ("generation", "reason")
@@ -837,7 +779,7 @@ class Fence(_message.Message):
     def __init__(self, generation: _Optional[int] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class Form(_message.Message):
-    __slots__ = ("generation", "members", "resume_step", "fresh", "solo", "placement", "inexact", "inexact_since", "overtaken", "partition", "kept", "spans", "addresses", "by_hand", "fallback_step", "superseded_step", "suspect_step", "skipped_steps", "skips", "faulty_ranks", "store", "drill", "host_spans", "replays", "last_step", "handover_step", "in_burst", "replicas_differ")
+    __slots__ = ("generation", "members", "resume_step", "fresh", "solo", "placement", "inexact", "inexact_since", "overtaken", "partition", "kept", "spans", "addresses", "by_hand", "fallback_step", "superseded_step", "suspect_step", "skipped_steps", "skips", "faulty_ranks", "store", "host_spans", "replays", "last_step", "handover_step", "in_burst", "replicas_differ")
     class AddressesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -873,7 +815,6 @@ class Form(_message.Message):
     SKIPS_FIELD_NUMBER: _ClassVar[int]
     FAULTY_RANKS_FIELD_NUMBER: _ClassVar[int]
     STORE_FIELD_NUMBER: _ClassVar[int]
-    DRILL_FIELD_NUMBER: _ClassVar[int]
     HOST_SPANS_FIELD_NUMBER: _ClassVar[int]
     REPLAYS_FIELD_NUMBER: _ClassVar[int]
     LAST_STEP_FIELD_NUMBER: _ClassVar[int]
@@ -901,14 +842,13 @@ class Form(_message.Message):
     skips: _containers.RepeatedCompositeFieldContainer[Skip]
     faulty_ranks: _containers.RepeatedScalarFieldContainer[int]
     store: str
-    drill: DrillState
     host_spans: _containers.ScalarMap[int, int]
     replays: bool
     last_step: int
     handover_step: int
     in_burst: bool
     replicas_differ: bool
-    def __init__(self, generation: _Optional[int] = ..., members: _Optional[_Iterable[_Union[Participant, _Mapping]]] = ..., resume_step: _Optional[int] = ..., fresh: bool = ..., solo: bool = ..., placement: _Optional[int] = ..., inexact: _Optional[str] = ..., inexact_since: _Optional[int] = ..., overtaken: bool = ..., partition: _Optional[_Union[Partition, _Mapping]] = ..., kept: _Optional[_Union[Partition, _Mapping]] = ..., spans: _Optional[_Iterable[int]] = ..., addresses: _Optional[_Mapping[int, bytes]] = ..., by_hand: _Optional[_Iterable[str]] = ..., fallback_step: _Optional[int] = ..., superseded_step: _Optional[int] = ..., suspect_step: _Optional[int] = ..., skipped_steps: _Optional[_Iterable[int]] = ..., skips: _Optional[_Iterable[_Union[Skip, _Mapping]]] = ..., faulty_ranks: _Optional[_Iterable[int]] = ..., store: _Optional[str] = ..., drill: _Optional[_Union[DrillState, _Mapping]] = ..., host_spans: _Optional[_Mapping[int, int]] = ..., replays: bool = ..., last_step: _Optional[int] = ..., handover_step: _Optional[int] = ..., in_burst: bool = ..., replicas_differ: bool = ...) -> None: ...
+    def __init__(self, generation: _Optional[int] = ..., members: _Optional[_Iterable[_Union[Participant, _Mapping]]] = ..., resume_step: _Optional[int] = ..., fresh: bool = ..., solo: bool = ..., placement: _Optional[int] = ..., inexact: _Optional[str] = ..., inexact_since: _Optional[int] = ..., overtaken: bool = ..., partition: _Optional[_Union[Partition, _Mapping]] = ..., kept: _Optional[_Union[Partition, _Mapping]] = ..., spans: _Optional[_Iterable[int]] = ..., addresses: _Optional[_Mapping[int, bytes]] = ..., by_hand: _Optional[_Iterable[str]] = ..., fallback_step: _Optional[int] = ..., superseded_step: _Optional[int] = ..., suspect_step: _Optional[int] = ..., skipped_steps: _Optional[_Iterable[int]] = ..., skips: _Optional[_Iterable[_Union[Skip, _Mapping]]] = ..., faulty_ranks: _Optional[_Iterable[int]] = ..., store: _Optional[str] = ..., host_spans: _Optional[_Mapping[int, int]] = ..., replays: bool = ..., last_step: _Optional[int] = ..., handover_step: _Optional[int] = ..., in_burst: bool = ..., replicas_differ: bool = ...) -> None: ...
 
 class Participant(_message.Message):
     __slots__ = ("rank", "incarnation", "host", "source")
@@ -1396,7 +1336,7 @@ class Promise(_message.Message):
     def __init__(self, term: _Optional[_Union[Term, _Mapping]] = ...) -> None: ...
 
 class ClusterState(_message.Message):
-    __slots__ = ("number", "generation", "step", "members", "incarnations", "holders", "hosts", "placements", "before", "term", "policy", "partitions", "tie_epoch", "drill", "lacks_parity", "global_batches")
+    __slots__ = ("number", "generation", "step", "members", "incarnations", "holders", "hosts", "placements", "before", "term", "policy", "partitions", "tie_epoch", "lacks_parity", "global_batches")
     class MembersEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -1431,7 +1371,6 @@ class ClusterState(_message.Message):
     POLICY_FIELD_NUMBER: _ClassVar[int]
     PARTITIONS_FIELD_NUMBER: _ClassVar[int]
     TIE_EPOCH_FIELD_NUMBER: _ClassVar[int]
-    DRILL_FIELD_NUMBER: _ClassVar[int]
     LACKS_PARITY_FIELD_NUMBER: _ClassVar[int]
     GLOBAL_BATCHES_FIELD_NUMBER: _ClassVar[int]
     number: int
@@ -1447,10 +1386,9 @@ class ClusterState(_message.Message):
     policy: int
     partitions: _containers.RepeatedCompositeFieldContainer[Partition]
     tie_epoch: int
-    drill: DrillState
     lacks_parity: bool
     global_batches: _containers.RepeatedCompositeFieldContainer[GlobalBatch]
-    def __init__(self, number: _Optional[int] = ..., generation: _Optional[int] = ..., step: _Optional[int] = ..., members: _Optional[_Mapping[int, int]] = ..., incarnations: _Optional[_Mapping[int, int]] = ..., holders: _Optional[_Mapping[int, int]] = ..., hosts: _Optional[_Iterable[_Union[Host, _Mapping]]] = ..., placements: _Optional[_Iterable[_Union[Placement, _Mapping]]] = ..., before: _Optional[_Iterable[_Union[Voters, _Mapping]]] = ..., term: _Optional[_Union[Term, _Mapping]] = ..., policy: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[Partition, _Mapping]]] = ..., tie_epoch: _Optional[int] = ..., drill: _Optional[_Union[DrillState, _Mapping]] = ..., lacks_parity: bool = ..., global_batches: _Optional[_Iterable[_Union[GlobalBatch, _Mapping]]] = ...) -> None: ...
+    def __init__(self, number: _Optional[int] = ..., generation: _Optional[int] = ..., step: _Optional[int] = ..., members: _Optional[_Mapping[int, int]] = ..., incarnations: _Optional[_Mapping[int, int]] = ..., holders: _Optional[_Mapping[int, int]] = ..., hosts: _Optional[_Iterable[_Union[Host, _Mapping]]] = ..., placements: _Optional[_Iterable[_Union[Placement, _Mapping]]] = ..., before: _Optional[_Iterable[_Union[Voters, _Mapping]]] = ..., term: _Optional[_Union[Term, _Mapping]] = ..., policy: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[Partition, _Mapping]]] = ..., tie_epoch: _Optional[int] = ..., lacks_parity: bool = ..., global_batches: _Optional[_Iterable[_Union[GlobalBatch, _Mapping]]] = ...) -> None: ...
 
 class ClusterChange(_message.Message):
     __slots__ = ("since", "news", "placements", "before")

@@ -12,7 +12,6 @@ from ..ids import NO_STEP
 from ..planning.plan import INITIAL_PARTITION, Partition, Stage
 from ..recovery.choice import RebuildChoice
 from .bad_steps import ProductDiffers, StepAudited, StepRedone
-from .drill import DrillReport, DrillState
 from .fingerprint import Compared, Fingerprint
 from .replicas import ReplicaSums
 from .skips import Skip, StepFailed
@@ -210,7 +209,6 @@ class Join:
     defers_steps: bool = False  # whether it snapshots steps just in time
     of_trainer: TrainerJoin = TrainerJoin()
     of_script: ScriptJoin = ScriptJoin()
-    drill: DrillState | None = None  # from rank 0: the pass of an earlier launch, if it still applies
     code: str = ""
     """As JSON, the digest of each file of the program that it has imported."""
     is_outdated: bool = False
@@ -447,7 +445,6 @@ class ReplayDiffers:
     step: int
 
 
-_Notice = DrillReport | ReplayDiffers
 _Progress = (
     Restored
     | Committed
@@ -464,7 +461,7 @@ _Progress = (
     | CanStay
     | CannotStay
 )
-RankMessage = Hello | Ready | Join | Address | WhereAre | Suspect | Goodbye | _Notice | _Progress
+RankMessage = Hello | Ready | Join | Address | WhereAre | Suspect | Goodbye | ReplayDiffers | _Progress
 
 
 # ---- coordinator to ranks ---------------------------------------------------------------------------------
@@ -566,7 +563,6 @@ class Form:
     skips: tuple[Skip, ...] = ()
     """The updates that --skip-bad-steps omits, under any API. The restored state may know of earlier ones."""
     store: str = ""  # CanStay.store, if that script's ranks have kept running
-    drill: DrillState | None = None  # if this generation makes a pass of --drill, or starts over after it
     host_spans: Mapping[int, int] = field(default_factory=dict)
     """If the ranks hold steps: the first rank of each run of members on one host -> that host."""
     replays: bool = False
@@ -638,13 +634,4 @@ class RetentionDecision:
         return self.awaited > self.decided
 
 
-@dataclass(frozen=True, slots=True)
-class DrillOrder:
-    """The answer to all ranks' DrillReports. Unless they may `proceed`, their processes are about to be ended."""
-
-    generation: int
-    proceed: bool
-    ranks: tuple[int, ...] = local(())
-
-
-RankOrder = Fence | Form | Addresses | RetentionDecision | DrillOrder | PlannedEnd
+RankOrder = Fence | Form | Addresses | RetentionDecision | PlannedEnd

@@ -14,12 +14,11 @@ import os
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import NoReturn
+from typing import Literal, NoReturn
 
 import torch
 
 from holdfast.proto import env
-from holdfast.proto.messages.drill import Api
 from holdfast.proto.messages.rank import Form
 from holdfast.proto.probe import ProbeRequest
 
@@ -27,6 +26,8 @@ from .objects.findings import Findings
 from .objects.protection import Protection
 from .rank.session import Session
 from .snapshot.writer import Snapshots
+
+Api = Literal["loop", "framework", "trainer"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -39,16 +40,8 @@ class ObservedLoop:
     device: torch.device
     findings: Callable[[], Findings]
     protection: Callable[[], Protection]
-    snapshot: Callable[[], None]
-    """Starts a snapshot of the committed step."""
-    seal: Callable[[], None]
-    """Waits until all ranks have a snapshot of the committed step."""
     end: Callable[[], None] | None = None
     """Ends a script's loop after the committed step. A Trainer asks last_step() instead."""
-    models: Sequence[torch.nn.Module] = ()
-    """The modules that a script calls. A Trainer calls its own."""
-    has_plain_weights: bool = False
-    """Whether no master copy or gathered copy would have to follow a change to the weights."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -58,7 +51,6 @@ class CommittedStep:
     loss: float
     updated: bool = True
     epoch: int | None = None
-    ends_epoch: bool = False
 
 
 class LoopObserver:

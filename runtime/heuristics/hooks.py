@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -16,9 +15,6 @@ from ..base.compat.import_hooks import after_import
 from ..base.repeat import launch
 from ..base.repeat.hooks import AgentHook, Flush, Setup, SetupHook
 from ..base.repeat.patches import replace_everywhere
-from .drill.first_reads import FirstReads
-from .drill.rehearsed import RehearsedFiles
-from .drill.setup_watch import SetupWatch, watched
 from .experiment.ending import LaunchNotes
 from .file_guard import atomic_save
 from .file_guard.guard import FileGuard, FolderRecorder
@@ -56,11 +52,9 @@ class _LightningLogs(SetupHook):
 
 
 class RepeatableSetup(SetupHook):
-    """The file guard, the trackers and the drill's observers, which depend on each other's order."""
+    """The file guard and the trackers, which depend on each other's order."""
 
     def __init__(self, setup: Setup, folder: Path) -> None:
-        if setup.starts_over:
-            RehearsedFiles(os.environ).undo()
         self._setup = setup
         self._folder = folder
         self._alone = os.environ.get(env.SETUP_ALONE) == "1"
@@ -76,11 +70,6 @@ class RepeatableSetup(SetupHook):
         setup.at_joining.append(self._trackers.promoted)
         self._patch_libraries(repeats=repeats)
         self._guard = self._new_guard()
-        self._reads: FirstReads | None = None
-        if self._guard is not None and os.environ.get(env.DRILL) == "1":
-            SetupWatch.current = SetupWatch()
-        if self._guard is not None and (watched() is not None or setup.starts_over):
-            self._reads = FirstReads(os.environ, repeats=repeats)
 
     def _patch_libraries(self, *, repeats: bool) -> None:
         choices = self._setup.choices
@@ -106,7 +95,6 @@ class RepeatableSetup(SetupHook):
             began=time.time(),
             alone=self._alone,
             busy_folders=tuple(folder for folder in folders if not is_below(os.getcwd(), [folder])),
-            starts_over=self._setup.starts_over,
         )
         return FileGuard(self._journal, SetAside(os.environ), str(self._folder), repetition)
 
@@ -133,26 +121,13 @@ class RepeatableSetup(SetupHook):
     def joining(self) -> None:
         """Save the journal, after everything else that a later process reads."""
         self._make_saves_atomic()
-        is_reseeded = self._reads is not None and self._has_new_seed()
         if isinstance(self._guard, FileGuard):
-            if is_reseeded and self._setup.starts_over:
-                self._guard.supersede()
             self._guard.joining()
         self._setup.choices.save()
         self._journal.save()
 
-    def _has_new_seed(self) -> bool:
-        """If so, a job that starts over does not get the first process's weights and random numbers."""
-        if (torch := sys.modules.get("torch")) is None:
-            return False
-        return bool(self._setup.choices.first_value("seed", torch.initial_seed) != torch.initial_seed())
-
     def resumed(self) -> None:
         """Put the earlier files back."""
-        if self._reads is not None:
-            self._reads.close()
-        if (watch := watched()) is not None:
-            watch.setup_ends()
         if self._guard is not None:
             self._guard.close()
         self._journal.finish()
@@ -177,7 +152,7 @@ def make_saves_atomic(markers: Path) -> None:
 
 
 class _Leftovers(AgentHook):
-    """The experiment's notes, and the files that the file guard or a drill has moved."""
+    """The experiment's notes, and the files that the file guard has moved."""
 
     def __init__(self, environment: Mapping[str, str]) -> None:
         self._environment = environment
@@ -188,12 +163,6 @@ class _Leftovers(AgentHook):
 
     def standbys_ended(self) -> None:
         SetAside(self._environment).put_back()  # The job may have ended during a repeated setup.
-
-    def drill_ended(self, *, discards: bool) -> None:
-        files = RehearsedFiles(self._environment)
-        if discards:
-            files.undo()
-        files.keep()
 
     def job_succeeded(self, *, is_resume_named: bool) -> None:
         if refusal := self._notes.conclude(is_named=is_resume_named):

@@ -334,11 +334,7 @@ class _Assembly:
             device=self.device.device,
             findings=lambda: self.state.outside,
             protection=self.scope.protection,
-            snapshot=lambda: self.snapshotter.commit(self.state.step, must=True),
-            seal=lambda: self.snapshotter.complete(),
             end=lambda: self.loop.end(),
-            models=self.modules,
-            has_plain_weights=self.state.has_plain_weights,
         )
 
     def _on_retention(self, decision: RetentionDecision) -> None:

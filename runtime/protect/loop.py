@@ -418,7 +418,7 @@ class ProtectedLoop:
         self._counter.pause()
         updated = updated and state.admits_snapshot() and not self._guard.is_amid_omission
         self._checks.admit(state.step + 1, updated=self._updated, is_first=self._counter.is_first)
-        if self._counter.is_first and self.is_first_process and not setup.starts_over():
+        if self._counter.is_first and self.is_first_process:
             self._warn_of_loader()
         if updated:
             state.reshard()
@@ -436,7 +436,7 @@ class ProtectedLoop:
             self._updated = not self.copy_hooks
         epoch = None if self.progress.batches is None else self.epoch
         for observer in self._observers:
-            observer.committed(CommittedStep(loss=loss, updated=updated, epoch=epoch, ends_epoch=steps_left == 0))
+            observer.committed(CommittedStep(loss=loss, updated=updated, epoch=epoch))
         self._counter.next_step(await_stop=self._snapshotter.between_steps)
         if self._guard.audit:
             self._guard.audit.between_steps()

@@ -15,8 +15,8 @@ from holdfast.ckpt.step_evidence import epoch_conflict
 from holdfast.proto.errors import ConfigError, Fenced, PeerLost, SnapshotError
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase, Word
-from holdfast.proto.messages.drill import listed
 from holdfast.proto.messages.rank import Form, HeldBefore, Join, Participant, Restored, ScriptJoin, Source
+from holdfast.proto.phrases import listed
 
 from .. import registry
 from ..base.device import rng

@@ -56,7 +56,6 @@ class BarrierRetention:
         snapshots.saver.publish(self._session.identity.rank, steps, snapshots.durability)
         commit = Commit(
             can_snapshot=snapshots.enabled and not self._is_incomplete(step),
-            is_in_drill=snapshots.paused and not must,
             keeps_last_step=snapshots.schedule.keeps_last_step,
             is_scheduled=snapshots.is_scheduled(step),
             is_required=must,
@@ -67,10 +66,6 @@ class BarrierRetention:
         action = decide(commit)
         if action is Action.SKIP:
             snapshots.just_in_time.nothing_to_save()
-            return
-        if action is Action.DEFER_FOR_STOP:
-            decision = barrier_decision(steps, step, snapshots.durability, must=True)
-            snapshots.defer_paused(snapshots.capture(step), decision)
             return
         snapshots.committed(step, copies=action in COPIES)
         decision = barrier_decision(steps, step, snapshots.durability, must=must, former=self._arenas.table.former)

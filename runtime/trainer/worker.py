@@ -113,8 +113,6 @@ class Worker:
             device=engine.device.device,
             findings=lambda: engine.outside,
             protection=self._protection,
-            snapshot=lambda: self._retention.begin(self.step, must=True),
-            seal=lambda: self._retention.finish(engine.group, self.step),
         )
         self.observers = registry.loop_observers(observed)
         self._divisions: tuple[Partition, ...] = (INITIAL_PARTITION,)

@@ -32,9 +32,8 @@ def contexts(ended, ranks):
     return [ended.told(rank)["contexts"] for rank in range(ranks)]
 
 
-def test_a_ddp_loop_keeps_its_bits_through_a_drill_and_a_kill(uninterrupted, tmp_path):
-    ended = run(tmp_path, 2, ("--drill",), ("ddp", *STEPS), [KILL])
-    assert events(ended, "drill", "outcome") == ["passed"], ended.err
+def test_a_ddp_loop_keeps_its_bits_through_a_kill(uninterrupted, tmp_path):
+    ended = run(tmp_path, 2, (), ("ddp", *STEPS), [KILL])
     assert events(ended, "rank_lost", "rank") == [1], ended.err
     assert events(ended, "recovery", "resume_step")[-1] >= 16, ended.err
     assert contexts(ended, 2) == [[0], [1]]

@@ -72,14 +72,13 @@ def in_each_step(ended, rank, counter):
     ],
     ids=str,
 )
-def test_a_drill_and_kills_in_forward_backward_collective_and_optimizer(kind, more, uninterrupted, tmp_path):
+def test_kills_in_forward_backward_collective_and_optimizer(kind, more, uninterrupted, tmp_path):
     """The first kill comes when a process's start-up checks, which wait for the device, are over."""
     count, options, arguments = KINDS[kind]
     points = ("exchange", "forward", "backward", "optimizer")
     ranks = [(1 + index) % count for index in range(len(points))]
     faults = [f"rank={ranks[index]},step={22 + 2 * index},at={point}" for index, point in enumerate(points)]
-    ended = run(tmp_path, count, (*options, "--drill"), (*arguments, *more), faults)
-    assert (events(ended, "drill", "outcome"), events(ended, "drill", "unrepeatable")) == (["passed"], [[]]), ended.err
+    ended = run(tmp_path, count, options, (*arguments, *more), faults)
     assert lost_ranks(ended) == ranks, ended.err
     assert [ended.told(rank)["contexts"] for rank in range(count)] == [[rank] for rank in range(count)]
     assert_same(ended, uninterrupted(kind))

@@ -98,11 +98,10 @@ def test_the_cpu_optimizer_is_protected_and_its_recovery_is_reported_as_inexact(
 
 @pytest.mark.parametrize("stage", ["--zero2", "--zero3"])
 @pytest.mark.long
-def test_lightnings_strategy_passes_the_drill_and_survives_a_kill(stage: str, tmp_path: Path) -> None:
+def test_lightnings_strategy_survives_a_kill(stage: str, tmp_path: Path) -> None:
     stack = Stack("zero_lightning", "", "zero_lightning.py", (*DEEPSPEED, *LIGHTNING), arguments=(stage,))
     original = stacks.original(stack, tmp_path / "original")
-    killed = stacks.protected(stack, tmp_path / "killed", "--drill", *stacks.kills(8))
-    assert [one["outcome"] for one in killed.of("drill")] == ["passed"], killed.output
+    killed = stacks.protected(stack, tmp_path / "killed", *stacks.kills(8))
     assert [(one["exact"], one["resume_step"] >= 4) for one in killed.of("recovery")] == [(True, True)], killed.output
     assert killed.files == original.files, killed.output
 

@@ -1,4 +1,4 @@
-"""One job for each framework has a drill, loses a rank, and ends bit-identical to the same script under torchrun.
+"""One job for each framework loses a rank, and ends bit-identical to the same script under torchrun.
 
 test_stacks.py has the variants, which are long tests.
 """
@@ -33,9 +33,8 @@ def test_a_job_that_loses_a_rank_ends_as_under_torchrun(stack: Stack, tmp_path: 
     if importlib.util.find_spec(stack.name) is None:
         pytest.skip(f"{stack.name} is not installed: make interop-smoke")
     original = stacks.original(stack, tmp_path / "original")
-    killed = stacks.protected(stack, tmp_path / "killed", "--drill", *stacks.kills(stack.kill_step))
+    killed = stacks.protected(stack, tmp_path / "killed", *stacks.kills(stack.kill_step))
 
-    assert [one["outcome"] for one in killed.of("drill")] == ["passed"], killed.output
     assert [one["exact"] for one in killed.of("recovery")] == [True], killed.output
     assert killed.of("recovery")[0]["resume_step"] > 0, "a job that restarts from its first step would be equal too"
     assert "resets after a failure" not in killed.output

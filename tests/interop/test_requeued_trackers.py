@@ -1,7 +1,6 @@
-"""A job that a scheduler requeues has the weights, the drill and the trackers' runs of a job that is never stopped."""
+"""A job that a scheduler requeues has the weights and the trackers' runs of a job that is never stopped."""
 
 import contextlib
-import json
 import socket
 import subprocess
 import sys
@@ -65,14 +64,12 @@ def test_a_trl_job_that_is_requeued_five_times(tmp_path, server):
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
     job = tmp_path / "job"
-    holdfast = ["holdfast.launcher.cli", "run", "--protect", "--drill", "--checkpoint-dir", "run", "--resume", "latest"]
+    holdfast = ["holdfast.launcher.cli", "run", "--protect", "--checkpoint-dir", "run", "--resume", "latest"]
     codes = [launch(job, holdfast, server, is_stopped=True) for _ in range(6)]
     output = (job / "output").read_text()
     assert codes == [75] * 5 + [0], output
     assert launch(tmp_path / "torchrun", ["torch.distributed.run"], server, is_stopped=False) == 0
     assert (job / "weights").read_text() == (tmp_path / "torchrun" / "weights").read_text()
-    events = [json.loads(line) for log in job.glob("holdfast-runs/*/events.jsonl") for line in log.open()]
-    assert [event["outcome"] for event in events if event["event"] == "drill"] == ["passed"], output
 
     steps = set(range(1, 37))
     assert len({path.name for path in job.rglob("run-*.wandb")}) == 1

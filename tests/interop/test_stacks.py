@@ -1,4 +1,4 @@
-"""Each training stack ends with the original's result, also after a drill and a kill.
+"""Each training stack ends with the original's result, also after a kill.
 
     HOLDFAST_LONG=1 pytest tests/interop/test_stacks.py [-k NAME]
 
@@ -66,11 +66,8 @@ def test_a_stack_ends_as_its_original_with_and_without_a_kill(stack: Stack, tmp_
             pytest.skip(f"{package} is not installed: make test-interop")
     original = stacks.original(stack, tmp_path / "original")
     unbroken = stacks.protected(stack, tmp_path / "unbroken")
-    killed = stacks.protected(stack, tmp_path / "killed", "--drill", *stacks.kills(stack.kill_step))
+    killed = stacks.protected(stack, tmp_path / "killed", *stacks.kills(stack.kill_step))
     assert original.files
-    assert [(drill["outcome"], drill["unrepeatable"]) for drill in killed.of("drill")] == [("passed", [])], (
-        killed.output
-    )
     (recovery,) = killed.of("recovery")
     assert recovery["exact"], killed.output
     assert recovery["resume_step"] > 0, killed.output

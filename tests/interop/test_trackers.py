@@ -59,7 +59,7 @@ def test_the_trackers_continue_their_runs_in_one_folder(tmp_path: Path, how: str
 def test_a_framework_retains_its_best_checkpoints_in_a_dated_folder(
     tmp_path: Path, how: str, expected: list[str]
 ) -> None:
-    options = ("--protect", "--drill", "--faults", "rank=0,step=12", "--lease-min", "300")
+    options = ("--protect", "--faults", "rank=0,step=12", "--lease-min", "300")
     ended = jobs.job(tmp_path, 1, SCRIPT.with_name("retained.py"), how, options=options, env=image_for(how))
     assert ended.code == 0, ended.err
     assert ended.started()[0] > 1

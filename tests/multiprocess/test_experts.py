@@ -37,12 +37,11 @@ def test_a_lost_host(alone, tmp_path, monkeypatch):
     assert_same(lose_a_host(tmp_path, monkeypatch, EXPERTS | {"zero": 3}, *BALANCED), alone(*BALANCED))
 
 
-def test_a_drilled_run_resumes_in_another_layout_and_is_exported_and_replayed(alone, tmp_path):
+def test_a_run_resumes_in_another_layout_and_is_exported_and_replayed(alone, tmp_path):
     import transformers
 
     saving = ("--checkpoint-dir", str(saved := tmp_path / "saved"))
-    first = run(tmp_path / "first", 3, EXPERTS, *BALANCED, "--steps", "10", options=(*saving, "--drill"))
-    assert [event["outcome"] for event in first.events if event["event"] == "drill"] == ["passed"]
+    run(tmp_path / "first", 3, EXPERTS, *BALANCED, "--steps", "10", options=saving)
     ended = run(tmp_path / "second", 2, EXPERTS | {"zero": 3}, *BALANCED, options=(*saving, "--resume", "latest"))
     assert len(ended.told()) == RESIZED_STEPS - 10
     assert_same(ended, alone(*BALANCED), exports=["model"])

@@ -60,21 +60,6 @@ def same(one: Ended, other: Ended) -> bool:
     return different(one.states, other.states) == [] and one.seen == other.seen
 
 
-@pytest.mark.slow("three hosts start, then all ranks do three times, and an unbroken run")
-@pytest.mark.parametrize("moment", ["repeating", pytest.param("started over", marks=pytest.mark.long)])
-def test_a_drill_leaves_no_trace_although_the_leaders_host_is_lost(
-    hosts: Hosts, tmp_path_factory: pytest.TempPathFactory, moment: str
-) -> None:
-    job = begin(hosts, options=("--drill", "--snapshot-every", "auto"))
-    kind, number = ("formed", 2) if moment == "repeating" else ("protected", 2)
-    wait_for(lambda: count(job, kind) >= number, DEADLINE_S, moment)
-    hosts[0].kill()
-    ended = end(job, lost=0)
-    assert [(drill["outcome"], drill["unrepeatable"]) for drill in ended.of("drill")] == [("passed", [])], ended.output
-    assert len(ended.of("coordinator_took_over")) == 1, ended.output
-    assert same(ended, unbroken_run(tmp_path_factory)), ended.output
-
-
 @pytest.mark.long
 @pytest.mark.slow("three hosts start, then all ranks do twice, and an unbroken run")
 def test_a_rank_and_then_a_host_lost_leave_no_trace_in_replicated_state(

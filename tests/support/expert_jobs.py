@@ -62,11 +62,10 @@ def assert_same_model(ended, original):
 
 
 def check_recommended_options(folder, pretrained, layout):
-    """A drill, a kill and a stop, and then a second launch."""
+    """A kill and a stop, and then a second launch."""
     original = under_torchrun(pretrained, layout)
-    job = (pretrained, layout, "--drill", "--snapshot-every", "auto", "--resume", "latest")
+    job = (pretrained, layout, "--snapshot-every", "auto", "--resume", "latest")
     first = protected(folder / "first", *job, faults=["rank=1,step=8"], env={"STOP_AT": "9"})
-    assert reported(first, "drill", "outcome") == ["passed"], first.err
     assert reported(first, "rank_lost", "rank") == [1], first.err
     assert set(reported(first, "recovery", "exact")) == {True}, first.err
     second = protected(folder / "second", *job)

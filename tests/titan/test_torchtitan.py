@@ -68,10 +68,10 @@ def differences(output, reference):
 
 
 @pytest.mark.parametrize("recipe", ["hsdp", "pipeline"])
-def test_it_passes_the_drill_and_keeps_its_bits_through_a_kill_and_a_lost_host(recipe, tmp_path, assets):
+def test_it_keeps_its_bits_through_a_kill_and_a_lost_host(recipe, tmp_path, assets):
     output, gate = tmp_path / "out", assets / "wait-after"
     gate.write_text(str(output / "checkpoint" / "step-10"))
-    options = ("--nproc-per-node", "2", "--protect", "--drill", "--host-lease", "30", "--faults", "rank=1,step=8")
+    options = ("--nproc-per-node", "2", "--protect", "--host-lease", "30", "--faults", "rank=1,step=8")
     with LoopbackJob(tmp_path, 2) as job:
         for host in range(2):
             job.start(host, *options, *command(recipe, output), variables=gpus_of_host(host, 2, 2))
@@ -80,7 +80,6 @@ def test_it_passes_the_drill_and_keeps_its_bits_through_a_kill_and_a_lost_host(r
         job.send(job.processes(1, "host"), signal.SIGKILL)
         gate.unlink()
         assert job.wait([0], DEADLINE_S) == [0], job.output()[-6000:]
-        assert [event["outcome"] for event in job.events("drill")] == ["passed"], job.output()[-6000:]
         *_, killed, lost = job.events("recovery")
         assert (killed["exact"], lost["exact"]) == (True, True), job.output()[-6000:]
         assert (killed["resume_step"] >= 3, lost["resume_step"] >= 7) == (True, True)
@@ -142,7 +141,7 @@ def assert_same_experts(output, run, reference):
 def test_expert_parallelism_keeps_its_bits_through_a_kill_and_a_second_launch(tmp_path, assets):
     output, gate, run = tmp_path / "out", assets / "wait-after", tmp_path / "run"
     reference = under_torchrun(tmp_path / "torchrun", "experts", 2)
-    options = ("--nproc-per-node", "2", "--protect", "--drill", "--snapshot-every", "auto")
+    options = ("--nproc-per-node", "2", "--protect", "--snapshot-every", "auto")
     options += ("--checkpoint-dir", str(run), "--resume", "latest")
     gate.write_text(str(output / "checkpoint" / "step-10"))
     with LoopbackJob(tmp_path, 1) as job:
@@ -152,7 +151,6 @@ def test_expert_parallelism_keeps_its_bits_through_a_kill_and_a_second_launch(tm
         job.agents[0].terminate()
         gate.unlink()
         job.wait([0], DEADLINE_S)
-        assert [event["outcome"] for event in job.events("drill")] == ["passed"], job.output()[-6000:]
         assert [event["rank"] for event in job.events("rank_lost")] == [1], job.output()[-6000:]
         assert {event["exact"] for event in job.events("recovery")} == {True}, job.output()[-6000:]
     launcher = [sys.executable, "-m", "holdfast.launcher.cli", "run", *options]

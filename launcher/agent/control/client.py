@@ -30,7 +30,7 @@ from holdfast.proto.net.codec import body_of, envelope
 from holdfast.proto.net.tls.channels import call_metadata, open_channel, replies
 from holdfast.proto.recovery.save_duty import SaveDuty
 
-from ...messages import BEAT_NS, LEASE_NS, LONE_BEAT_NS, AgentMessage, AgentOrder, ClusterState, Host, HostOrder
+from ...messages import BEAT_NS, LEASE_NS, LONE_BEAT_NS, AgentMessage, AgentOrder, ClusterState, Host
 from .protocol import RETRY_NS, AgentProtocol, Deed, Departure, Dial, HangUp, Knock, Led, OwnWait, Pause, Ping, PingAll
 from .startup_deadlines import StartupDeadlines
 
@@ -66,7 +66,7 @@ def ping(address: str, token: str, timeout_s: float) -> int | None:
 class Hooks:
     """Callbacks that the session calls from its own thread."""
 
-    on_order: Callable[[HostOrder], None]
+    on_order: Callable[[AgentOrder], None]
     on_leader: Callable[[str], None] = lambda address: None  # the leader has changed
     on_fenced: Callable[[], None] = lambda: None  # this host was declared lost, and its ranks must be killed
 

@@ -53,7 +53,6 @@ from ...messages import (
     ClusterChange,
     ClusterState,
     Host,
-    HostOrder,
     Notice,
     Topology,
     WarmRanks,
@@ -145,7 +144,7 @@ class HangUp:
     """Close the stream, because that coordinator must not be followed."""
 
 
-Deed = Promised | Acknowledged | Leaving | HostOrder | Led | HangUp | Ping
+Deed = Promised | Acknowledged | Leaving | AgentOrder | Led | HangUp | Ping
 """A message to send or an action to take on this host. Most are the coordinator's orders."""
 
 Walk = Generator[Pause | Knock | PingAll | Dial, tuple[int, bool], None]
@@ -453,14 +452,13 @@ class AgentProtocol:
 
     def _learn(self, cluster: ClusterState) -> list[Deed]:
         """Store a cluster state. The verdicts on this host go into its next hello, in case it gets a new number."""
-        news = [cluster.drill] if cluster.drill.phase > self.cluster.drill.phase else []
         self.cluster = cluster
         for host in cluster.hosts:
             if host.index == self.me.index and host.bad_devices != self.me.bad_devices:
                 self.me = replace(self.me, bad_devices=host.bad_devices)
             if host.index == self.me.index and self.me.is_new:
                 self.me = replace(self.me, is_new=host.is_new, unfit=host.unfit)
-        return [Acknowledged(cluster.term, cluster.number), *news]
+        return [Acknowledged(cluster.term, cluster.number)]
 
     def rests(self) -> bool:
         """Whether it only answers the leader's heartbeats: the job runs on this host alone, and there is no news."""

@@ -153,7 +153,7 @@ def is_postponed(options: Mapping[str, str], cpus: int) -> bool:
     """
     count = options.get("--nproc-per-node", "1")
     has_spare_core = not count.isdecimal() or int(count) < cpus
-    is_requested = bool({"--standbys", "--warm-standbys", "--preload", "--drill"} & options.keys())
+    is_requested = bool({"--standbys", "--warm-standbys", "--preload"} & options.keys())
     every = options.get("--snapshot-every", AUTO if "--experiment" in options else "")
     return every == AUTO and not has_spare_core and not is_requested
 

@@ -20,7 +20,6 @@ from holdfast.proto.log import job_log
 from holdfast.proto.messages.agent import Adopt, AgentFailed, Retire, Retired
 from holdfast.proto.messages.bad_device import BadDevice, DeviceFaultRepeated, blames_hardware, contradicted_by
 from holdfast.proto.messages.bad_steps import BatchFailed
-from holdfast.proto.messages.drill import DrillPhase
 from holdfast.proto.messages.rank import HeldBefore, RestartPolicy
 from holdfast.proto.messages.stalls import GPU_HUNG, CheckDevice
 
@@ -41,7 +40,6 @@ from .devices import DeviceChecks, HostDevices
 from .exit_reason import OUT_OF_MEMORY, OomKills, Raised
 from .failure_detector import (
     FROM_OUTSIDE,
-    SAME_ERRORS,
     Death,
     Health,
     Milestone,
@@ -138,20 +136,11 @@ class Replacer:
         if number <= self._trainer:
             return False
         self._trainer = number
-        self._forget_progress()
-        return True
-
-    def follow_drill(self, phase: DrillPhase) -> None:
-        """The drill has reached a new phase, in which the ranks may go back to an earlier step."""
-        if phase is DrillPhase.REPEATING or self.spawner.drill is DrillPhase.STARTING_OVER:
-            self._forget_progress()
-        self.spawner.drill = phase
-
-    def _forget_progress(self) -> None:
         self.best_step = -1
         for slot in self.watcher.slots.values():
             slot.deaths.clear()
             self._device_errors.forget(slot.rank)
+        return True
 
     # ---- lost ranks -----------------------------------------------------------------------------------
 
@@ -209,9 +198,7 @@ class Replacer:
         death = slot.deaths[-1]
         refusal = why_not_replace(slot.rank, slot.deaths, self._used, self.options.budget)
         refusal = refusal and refusal + self._circumstances(slot, in_setup)
-        if not device_error and self._awaits_drills_verdict(slot):
-            refusal = ""
-        elif death.reason == EARLY_EXIT:
+        if death.reason == EARLY_EXIT:
             early = f"rank {slot.rank} exited with code 0 before it resumed training, so the job is unfinished"
             self._give_up(slot, early + self._circumstances(slot, in_setup), raised=True)
             return
@@ -224,12 +211,6 @@ class Replacer:
             return
         self._used += 1
         self._vacate(slot)
-
-    def _awaits_drills_verdict(self, slot: Slot) -> bool:
-        """Whether to leave it to the coordinator to end the job, which it does if a drill's error happens twice."""
-        own = [death for death in slot.deaths if not death.injected and death.reason not in FROM_OUTSIDE]
-        is_early = slot.deaths[-1] in own and len(own) <= SAME_ERRORS and self._used < self.options.budget
-        return self.spawner.drill is DrillPhase.REPEATING and is_early
 
     def _is_consequence(self, slot: Slot, verdict: Verdict, raised: str) -> bool:
         """Whether the process has ended because of another loss, which has been counted."""

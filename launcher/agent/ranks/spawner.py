@@ -24,7 +24,6 @@ from holdfast.proto import env, global_batch
 from holdfast.proto.lease import Word
 from holdfast.proto.log import job_log
 from holdfast.proto.messages.agent import Adopt
-from holdfast.proto.messages.drill import DrillPhase
 from holdfast.proto.messages.rank import RestartPolicy
 from holdfast.proto.net.address import join, split
 from holdfast.proto.slow_storage import StorageQueue
@@ -135,7 +134,6 @@ class Spawner:
         """Called with 0 before a fresh process starts, and then with its pid."""
         self.at_once: Callable[[], int] = lambda: 1
         """Returns how many standbys the next recovery takes from the pool."""
-        self.drill = DrillPhase.OFF
         self.programs: dict[int, Program] = {}
         self.coordinator = ""
         self.store = ""
@@ -170,8 +168,6 @@ class Spawner:
         changed |= {env.SETUP_ALONE: self.alone} if self.alone else {}
         changed |= {env.GLOBAL_BATCHES: self._global_batches} if self._global_batches else {}
         changed |= {"TORCH_NCCL_ENABLE_TIMING": "1"} if self.times_collectives else {}
-        if self.drill is DrillPhase.STARTING_OVER:
-            changed[env.DRILL] = env.STARTS_OVER
         if not self.store and not is_warm:
             # A Trainer's rank starts alone, so the script's own init_process_group() must not wait for the others.
             changed["TORCH_GLOO_LAZY_INIT"] = "1"
@@ -331,8 +327,6 @@ class Spawner:
     def prepare_warm_standbys(self, slots: Collection[Slot]) -> None:
         """Start the missing warm standbys, once the ranks are training and the fork server has all their modules."""
         if self.warm is None or self.pool is None or self.pool.learning or self.settings is None:
-            return
-        if self.drill in (DrillPhase.REPEATING, DrillPhase.STARTING_OVER):  # They would be discarded.
             return
         slots = [slot for slot in slots if slot.state is not SlotState.RETIRED]
         missing = [slot for slot in slots if self.warm.wants(slot.local_rank)]

@@ -29,12 +29,11 @@ from holdfast.proto.faults import FaultKind
 from holdfast.proto.lease import MAY_EXIT, Word
 from holdfast.proto.log import job_log
 from holdfast.proto.messages.agent import Adopt, AgentFailed, Announce, InjectOrder, JobDone, Retire, StopJob
-from holdfast.proto.messages.drill import DrillPhase, DrillState
 from holdfast.proto.messages.rank import HeldBefore, RestartPolicy
 from holdfast.proto.messages.stalls import CheckDevice, KillRank, Stalls
 from holdfast.proto.net.channel import VIA
 
-from ...messages import HostOrder, Topology
+from ...messages import AgentOrder, Topology
 from ...options import JobOptions
 from ..control.client import CoordinatorSession
 from ..control.protocol import NO_LEADER_S
@@ -79,15 +78,14 @@ class Supervisor:
         self._frozen = True
         self.managed = False
         """Whether a rank of the job has sent a hello, on this host or another (any thread)."""
-        self._deferred: list[HostOrder] = []  # orders that arrived before the ranks were started
-        self._restarts: list[HostOrder] = []  # orders that wait for a snapshot just in time
+        self._deferred: list[AgentOrder] = []  # orders that arrived before the ranks were started
+        self._restarts: list[AgentOrder] = []  # orders that wait for a snapshot just in time
         self._relay = ""
         self._fence_s = 0.0
         self._led_ns = 0
         self.attached = False
         """Whether every rank that torch has started has a slot."""
         self.on_topology: Callable[[Topology], None] = lambda topology: None
-        self.on_drill: Callable[[DrillPhase], None] = lambda phase: None
         self.on_process: Callable[[Slot, Program], None] = lambda slot, program: None  # a process has taken a slot
         self.on_trainer: Callable[[int], None] = lambda trainer: None  # the script has reached its next Trainer
         self.on_checkpoints: Callable[[str, str, str, str], None] = lambda *request: None  # requested by the script
@@ -192,7 +190,7 @@ class Supervisor:
         with self.lock:
             return any(awaits_last_snapshot(slot.page.lease, waited_s) for slot in self.watcher.running())
 
-    def on_order(self, order: HostOrder) -> None:
+    def on_order(self, order: AgentOrder) -> None:
         """Queue an order of the coordinator for the loop thread."""
         self._loop.post(lambda: self._execute_or_defer(order))
 
@@ -279,7 +277,7 @@ class Supervisor:
 
     # ---- orders of the coordinator --------------------------------------------------------------------
 
-    def _execute_or_defer(self, order: HostOrder) -> None:
+    def _execute_or_defer(self, order: AgentOrder) -> None:
         with self.lock:
             # Orders are sent once, so one that arrives while the ranks start is deferred. A stop takes effect at once.
             if isinstance(order, Adopt) and not self.managed:
@@ -317,7 +315,7 @@ class Supervisor:
         for order in deferred:
             self.on_order(order)
 
-    def _execute(self, order: HostOrder) -> None:
+    def _execute(self, order: AgentOrder) -> None:
         match order:
             case InjectOrder(rank, kind):
                 self._inject(rank, kind)
@@ -335,9 +333,6 @@ class Supervisor:
                 self.replacer.check_stalled(order)
             case Topology():
                 self.on_topology(order)
-            case DrillState():
-                self.replacer.follow_drill(order.phase)
-                self.on_drill(order.phase)
             case JobDone():
                 self.status.done = True
 

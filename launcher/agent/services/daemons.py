@@ -176,14 +176,6 @@ class SnapshotManager(Service):
         except (HoldfastError, OSError):
             return ()
 
-    def drop_all(self) -> None:
-        """Free the current trainer's snapshots and parity. If it does not answer, ending it has the same effect."""
-        try:
-            if self._client is not None:
-                self._client.drop_all()
-        except (HoldfastError, OSError):
-            self.child.kill()
-
     def held(self) -> tuple[HeldBefore, ...]:
         """Return its complete snapshots of rank state, by partition."""
         found: dict[int, dict[int, frozenset[int]]] = {}
@@ -270,10 +262,6 @@ class Protection(Service):
     def follow(self, trainer: int) -> None:
         """Restart the process for the script's next trainer, whose step count starts over."""
         self._trainer = trainer
-        self.restart()
-
-    def restart(self) -> None:
-        """Replace the process by one that knows nothing of the steps so far."""
         self._restarts = True
         self.child.kill()  # it blocks SIGTERM and owns nothing
 

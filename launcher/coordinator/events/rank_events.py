@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from holdfast.proto.messages.agent import Announce, JobDone, RankExited, StopJob
 from holdfast.proto.messages.bad_steps import ProductDiffers, StepRedone
-from holdfast.proto.messages.drill import DrillPhase, DrillReport
 from holdfast.proto.messages.rank import CannotStay, CanStay, Fence, Hello, Join, Restored, SnapshotReport
 
 from ..generation import forming, start
 from ..generation.trainer_sequence import catch_up
 from ..job import Job
 from ..placement.stragglers import Stragglers
-from ..state import newcomers
 from ..state.actions import Action, Record
 from ..state.membership import State
 from ..state.ranks import unfinished
@@ -50,9 +48,6 @@ def on_rank_exited(job: Job, now_ns: int, exited: RankExited) -> list[Action]:
         return []
     record.alive = record.connected = False
     record.fired |= exited.fired
-    stop = [] if newcomers.is_on_trial(job.book, record.host) else job.drill.on_exited(exited)
-    if stop or job.drill.failed:
-        return stop
     if exited.finished and job.restart.kept.replaced is not None and job.membership.state is State.FORMING:
         return start.fall_back(job, now_ns, f"rank {rank} exited instead of rejoining")
     if exited.finished:
@@ -63,7 +58,6 @@ def on_rank_exited(job: Job, now_ns: int, exited: RankExited) -> list[Action]:
         if job.assignment.is_over():
             if why := unfinished(job.ranks):
                 return [*actions, StopJob(1, why)]
-            actions += job.drill.on_done()
             line = job.recoveries.exactness.last_line()
             actions += [Announce(line), JobDone()] if line else [JobDone()]
         return [*actions, *forming.form_if_waiting(job, now_ns)]
@@ -196,7 +190,6 @@ def on_committed(
         actions += bad_devices.on_progress(job, step) if rank == 0 else []
     if first and job.recoveries.in_progress and job.membership.is_running(generation):
         elastic.on_recovered(job, parity_deferred=job.parity.is_deferred)
-        job.drill.on_resumed(committed_ns)
         actions += job.recoveries.on_resumed(step, committed_ns)
     return [*actions, *elastic.on_committed(job, committed_ns, rank, generation, step, first=first)]
 
@@ -224,24 +217,6 @@ def on_keep_report(job: Job, now_ns: int, rank: int, incarnation: int, message: 
     if incarnation < job.ranks[rank].incarnation or job.restart.pending:
         return []
     return start.fall_back(job, now_ns) if job.restart.kept.record(rank, message) else []
-
-
-def on_drill_report(job: Job, now_ns: int, rank: int, report: DrillReport) -> list[Action]:
-    """A rank has finished a pass of the drill."""
-    job.drill.on_report(rank, report)
-    return continue_drill(job, now_ns)
-
-
-def continue_drill(job: Job, now_ns: int) -> list[Action]:
-    """Act on the ranks' reports. A restarted coordinator first hears from an agent how far the drill is."""
-    if job.publisher.awaits_founders() or (decision := job.drill.decide(now_ns)) is None:
-        return []
-    actions = [job.publisher.publish(), *decision.actions]
-    if job.drill.state.phase is DrillPhase.STARTING_OVER:
-        job.restart.standbys.clear()  # Warm standbys have run the setup for a restore.
-    if decision.replaces_ranks:
-        return [*actions, *start.replace_all(job, now_ns)]
-    return actions
 
 
 def redo_if_due(job: Job, now_ns: int) -> list[Action]:

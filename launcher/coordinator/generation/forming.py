@@ -14,7 +14,6 @@ from typing import Final
 from holdfast.proto import exit_codes
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages.agent import Announce, StopJob
-from holdfast.proto.messages.drill import DrillPhase
 from holdfast.proto.messages.rank import LIVE, Form, HeldBefore, Participant
 from holdfast.proto.recovery.fallback import INEXACT
 from holdfast.proto.recovery.resume_step import (
@@ -180,8 +179,6 @@ def _decide_and_form(job: Job, now_ns: int) -> list[Action]:  # noqa: C901
     if job.assignment.usable(len(joins)) < len(joins) and job.assignment.surplus():
         unfit = f"{len(joins)} ranks cannot share the global batch"
         return [Announce(f"{unfit}, so fewer restart"), *start.replace_all(job, now_ns, unfit)]
-    if job.drill.state.phase is DrillPhase.STARTING_OVER:
-        _forget_rehearsal(job)
     joins = membership.joins = with_known_peers(joins)
     solo = bool(finished)
     mixed = frozenset[int]() if solo else job.recoveries.mixed_steps  # The ranks have copied a final step again.
@@ -261,15 +258,6 @@ def _refuse_unequal_ranks(job: Job, now_ns: int) -> list[Action] | None:
     return [StopJob(2, different)] if different else None
 
 
-def _forget_rehearsal(job: Job) -> None:
-    """The drill's steps never happened. Each agent has dropped their snapshots before it started a rank."""
-    job.membership.step = NO_STEP
-    job.parity.begin_trainer()
-    job.recoveries.start_over()
-    for host in job.book.all.values():
-        host.held = ()
-
-
 def _last_step(job: Job) -> int:
     """The step after which some rank has ended a Trainer's loop, or 0."""
     membership = job.membership
@@ -305,9 +293,6 @@ def _form(job: Job, now_ns: int, division: Division, *, solo: bool) -> list[Acti
         job.parity.fallback_step = handover_step
     left = job.parity.reachable(joins, division.partition.number) if job.restart.kept.wanted else {}
     later = [step for steps in left.values() for step in steps if step > decision.step]
-    starts_over = job.drill.state.phase is DrillPhase.STARTING_OVER
-    if not solo:
-        actions += job.drill.on_formed(decision.step, joins[min(joins)].drill)
     form = Form(
         membership.generation,
         members,
@@ -331,7 +316,6 @@ def _form(job: Job, now_ns: int, division: Division, *, solo: bool) -> list[Acti
         skipped_steps=job.recoveries.redo.skipped,
         skips=job.recoveries.redo.failed.skips,
         store=job.restart.kept.store,
-        drill=job.drill.state if starts_over or (job.drill.state.number and not solo) else None,
         host_spans=host_spans(members) if any(joined.defers_steps for joined in joins.values()) else {},
         last_step=max(joined.of_trainer.left_step for joined in joins.values()),
         replicas_differ=any(joined.of_trainer.replicas_differ for joined in joins.values()),

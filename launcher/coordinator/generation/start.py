@@ -6,7 +6,6 @@ from holdfast.proto.messages.agent import Adopt, StopJob
 from holdfast.proto.messages.rank import RestartPolicy
 
 from ..job import Job
-from ..recovery.drill import DRILL
 from ..script.restart import IDLE_RESTARTS
 from ..state.actions import Action
 from ..state.membership import State
@@ -78,7 +77,7 @@ def begin_planned(job: Job, now_ns: int) -> list[Action]:
     return [*notice, *begin(job, now_ns, reason, cause)]
 
 
-def replace_all(job: Job, now_ns: int, reason: str = DRILL) -> list[Action]:
+def replace_all(job: Job, now_ns: int, reason: str) -> list[Action]:
     """Give every member a new process, or every rank that has joined a generation that is still forming."""
     cause: dict[str, object] = {"rank": None, "reason": reason, "planned": True, "detected_ns": now_ns}
     if job.membership.policy.coordinated:

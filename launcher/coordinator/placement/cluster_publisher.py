@@ -80,7 +80,6 @@ class ClusterPublisher:
             term=self.term,
             tie_epoch=self.quorum.tie_epoch,
             policy=membership.policy,
-            drill=membership.drill,
             global_batches=tuple(membership.global_batches.values()),
             partitions=tuple(self.partitioner.known.values()),
         )

@@ -12,8 +12,8 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.messages.drill import listed
 from holdfast.proto.messages.rank import Restored
+from holdfast.proto.phrases import listed
 from holdfast.proto.recovery.resume_step import Resume
 from holdfast.proto.trace import users_names
 
@@ -62,7 +62,7 @@ class Recovery:
     why_not_kept: str = ""
     """Why all ranks restarted in spite of --keep-ranks."""
     lost: tuple[str, ...] = ()
-    """The values that a new process lacks, as the drill or the ranks have seen."""
+    """The values that a new process lacks, as the ranks have seen."""
     named_before: frozenset[str] = frozenset()
     """Those that the line of an earlier recovery has listed."""
     has_searched: bool = True

@@ -10,7 +10,6 @@ from dataclasses import replace
 
 from holdfast.proto.messages.agent import Announce
 from holdfast.proto.messages.bad_steps import BatchFailed, StepAudited
-from holdfast.proto.messages.drill import listed
 from holdfast.proto.messages.fingerprint import BATCH, Compared, Fingerprint
 from holdfast.proto.messages.rank import (
     Committed,
@@ -23,6 +22,7 @@ from holdfast.proto.messages.rank import (
 )
 from holdfast.proto.messages.replicas import ReplicaSums
 from holdfast.proto.messages.skips import StepFailed
+from holdfast.proto.phrases import listed
 from holdfast.proto.recovery.fallback import INEXACT, stages
 from holdfast.proto.recovery.interval import Burst
 from holdfast.proto.recovery.resume_step import Reachable, Resume, decide_before, epoch_ends
@@ -38,7 +38,6 @@ from ..script.verification import Difference, Verifier
 from ..state.actions import Action, Record
 from ..state.exactness import Exactness, Formation
 from ..state.membership import Membership, State
-from .drill import DRILL
 from .record import Recovery, Resumed, span_ms
 
 
@@ -126,14 +125,6 @@ class RecoveryTracker:
         self.exactness = self.exactness.next_trainer()
         return reported
 
-    def start_over(self) -> None:
-        """Forget what the steps of this launch have shown, because they are discarded."""
-        self._verifier = Verifier()
-        self._replicas.invalid_from(1)
-        self.redo = ScriptRedo()
-        self.exactness = Exactness()
-        self.by_hand = ()
-
     @property
     def mixed_steps(self) -> frozenset[int]:
         """The steps whose snapshots are shares of replicas that differ. They count as missing."""
@@ -213,7 +204,7 @@ class RecoveryTracker:
 
     def _announce_lost(self, names: Sequence[str]) -> list[Action]:
         """Name once what a new launch lacks, because no recovery's line does."""
-        new = [name for name in names if name not in self._announced and name not in self._membership.drill.lost]
+        new = [name for name in names if name not in self._announced]
         self._announced.update(new)
         actions: list[Action] = [Record({"event": "values_lost", "lost": new})] if new else []
         if own := users_names(new):
@@ -395,17 +386,12 @@ class RecoveryTracker:
         if resumed is None:
             return []
         recovery = resumed.recovery
-        is_drills = [cause["reason"] for cause in recovery.causes] == [DRILL]
-        if recovery.resume_step and not is_drills:
-            recovery.lost = tuple(dict.fromkeys((*self._membership.drill.lost, *recovery.lost)))
         cleared = self._weigh(recovery)
         self.count += not recovery.planned
         self.exactness.recovered(recovery.inexact, recovery.outcome, recovery.why_not_exact)
         event, line = recovery.ended(resumed.generation, resumed.step, resumed.committed_ns)
         if not self._membership.policy.owns_step:
             event["verify_ms"] = span_ms(resumed.committed_ns, now_ns)
-        if is_drills:  # It has its own line.
-            return [Record(event), *cleared]
         self._named.update(recovery.lost)
         return [Record(event), Announce(line), *cleared]
 

@@ -36,7 +36,6 @@ from holdfast.proto.messages.agent import (
 )
 from holdfast.proto.messages.rank import (
     Addresses,
-    DrillOrder,
     Fence,
     Form,
     Hello,
@@ -466,7 +465,7 @@ class CoordinatorProtocol:
     def _do(self, actions: Iterable[Action]) -> None:
         for action in actions:
             match action:
-                case Fence() | Form() | Addresses() | RetentionDecision() | DrillOrder() | PlannedEnd():
+                case Fence() | Form() | Addresses() | RetentionDecision() | PlannedEnd():
                     there = [rank for rank in action.ranks if rank in self._ranks]
                     self._out.append(Send(action, tuple(self._ranks[rank].stream for rank in there), tuple(there)))
                 case StopJob():

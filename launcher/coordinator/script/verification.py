@@ -7,8 +7,8 @@ A rank sends the fingerprint of step s+1 in the message that allows the snapshot
 record normally reaches one step further than the oldest snapshot. The record is lost if the coordinator dies; the
 recovery is then reported as restored, not as verified.
 
-Nondeterministic kernels change a step's result, but not its batch, settings or random numbers. As in the drill, those
-must be equal, and the result close. Later steps start from other weights, so they are not compared.
+Nondeterministic kernels change a step's result, but not its batch, settings or random numbers. Those must be equal,
+and the result close. Later steps start from other weights, so they are not compared.
 """
 
 from __future__ import annotations
@@ -95,7 +95,7 @@ def judge(rank: int, before: Fingerprint | None, old: Fingerprint, new: Fingerpr
         return None
     if not new.sums:
         return Difference(new.step, rank, parts, likely_cause(parts))
-    advice = "Run the job with --drill to identify it"
+    advice = "Run `holdfast check` on the script to identify it"
     if certain := tuple(part for part in parts if part in _REPEATABLE or part.startswith((INDICES, SAMPLES))):
         return Difference(new.step, rank, certain, likely_cause(certain), advice)
     if WEIGHTS not in parts and OPTIMIZER_STATE not in parts:

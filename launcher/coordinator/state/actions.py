@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from holdfast.proto.messages.agent import Adopt, AgentWelcome, Announce, JobDone, Retire, StopJob
-from holdfast.proto.messages.rank import Addresses, DrillOrder, Fence, Form, PlannedEnd, RetentionDecision
+from holdfast.proto.messages.rank import Addresses, Fence, Form, PlannedEnd, RetentionDecision
 from holdfast.proto.messages.stalls import CheckDevice, KillRank
 
 from ...messages import ClusterState, Topology
@@ -47,7 +47,6 @@ Action = (
     | Form
     | Addresses
     | RetentionDecision
-    | DrillOrder
     | PlannedEnd
     | StopJob
     | Record

@@ -22,7 +22,6 @@ from itertools import chain
 
 from holdfast.proto.global_batch import GlobalBatch
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.messages.drill import DrillState
 from holdfast.proto.messages.rank import Address, Fence, Hello, Join, RestartPolicy, WhereAre
 
 from .actions import Action, Record
@@ -64,8 +63,6 @@ class Membership:
         self.fenced_ns = 0
         """When the previous generation was ended."""
         self.policy = RestartPolicy.REPLACE_ONE
-        self.drill = DrillState()
-        """Only recovery/drill.py changes it."""
         self.global_batches: dict[int, GlobalBatch] = {}
         """Trainer -> the batch that it keeps under --keep-global-batch. The number of ranks must fit all of them."""
         self.trainer = 1

@@ -126,7 +126,7 @@ _REPEATED_SETUP: Final = (
         "runtime/heuristics/file_guard/interceptor.py",
         "builtins.open os.open os.mkdir os.rmdir os.remove os.unlink os.rename os.replace os.truncate "
         "os.link os.symlink shutil.copyfile",
-        "Keep a repeated setup from destroying files, and undo the changes of --drill.",
+        "Keep a repeated setup from destroying files, and undo the changes of a trial.",
         "multiprocess/test_repeated_setup.py",
     ),
     Patch(
@@ -223,12 +223,6 @@ _TORCH: Final = (
         "interop/test_stream_anchors.py",
     ),
     Patch(
-        "runtime/heuristics/drill/setup_watch.py",
-        "os.environ.__getitem__",
-        "Under --drill, find out whether the script tells its processes apart.",
-        "multiprocess/test_drill.py",
-    ),
-    Patch(
         "runtime/heuristics/file_guard/interceptor.py",
         "safetensors.serialize_file sqlite3.connect",
         "See the files that the steps of --drill write through these C libraries.",
@@ -239,12 +233,6 @@ _TORCH: Final = (
         "Tokenizer.save",
         "See which files the steps of --drill change, so that the job can start over without them.",
         "unit/runtime/heuristics/drill/test_file_watch.py",
-    ),
-    Patch(
-        "runtime/heuristics/drill/step_watch.py",
-        "torch.autograd.backward",
-        "See the loss in the steps of --drill.",
-        "multiprocess/test_drill.py",
     ),
     Patch(
         "runtime/protect/uneven_inputs.py",

@@ -77,7 +77,6 @@ _TENSORS_AND_MODULES: Final = (
         "torch._C",
         "_has_storage _storage_Use_Count>=2.8 _is_fwd_grad_enabled DisableTorchFunctionSubclass",
     ),
-    Use((PROTECT,), "torch.autograd", "backward"),  # wrapped in the steps of --drill, to see the loss
     Use((SKIPPED_WEIGHTS,), "torch.utils._python_dispatch", "TorchDispatchMode _get_current_dispatch_mode"),
     Use((SKIPPED_WEIGHTS,), "torch._ops:OpOverload", "self._schema"),
     Use((SKIPPED_WEIGHTS,), "torch.ops:aten", "_to_copy"),

@@ -12,7 +12,7 @@ from .protection import Protection
 
 VARIABLE: Final = "a variable: "
 OF_SEARCH: Final = ("cleared: ", "changed: ", "judged")
-"""The prefixes of the stored entries that only a search reads."""
+"""The prefixes of the stored entries that are not names. Only checkpoints of 0.8.0 have the first and the last."""
 
 
 class DoubtedState:
@@ -32,8 +32,6 @@ class Findings:
     def __init__(self) -> None:
         self.names: list[str] = []
         """Such as "layer 3: calls of gate (Gate)"."""
-        self.is_noisy = False
-        """Whether a drill has shown that the updates are not deterministic, whatever torch's settings promise."""
         self._variables: set[str] = set()
 
     @property

@@ -30,12 +30,10 @@ from holdfast.proto import exit_lock
 from holdfast.proto.errors import ConfigError, Fenced, PeerLost
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.gen import control_pb2_grpc
-from holdfast.proto.lease import MUST_WAIT, PAGE_BYTES, LeasePage, Word
-from holdfast.proto.messages.drill import DrillReport
+from holdfast.proto.lease import PAGE_BYTES, LeasePage, Word
 from holdfast.proto.messages.rank import (
     Addresses,
     Committed,
-    DrillOrder,
     Fence,
     Form,
     Goodbye,
@@ -58,7 +56,6 @@ from .hang_probe import offer_stack
 from .heartbeat import Lease
 from .protocol import RankProtocol
 
-STOP_POLL_S = 0.1
 COORDINATOR_DEADLINE_S = 600.0
 """Longest wait for the coordinator's answer. Other ranks may be running slow user code meanwhile."""
 
@@ -208,16 +205,6 @@ class Member:
         """Whether the generation is over or ends within `patience_s` (any thread)."""
         with self._lock:
             return self._lock.wait_for(lambda: self._protocol.target > self._protocol.current, patience_s)
-
-    def report_drill(self, report: DrillReport) -> DrillOrder | None:
-        """Report a pass of the drill, and wait for the answer. None if a fence or a stop comes first."""
-        with self._lock:
-            self.send(report)
-            while not (
-                self._protocol.drill_order or self.fenced or self.agent.page.get(Word.STOP_REQUEST) == MUST_WAIT
-            ):
-                self._lock.wait(STOP_POLL_S)  # If another rank never reports, the job's hang detection ends this wait.
-            return self._protocol.drill_order
 
     def goodbye(self, step: int, ledger: int = 0) -> None:
         """Leave the job. The state after `step` is fully snapshotted."""

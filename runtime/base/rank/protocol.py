@@ -20,13 +20,11 @@ from dataclasses import replace
 
 from holdfast.proto.errors import Fenced
 from holdfast.proto.messages.bad_steps import StepAudited, StepRedone
-from holdfast.proto.messages.drill import DrillReport
 from holdfast.proto.messages.fingerprint import Fingerprint
 from holdfast.proto.messages.rank import (
     Address,
     Addresses,
     Committed,
-    DrillOrder,
     Fence,
     Form,
     Goodbye,
@@ -54,8 +52,6 @@ class RankProtocol:
         """Newest generation that this rank was fenced into."""
         self.reason = ""
         """The reason why that generation started."""
-        self.drill_order: DrillOrder | None = None
-        """The answer to the last DrillReport."""
 
     @property
     def current(self) -> int:
@@ -73,8 +69,6 @@ class RankProtocol:
             case Join(live_step=step, inexact_since=since):
                 self._holds, self._form = {}, None
                 self._hello = replace(self._hello, live_step=step, inexact_since=since)
-            case DrillReport():
-                self.drill_order = None
             case Restored(inexact_since=since):
                 self._hello = replace(self._hello, inexact_since=since)
                 return
@@ -105,10 +99,6 @@ class RankProtocol:
             case RetentionDecision(generation, inexact_since=since) if generation == self.current:
                 self._hello = replace(self._hello, inexact_since=since)
                 return order
-            case DrillOrder(generation) if generation == self.current:
-                if order.proceed:  # Otherwise the next leader may have to order the replacement.
-                    self._holds.pop(DrillReport, None)
-                self.drill_order = order
             case Form(generation) if isinstance(join, Join) and join.generation == generation == self.target:
                 del self._holds[Join]
                 self._form = order

@@ -30,7 +30,6 @@ from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import PAGE_BYTES, LeasePage, Phase, Word
 from holdfast.proto.log import apply_level, terminal
 from holdfast.proto.messages.bad_steps import StepRedone
-from holdfast.proto.messages.drill import DrillReport, DrillState, listed
 from holdfast.proto.messages.rank import (
     Committed,
     Form,
@@ -43,6 +42,7 @@ from holdfast.proto.messages.rank import (
     Suspect,
 )
 from holdfast.proto.messages.skips import StepFailed
+from holdfast.proto.phrases import listed
 from holdfast.proto.recovery.durability import Durability
 from holdfast.proto.recovery.fallback import MODES, Mode
 from holdfast.proto.recovery.interval import AUTO, MTBF_S
@@ -198,7 +198,7 @@ class Seat:
         self.on_uncaught: Callable[[BaseException], None] = lambda error: None
         self.made = 0
         """Number of trainers created so far."""
-        self.late = identity.incarnation > 0 and not setup.starts_over()
+        self.late = identity.incarnation > 0
         """Whether other ranks may already have trained with the next trainer."""
         self.training: Session | None = None
 
@@ -243,14 +243,6 @@ class Session:
         self.stopping = seat.stopping if seat is not None else Stopping(lease.page)
         self.announced = ""
         """Why the newest generation is not exact. Empty if it is exact."""
-        self.withheld_notes: list[str] | None = None
-        """While a drill repeats steps, the reasons why they may be inexact. The drill shows whether they are."""
-        self.withheld_doubt = ""
-        """While it does, why their batches may differ."""
-        self.recorded_drill: DrillState | None = None
-        """See Join.drill."""
-        self.on_joined: Callable[[], None] = lambda: None
-        """Called when a generation's state is restored, and the setup has ended."""
         self.obstacle = ""
         """What keeps this rank's snapshots or its host's parity from completing."""
         self._reported_obstacle = ""
@@ -411,9 +403,6 @@ class Session:
 
     def inexact(self, step: int, note: str) -> None:
         """Report that the steps after the restored `step` may differ from an uninterrupted run."""
-        if self.withheld_notes is not None:
-            self.withheld_notes.append(note)
-            return
         log.warning("%s", note)
         if self._member is not None:
             self._member.restored(Restored(self.generation, step, (), note, step + 1))
@@ -424,18 +413,6 @@ class Session:
             self.inexact(resumed_from, line)
         elif not (self.identity.own_loop and self.identity.rank):
             log.warning("%s", line)
-
-    def report_drill(self, report: DrillReport) -> bool:
-        """Report a pass. Returns True if the drill is over, and False if the job is stopped or another rank is lost."""
-        assert self._member is not None
-        sys.stdout.flush()
-        phase = self.lease.page.phase
-        self.lease.renew(Phase.WAITING)
-        order = self._member.report_drill(replace(report, generation=self.generation))
-        if order is not None and not order.proceed:
-            self.await_end()
-        self.lease.renew(phase)
-        return order is not None
 
     def await_end(self) -> NoReturn:
         """Wait for the agent to replace this process, as the coordinator has been asked to order."""
@@ -449,16 +426,14 @@ class Session:
         """Like inexact(), but withdrawn if the steps recomputed after `step` turn out to be identical."""
         if self._member is None:
             log.warning("%s", why)
-        elif self.withheld_notes is None:
+        else:
             log.info("%s", why)
             self._member.restored(Restored(self.generation, step, doubt=why))
-        else:
-            self.withheld_doubt = why
 
     def doubt_state(self, step: int, names: list[str]) -> None:
         """Like doubt(), for state that is in no snapshot. The script may have restored it itself."""
         note = f"not included in any snapshot: {'; '.join(names)}"
-        if self._member is None or self.withheld_notes is not None:
+        if self._member is None:
             self.inexact(step, note)
         else:
             log.warning("%s", note)
@@ -466,7 +441,7 @@ class Session:
 
     def lost_values(self, step: int, names: Sequence[str]) -> None:
         """Report plain values that training had changed by `step`, and that this process has not got back."""
-        if not names or not step or self.withheld_notes is not None:
+        if not names or not step:
             return
         if self._member is not None:
             self._member.restored(Restored(self.generation, step, lost=tuple(names)))
@@ -560,7 +535,7 @@ class Session:
         self._prepare_generation(member)
         join = replace(rank.report(), generation=generation, incarnation=member.identity.incarnation)
         join = replace(join, lacks_heuristics=not registry.has_heuristics())
-        formed = member.join(self._with_address(_with_code(replace(join, drill=self.recorded_drill))))
+        formed = member.join(self._with_address(_with_code(join)))
         self.lease.renew(Phase.RECOVERING)
         self.solo, self._overtaken = formed.solo, formed.overtaken
         self.hosts = formed.hosts
@@ -572,7 +547,6 @@ class Session:
             self._seat.trackers.arm()
         if not (formed.solo and formed.overtaken):  # Otherwise the code up to the next trainer is repeated too.
             setup.resumed()
-            self.on_joined()
             if not self.identity.own_loop and not formed.solo:
                 setup.looping(True)
 
@@ -582,7 +556,7 @@ class Session:
         if changes and not launch.is_new():
             note = "; ".join(filter(None, (restored.note, f"the code has changed during the job: {changes}")))
             return replace(restored, note=note, inexact_since=restored.inexact_since or restored.step + 1)
-        if launch.is_new() and restored.sources and not self.identity.rank and not setup.starts_over():
+        if launch.is_new() and restored.sources and not self.identity.rank:
             if changes:
                 terminal.warning(f"the code has changed since the checkpoint: {changes}")
             if os.environ.get(env.CHECKPOINTS, "") != self.identity.checkpoints and (runs := launch.broken_runs()):

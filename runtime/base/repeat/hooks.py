@@ -25,8 +25,6 @@ class Setup:
     training_since: float | None = None
     """When training began. None in a rank's first process."""
     is_standby: bool = False
-    starts_over: bool = False
-    """Whether a drill has ended, and this process must begin as the launch's first one did."""
     at_joining: list[Callable[[], None]] = field(default_factory=list)
     """The calls that precede SetupHook.joining(), in order."""
 
@@ -65,9 +63,6 @@ class AgentHook:
 
     def standbys_ended(self) -> None:
         """No process can repeat the setup any more."""
-
-    def drill_ended(self, *, discards: bool) -> None:
-        """The job had --drill. With `discards`, it has ended among steps that do not count."""
 
     def job_succeeded(self, *, is_resume_named: bool) -> None:
         """The job is about to exit with code 0. Raises ConfigError to refuse its result."""

@@ -48,7 +48,6 @@ class SetupRun:
             folder=folder,
             training_since=since,
             is_standby=waits,
-            starts_over=starts_over(),
             at_joining=self.at_joining,
         )
         self.hooks = registry.setup_hooks(setup)
@@ -155,11 +154,6 @@ def continues_outputs() -> None:
 def is_continued(folder: str) -> bool:
     """Whether an earlier launch is known to have created this folder for this job alone."""
     return any(hook.is_continued(folder) for hook in _hooks())
-
-
-def starts_over() -> bool:
-    """Whether a drill has ended, and this process must begin as the launch's first one did."""
-    return os.environ.get(env.DRILL) == env.STARTS_OVER
 
 
 def has_joined() -> bool:

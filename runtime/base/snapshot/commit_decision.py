@@ -31,8 +31,6 @@ class Action(Enum):
     COUNT_ONLY = auto()
     COPY_AND_DEFER = auto()
     """A replica can then complete the snapshot of a rank that dies during its copy."""
-    DEFER_FOR_STOP = auto()
-    """Only a stop or an exit copies the state. A failure returns to the last snapshot."""
     SKIP = auto()
     """No recovery could resume here, so a snapshot that is due moves to the next step."""
 
@@ -46,14 +44,12 @@ class Commit(NamedTuple):
 
     can_snapshot: bool = True
     """False with snapshots off, and after a step that only accumulates gradients or leaves the state incomplete."""
-    is_in_drill: bool = False
-    """A drill is going to return to the newest snapshot."""
     keeps_last_step: bool = False
     """See Schedule."""
     is_scheduled: bool = False
     """The interval has passed, or a checkpoint is due."""
     is_required: bool = False
-    """The training ends or resumes here, or a drill begins."""
+    """The training ends or resumes here."""
     is_stopping: bool = False
     """A stop or a planned change of the ranks is about to end the generation."""
     needs_nan_check: bool = False
@@ -76,8 +72,6 @@ def decide(commit: Commit) -> Action:
     """Choose whether the step is copied, deferred or only counted."""
     if not commit.can_snapshot:
         return Action.SKIP
-    if commit.is_in_drill:
-        return Action.DEFER_FOR_STOP
     if _needs_copy(commit):
         return Action.COPY_AND_DEFER if wants_deferral(commit) else Action.COPY
     if wants_deferral(commit) and not commit.is_too_large:

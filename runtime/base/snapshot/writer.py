@@ -92,8 +92,6 @@ class Snapshots:
         self.before_copy: Callable[[CopyJob], CopyJob] = lambda job: job
         self.after_copy: Callable[[], None] = lambda: None
         """The copy thread calls these for an admitted job with a buffer. The first may add to its metadata."""
-        self.paused = False
-        """Whether a drill will return to the newest snapshot. Steps are then only deferred, for a stop or an exit."""
         self.skipped = 0
         self._copy_error = ""
         self.has_spare = False
@@ -289,18 +287,6 @@ class Snapshots:
             if self._idle.is_set():
                 with suppress(PeerLost, SnapshotError, ConfigError):
                     self.arenas.connect()
-
-    def defer_paused(self, live: LiveState, decision: RetentionDecision) -> None:
-        """Defer a step that is committed while snapshots are paused."""
-        self.just_in_time.decision = decision
-        self.just_in_time.defer(live.step, self.deferrer.of_captured(live), recorded=False)
-
-    def unpause(self) -> None:
-        """End the pause, and let go of the deferred step."""
-        if self.paused:
-            self.paused = False
-            self.just_in_time.release()
-            self.just_in_time.nothing_to_save()
 
     @contextmanager
     def charged(self) -> Iterator[None]:

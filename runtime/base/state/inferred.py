@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
-from holdfast.proto.messages.drill import listed
+from holdfast.proto.phrases import listed
 
 
 def dropped(names: Sequence[str]) -> list[str]:

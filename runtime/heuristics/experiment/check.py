@@ -17,7 +17,7 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.log import terminal
 
 from ...base.rank.session import Session
-from ...base.repeat import launch, setup
+from ...base.repeat import launch
 from . import objects, program
 from .ending import LaunchNotes, file_digests
 from .fingerprint import Fingerprint, argument_digests, listed, other_inputs, other_loops
@@ -87,7 +87,7 @@ class ExperimentCheck:
                     self._session.refuse(ConfigError(skipped))
                 if not identity.rank:
                     terminal.warning(f"warning: {skipped}")
-        elif not identity.rank and not identity.incarnation and not setup.starts_over():
+        elif not identity.rank and not identity.incarnation:
             if found := other_inputs(saved, self._ours):
                 terminal.warning(f"changed since the checkpoint: {listed(found)}")
             if loops and not os.environ.get(env.RESUME_NAMED):

@@ -87,14 +87,6 @@ class FileGuard:
             open=self._open,
         )
 
-    def supersede(self) -> None:
-        """Call before joining() to keep what this setup has written instead of the first one's, such as its seed."""
-        self._renewals.supersedes = True
-        self._logs.flush()
-        with self._policy.suspended(), contextlib.suppress(OSError):
-            for path in self._renewals.logs_with_news():
-                self._aside.note(Note.RENEWED, path, os.lstat(path))
-
     def joining(self) -> None:
         """Prepare for the restore, which reads Holdfast's own files, and after which any rank may put files back."""
         self._logs.flush()  # These writes are still the setup's, and must be recorded.
@@ -105,11 +97,6 @@ class FileGuard:
             for path in in_use - self._renewals.candidates:
                 if not self._aside.noted(Note.RENEWED, path):
                     self._aside.put_beside(path)
-            for path in self._restarted_logs() - self._view.changes.keys():
-                with contextlib.suppress(OSError):
-                    if not self._aside.holds(path, status := os.lstat(path)):
-                        self._aside.note(Note.RENEWED, path, status)
-                        self._renewals.candidates.discard(path)
             self._protection.spare_unguarded_moves()
             written = self._journal.written - self._recorded  # Training may have changed the others by now.
             self._recorded |= written
@@ -150,24 +137,19 @@ class FileGuard:
             with self._aside.locked():
                 self._aside.detach(path, copies=True)  # The shell may never reach that command.
 
-    def _restarted_logs(self) -> set[str]:
-        """These keep their new files, which unlike a continued one may be compressed, or rewritten in place."""
-        return self._logs.open_paths() if self._repetition.starts_over else set()
-
     def merged(self, folder: str, suffix: str) -> None:
         """After close(): earlier files have taken paths in this folder, and the setup's have got this suffix."""
         paths = [path for path in self._journal.written if is_below(path, [folder])]
         for path in paths:
             self._logs.follow(path)
         in_use = self._logs.unmovable()
-        restarted = self._restarted_logs()
         for path in paths:
             own = path + suffix
             with contextlib.suppress(OSError):
                 if own in in_use or not os.path.isfile(own):
                     continue
                 is_setups = self._protection.is_from_setup(path)
-                if path in restarted or (is_setups and self._renewals.renews_file(path, old=path, new=own)):
+                if is_setups and self._renewals.renews_file(path, old=path, new=own):
                     if short_text(path) != short_text(own):
                         self._aside.retain(path, path)
                     os.replace(own, path)
@@ -439,7 +421,6 @@ class FileGuard:
             return
         with self._policy.suspended(), self._aside.locked():
             if not self._repetition.alone:
-                self._renewals.editing(path, os.fstat(descriptor).st_size)
                 self._aside.add_edit(path, descriptor, data, length)
             elif os.fstat(descriptor).st_nlink:  # A private file has no name.
                 self._protection.protect(path)

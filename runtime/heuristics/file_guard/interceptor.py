@@ -1,9 +1,7 @@
 """The one place that wraps Python's file functions. Policies decide what happens to a call.
 
     guard.py, private_view.py    keep a repeated setup from destroying files
-    ../drill/first_reads.py      gives a drill's processes the settings that the first one has read
-    ../drill/setup_watch.py      finds the logs that a setup leaves open
-    ../drill/file_watch.py       records what the steps of a drill or a check change
+    ../drill/file_watch.py       records what the steps of a trial change
 
 A call passes through the policies, newest first. An audit hook would not do: it cannot redirect a call, or be removed.
 Invariant: a function is wrapped once, and only while a policy handles it, in whichever order the policies close.

@@ -41,10 +41,6 @@ class OpenLogs:
                     stream.flush()
                     self.add(stream.fileno(), path)
 
-    def open_paths(self) -> set[str]:
-        """The paths for which an open descriptor stands in."""
-        return {path for descriptor, _ in written_by("self") if (path := self._path_of(descriptor))}
-
     def unmovable(self) -> set[str]:
         """The paths that a C library, a child process or a memory map is writing to."""
         own = dict(written_by("self"))

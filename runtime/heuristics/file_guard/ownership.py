@@ -33,8 +33,6 @@ class Repetition:
     began: float
     alone: bool = False
     """The other ranks continue meanwhile."""
-    starts_over: bool = False
-    """No step is restored, so a log that the setup has begun again need not continue the earlier one."""
     busy_folders: tuple[str, ...] = ()
     """Holdfast's services write to these at any time."""
 

@@ -5,18 +5,14 @@ Only a version that a setup wrote can be replaced: never training's, and never o
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import os
 import re
 from pathlib import Path
-from typing import Final
 
 from ...base.repeat.file_times import is_born_since
 from .open_logs import written_by
 from .process_files import identifiers, is_update, short_text, words
-
-_LOG_BYTES: Final = 1 << 20
 
 
 class Renewals:
@@ -30,9 +26,6 @@ class Renewals:
         """The folders that this setup has asked for, and no earlier one."""
         self.has_read_changes = False
         """Whether this setup has read a file that the job has changed, so that what it writes may derive from that."""
-        self.supersedes = False
-        """Whether training begins from this setup and not from the first, whose records are therefore wrong."""
-        self._sizes: dict[str, int] = {}
         self._independent: set[str] = set()
         self._copies: set[str] = set()
 
@@ -56,21 +49,6 @@ class Renewals:
         elif source in self._independent:
             self._independent.add(target)
 
-    def editing(self, path: str, size: int) -> None:
-        """The setup writes to an earlier file of this size."""
-        self._sizes.setdefault(path, size)
-
-    def logs_with_news(self) -> list[str]:
-        """The earlier files to which the setup has added a line that they lacked, and not just a second header."""
-        paths = []
-        for path, size in self._sizes.items():
-            with contextlib.suppress(OSError), open(path, "rb") as file:
-                start = file.seek(max(size - _LOG_BYTES, 0))
-                earlier = set(file.read(size - start).splitlines())
-                if not earlier.issuperset(file.read(_LOG_BYTES).splitlines()):
-                    paths.append(path)
-        return paths
-
     @functools.cached_property
     def _own(self) -> set[str]:
         outermost = (folder for folder in self.new_folders if os.path.dirname(folder) not in self.new_folders)
@@ -84,8 +62,6 @@ class Renewals:
 
     def renews_file(self, path: str, *, old: str | Path, new: str) -> bool:
         """Whether the file `new` describes this process as `old` did an earlier one. Call once the setup has ended."""
-        if self.supersedes and path not in self._copies and not os.path.islink(old):
-            return True
         before = short_text(old)
         after = short_text(new)
         if before is None or after is None or path in self._copies or os.path.islink(old):

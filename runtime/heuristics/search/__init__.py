@@ -1,4 +1,4 @@
-"""The search for state that no snapshot includes. Warnings, verdicts, the drill and `holdfast check` all read it.
+"""The search for state that no snapshot includes. Warnings, verdicts and `holdfast check` all read it.
 
     observer.py      when a search runs
     unprotected.py   what it reports: carried.py, changed_values.py and not_given.py have its rules

@@ -86,8 +86,6 @@ class ChangedValues:
 
     def __init__(self) -> None:
         self.changes: dict[str, Change] = {}
-        self.cleared: set[str] = set()
-        """The places that a drill has judged."""
         self.outer: set[str] | None = None
         """The variables from before the outermost loop, unless they are those of the first step."""
         self.roots: set[str] = set()
@@ -136,8 +134,7 @@ class ChangedValues:
         """
         watched = list(self._watched(places))
         is_lost_place = _Restoration(inventory, watched, self._followed).loses
-        # An average is often a plain copy in its first steps, so it comes back in a drill.
-        excluded = {*reported, *self.cleared.difference(place.name for place in watched if place.kind == "weights")}
+        excluded = set(reported)
         new = []
         for place in watched:
             if any(outer.name in excluded for outer in _with_parents(place)):
@@ -152,11 +149,6 @@ class ChangedValues:
         self._readings = [clock() for clock in _CLOCKS]
         remembered = _remembered(inventory)
         return [change for change in new if not self._is_per_epoch(change.root) and change.last not in remembered]
-
-    def clear(self) -> None:
-        """Leave the changes so far to the drill, which has compared these values in two processes."""
-        self.cleared |= self.changes.keys()
-        self.changes.clear()
 
     def _watched(self, places: Iterable[Place]) -> Iterator[Place]:
         for place in places:

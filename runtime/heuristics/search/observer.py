@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from holdfast.proto.messages.drill import Api
-
-from ...base.observer import LoopObserver, ObservedLoop
+from ...base.observer import Api, LoopObserver, ObservedLoop
 from .unprotected import Advice, UnprotectedState
 
 ADVICE: Final[dict[Api, Advice]] = {

@@ -16,7 +16,6 @@ import contextlib
 import gc
 import itertools
 import math
-import os
 import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -30,10 +29,9 @@ from torch.optim import Optimizer
 from torch.utils.data import dataloader
 
 from holdfast.ckpt.util.gc_pause import uncollected
-from holdfast.proto import env
 from holdfast.proto.lease import Word
 from holdfast.proto.log import terminal
-from holdfast.proto.messages.drill import listed
+from holdfast.proto.phrases import listed
 from holdfast.proto.trace import IN_LIBRARY, UNREAD, users_names
 
 from ...base.objects.contained import Contained
@@ -58,10 +56,7 @@ CHANGED: Final = "training has changed {}, which a restart loses. If later steps
 _HEAP: Final = "heap"
 _ANY_LOADER: Final = "the position of a DataLoader (use run.batches)"
 _UNSEARCHED: Final = f"any state that a failed search has missed{IN_LIBRARY}"
-_CLEARED: Final = "cleared: "
 _CHANGED: Final = "changed: "
-_JUDGED: Final = "judged: "
-_NOISY: Final = "judged noisy"
 _NOUNS: Final = {
     "weights": "the copy of the weights",
     "tensor": "the tensor",
@@ -106,15 +101,10 @@ class UnprotectedState(Findings):
     def __init__(self, modules: Mapping[Any, nn.Module]) -> None:
         """`modules` are the protected ones, by layer number or by name."""
         super().__init__()
-        self.on_trial = False
-        """Whether a drill decides if what is found now is lost. It is then recorded as cleared, and not reported."""
-        self.values_on_trial = False
-        """The same for plain values alone."""
         self.updates = 0
         self.late_values: list[str] = []
         """The values whose first change the last search has seen, if that came after the first updates."""
         self._modules = {f"layer {key}" if isinstance(key, int) else key: module for key, module in modules.items()}
-        self._cleared: set[str] = set()
         self._not_given = NotGiven()
         self._seen: dict[str, _Seen] = {}
         self._values = ChangedValues()
@@ -131,7 +121,7 @@ class UnprotectedState(Findings):
 
     def stored(self) -> list[str]:
         """See Findings."""
-        return [*super().stored(), *(_CLEARED + name for name in sorted(self._cleared)), *self._stored_values]
+        return [*super().stored(), *self._stored_values]
 
     def load(self, stored: Iterable[str]) -> None:
         """See Findings."""
@@ -142,24 +132,11 @@ class UnprotectedState(Findings):
         if text.startswith(_CHANGED):
             change = Change.decode(text.removeprefix(_CHANGED))
             self._values.changes.setdefault(change.place, change)
-        elif text == _NOISY:
-            self.is_noisy = True
-        elif text.startswith(_JUDGED):
-            if env.DRILL in os.environ:  # Otherwise no verdict repeats what the drill has found.
-                self._values.cleared.add(text.removeprefix(_JUDGED))
-        elif self.on_trial or text.startswith(_CLEARED):
-            self._cleared.add(text.removeprefix(_CLEARED))
-        elif text not in self.names:
-            self.names.append(text)
+        else:
+            super()._add(text)
 
     def _store_values(self) -> None:
-        values = self._values
-        if self.on_trial or self.values_on_trial:
-            values.clear()
-        self._stored_values = [_CHANGED + change.encode() for change in values.changes.values()]
-        self._stored_values += [_JUDGED + name for name in sorted(values.cleared)]
-        if self.is_noisy:
-            self._stored_values.append(_NOISY)
+        self._stored_values = [_CHANGED + change.encode() for change in self._values.changes.values()]
 
     # ---- the moments of a loop ------------------------------------------------------------------------
 
@@ -223,12 +200,11 @@ class UnprotectedState(Findings):
         with self._searching():
             inventory = Inventory(protection(), self._modules)
             places = self._places(inventory)
-            known = {*self.names, *self._cleared}
-            new = [name for name in dict.fromkeys(self._search(inventory, places)) if name not in known]
+            new = [name for name in dict.fromkeys(self._search(inventory, places)) if name not in self.names]
             self.load(new)
             self._follow_values(inventory, places)
         self._follows_epoch = False
-        return [] if self.on_trial else new
+        return new
 
     def report(self, session: Session, step: int, protection: Callable[[], Protection], advice: Advice) -> None:
         """Call look() after the update of `step`, and warn of what it finds."""
@@ -314,10 +290,8 @@ class UnprotectedState(Findings):
         if not self._is_announced and self.updates <= FIRST_UPDATES:
             self._values.drop_temporaries(places, self._older_variables)
         reported = {place.name for place in places if self._is_among(place, self.names)}
-        self._values.cleared |= {place.name for place in places if self._is_among(place, self._cleared)}
         changes = self._values.look(inventory, places, reported)
-        is_late = self.updates > FIRST_UPDATES or self._follows_epoch
-        if is_late and not (self.on_trial or self.values_on_trial):
+        if self.updates > FIRST_UPDATES or self._follows_epoch:
             self.late_values = [change.name for change in changes]
         self._store_values()
 
@@ -343,7 +317,7 @@ class UnprotectedState(Findings):
                 continue
             seen = _compared(before.get(place.name), inventory.digest(place), _identities(place))
             self._seen[place.name] = seen
-            if seen.changes >= (1 if self.on_trial else needed) and not inventory.is_frameworks(place):
+            if seen.changes >= needed and not inventory.is_frameworks(place):
                 reported += (f"{place.name}.", f"{place.name}[")
                 reported += (f"{_HEAP}:",) if place.kind == "iterator" else ()  # It probably reads that loader.
                 name = self._described(place)

@@ -42,7 +42,7 @@ class OwnCheckpoint:
         self.offered = self._stamp(str(asked)) if asked else ""
         if env.AGENT not in os.environ:
             return asked
-        self._first = _known_to_any_rank(None if setup.starts_over() else setup.recalled(self._key))
+        self._first = _known_to_any_rank(setup.recalled(self._key))
         if self._first is None:
             return asked
         path, stamp = self._first

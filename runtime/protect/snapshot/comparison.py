@@ -68,7 +68,7 @@ class StepComparison:
     @property
     def has_noise(self) -> bool:
         """Whether a recomputed step may have other bits although nothing is lost."""
-        return self._state.outside.is_noisy or not is_repeatable(self._device.device)
+        return not is_repeatable(self._device.device)
 
     def attach(self, models: Iterable[nn.Module], protection: Callable[[], Protection]) -> None:
         """Begin to observe the inputs of these models, and the state outside the `protection`."""

@@ -100,7 +100,6 @@ class Snapshotter:
                 self._state.keep_separately()
         commit = Commit(
             can_snapshot=updated and snapshots.enabled,
-            is_in_drill=snapshots.paused,
             keeps_last_step=self._schedule.keeps_last_step,
             is_scheduled=not is_quiet and snapshots.is_scheduled(step),
             is_required=must,
@@ -145,10 +144,6 @@ class Snapshotter:
         if snapshots.arenas.pending_bytes:
             copies_again = action in COPIES and max(snapshots.arenas.steps()) > 0
             snapshots.arenas.finish_allocation(needs_both=copies_again or not schedule.auto)
-        if action is Action.DEFER_FOR_STOP:
-            self._reporter.forget()  # The next fingerprint must not include this step's batch.
-            snapshots.defer_paused(self._capture(step), self._retention.decision)
-            return
         copies = action in COPIES
         snapshots.committed(step, copies=copies)
         if copies:
@@ -266,8 +261,7 @@ class Snapshotter:
 
     def _flush(self) -> None:
         """Copy the last committed step if it is only deferred."""
-        if not self._snapshots.paused:
-            self._just_in_time.save_own()
+        self._just_in_time.save_own()
         self.wait_before_update()
         self._just_in_time.nothing_to_save()
 

@@ -15,7 +15,7 @@ from typing import Any, Final
 import torch
 
 from holdfast.proto.log import terminal
-from holdfast.proto.messages.drill import listed
+from holdfast.proto.phrases import listed
 
 from ....base.data.generators import States
 from ....base.repeat import launch

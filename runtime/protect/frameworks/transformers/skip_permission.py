@@ -56,7 +56,7 @@ class SkipPermission:
     def _agree(self) -> bool:
         recalled = setup.recalled(self._key)
         vote = Vote.UNKNOWN if recalled is None else Vote(recalled)
-        if setup.recalled(KEEPS_INITIAL_WEIGHTS) or setup.starts_over():
+        if setup.recalled(KEEPS_INITIAL_WEIGHTS):
             vote = Vote.LOAD
         groups = ProcessGroups.installed
         if groups is not None and groups.alone:

@@ -314,15 +314,6 @@ def test_a_host_alone_ends_without_a_leader(team: Any, monkeypatch: pytest.Monke
     assert hosts[1].end() == ["checkpoint_failed 6"]
 
 
-def test_savers_that_a_drill_has_paused_take_part_in_the_final_checkpoint_of_one_host(team: Any, runs: Path) -> None:
-    hosts = team(None, None)
-    for slot, host in enumerate(hosts):
-        host.page.paused = True
-        host.fill(slot, 0, 3, f"{slot}.w")
-    assert hosts[0].end() == ["checkpoint_written 3"]
-    check(runs / "step-00000003", 3, ["0.w", "1.w"])
-
-
 def test_a_host_stopped_alone_makes_all_hosts_save_its_newest_step_even_if_one_is_still_copying(
     team: Any, runs: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -149,15 +149,13 @@ def test_abbreviations_of_no_python_are_not_ambiguous() -> None:
     assert parse_before_script(build_parser(), ["--no-p", "true"]).no_python
 
 
-def test_the_heuristics_option_overrides_its_variable_and_is_needed_by_the_drill(monkeypatch):
+def test_the_heuristics_option_overrides_its_variable(monkeypatch):
     def mode(*words):
         return job_options(parse_before_script(build_parser(), [*words, "train.py"])).heuristics
 
     assert (mode(), mode("--heuristics", "drop")) == ("on", "drop")
     monkeypatch.setenv("HOLDFAST_HEURISTICS", "off")
-    assert (mode(), mode("--drill", "--heuristics", "on")) == ("off", "on")
-    with pytest.raises(ConfigError, match="--drill is one of the heuristics"):
-        mode("--drill")
+    assert (mode(), mode("--heuristics", "on")) == ("off", "on")
     monkeypatch.setenv("HOLDFAST_HEURISTICS", "0")
     with pytest.raises(ConfigError, match="HOLDFAST_HEURISTICS must be one of on, off, drop, got '0'"):
         mode()

@@ -74,8 +74,7 @@ def test_the_decision_and_its_forecast_do_not_wait_for_a_distant_snapshot():
         ({"follows_epoch": True}, "COUNT_ONLY", "COPY_AND_DEFER", "COPY"),
         ({"is_too_large": True}, "COUNT_ONLY", "COUNT_ONLY", "COUNT_ONLY"),
         ({"is_too_large": True, "is_scheduled": True}, "COPY", "COPY_AND_DEFER", "COPY"),
-        ({"is_in_drill": True, "is_scheduled": True}, "DEFER_FOR_STOP", "DEFER_FOR_STOP", "DEFER_FOR_STOP"),
-        ({"can_snapshot": False, "is_required": True, "is_in_drill": True}, "SKIP", "SKIP", "SKIP"),
+        ({"can_snapshot": False, "is_required": True}, "SKIP", "SKIP", "SKIP"),
     ],
     ids=str,
 )

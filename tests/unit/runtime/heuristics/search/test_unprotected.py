@@ -158,13 +158,10 @@ def test_the_search_leaves_no_hook_and_keeps_no_tensor_alive(train):
     assert [reference() is None for reference in script.made] == [True, True, True, False]
 
 
-def test_what_a_drill_has_cleared_is_not_reported_by_a_later_process(train):
-    drilled = UnprotectedState({})
-    drilled.on_trial = True
-    drilled.load(train(AVERAGE, AVERAGES).search.stored())
-    later = train(f"{AVERAGE}; search.load({drilled.stored()})", AVERAGES)
-    assert drilled.stored()
-    assert drilled.names == later.search.names == []
+def test_the_entries_that_only_a_stored_checkpoint_has_are_not_taken_for_names():
+    search = UnprotectedState({})
+    search.load(["cleared: the module average (Linear)", "judged: script:best", "judged noisy"])
+    assert search.names == search.stored() == []
 
 
 def test_the_searches_grow_rare_and_never_leave_out_more_than_an_eighth_of_a_long_job():
@@ -229,12 +226,6 @@ def test_a_loop_that_announces_no_start_tells_its_temporaries_by_their_first_cha
     stored = train(setup, body).search.stored()
     lost = train(f"{setup}; search.load({stored})", body, updates=1).search.take_lost()
     assert sorted(lost) == ["best", "log", "running", "step", "tokens"]
-
-
-def test_an_average_that_is_a_plain_copy_during_the_drill_is_named_later(train):
-    body = f"search.on_trial = step < 4; {AVERAGES}"
-    script = train(AVERAGE, body, updates=8)
-    assert (script.found, script.late) == ([], ["ema.shadow"])
 
 
 def test_a_postponed_search_precedes_the_next_snapshot_even_if_none_is_due(train):
