@@ -130,7 +130,7 @@ def run_code(k: int, m: int, arguments: argparse.Namespace) -> list[dict[str, An
     received = k * nbytes
     target = warm(nbytes)
     stripe = make_stripe(erasure.Code(k, m), received // 10**6, BLOCK)
-    decode_one = ours(stripe)[erasure.engine().name, "decode_one"]
+    decode_one = ours(stripe)["isa-l", "decode_one"]
     kinds = ["warm", "cold"] if arguments.memory == "both" else [arguments.memory]
     rates: dict[str, dict[str, list[float]]] = {kind: {"rebuild": [], "loopback": [], "decode": []} for kind in kinds}
     group = Group(k, m, nbytes)

@@ -27,7 +27,7 @@ import numpy as np
 
 from holdfast.benchmarks.harness.rows import Line, exec_row, option, row
 from holdfast.benchmarks.harness.timing import ratio, shuffled_turns
-from holdfast.ckpt.parity.erasure import BLOCK_BYTES, Code, decode, encode, engine
+from holdfast.ckpt.parity.erasure import BLOCK_BYTES, Code, decode, encode
 from holdfast.proto.errors import HoldfastError
 
 GOALS = {"encode": 0.8, "encode_blocks": 0.8, "decode": 0.7, "decode_one": 0.7}
@@ -53,6 +53,7 @@ class Stripe:
         return list(range(min(self.code.k, self.code.m)))
 
 
+OURS = "isa-l"
 Candidates = dict[tuple[str, str], Callable[[], object]]
 """(engine, operation) -> the function to time."""
 
@@ -67,7 +68,7 @@ def make_stripe(code: Code, megabytes: int, segment_bytes: int) -> Stripe:
 
 
 def ours(stripe: Stripe) -> Candidates:
-    code, data, name = stripe.code, stripe.data, engine().name
+    code, data, name = stripe.code, stripe.data, OURS
     scratch = [np.ones_like(shard) for shard in stripe.parity]
     shards = {**dict(enumerate(data)), **{code.k + at: shard for at, shard in enumerate(stripe.parity)}}
 
@@ -168,7 +169,7 @@ def run_code(code: Code, arguments: argparse.Namespace) -> list[dict[str, Any]]:
         line["gb_s"] = {of: round(stripe.data_bytes / statistics.median(spent[of]) / 1e9, 2) for of in spent}
         if name != "memcpy":
             line["over_memcpy"] = {of: ratio(split["memcpy", "copy"][of], spent[of]) for of in spent}
-        if name == engine().name:
+        if name == OURS:
             line["goal"] = GOALS[operation]
             for peer in {"pyeclib", "zfec"} & {other for other, what in split if what == operation}:
                 line[f"over_{peer}"] = {of: ratio(split[peer, operation][of], spent[of]) for of in spent}

@@ -1,4 +1,4 @@
-"""Checks the erasure code against its mathematical definition and pyeclib, with both engines and unaligned buffers.
+"""Checks the erasure code against its mathematical definition and pyeclib, with unaligned buffers.
 
 The reference in this file multiplies with logarithms and inverts no matrix. Holdfast multiplies with lookup tables and
 inverts by elimination. pyeclib's API uses different matrices, so each test states what must agree.
@@ -6,7 +6,6 @@ inverts by elimination. pyeclib's API uses different matrices, so each test stat
 
 from __future__ import annotations
 
-import functools
 import random
 from dataclasses import dataclass
 from typing import Any, Final
@@ -16,26 +15,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from holdfast.ckpt.parity.erasure import Code, ErasureEngine, decode, encode
-from holdfast.ckpt.parity.erasure.codec import choose
-from holdfast.ckpt.parity.erasure.fallback import NumpyEngine
-from holdfast.ckpt.parity.erasure.isal import library_names
+from holdfast.ckpt.parity.erasure import Code, decode, encode, engine
 
 GUARD: Final = 70
-NUMPY: Final = NumpyEngine()
-
-
-@functools.cache
-def engines() -> dict[str, ErasureEngine]:
-    """The numpy engine, and ISA-L if it is available."""
-    chosen = choose(library_names())
-    return {"numpy": NUMPY, chosen.name: chosen}
-
-
-def named(name: str) -> ErasureEngine:
-    if name not in engines():
-        pytest.skip("ISA-L is not available: found neither pyeclib's wheel nor libisal.so.2")
-    return engines()[name]
 
 
 # ---- the oracle -------------------------------------------------------------------------------------------------
@@ -91,9 +73,8 @@ def test_the_matrix_matches_its_definition(k: int, m: int) -> None:
     assert Code(k, m).matrix[k * k :] == parity
 
 
-@pytest.mark.parametrize("name", ["isa-l", "numpy"])
-def test_an_engine_multiplies_as_logarithms_do(name: str) -> None:
-    using = named(name)
+def test_the_engine_multiplies_as_logarithms_do() -> None:
+    using = engine()
     values = np.arange(256, dtype=np.uint8)
     for factor in range(256):
         target = np.full(256, 0xEE, np.uint8)
@@ -158,18 +139,15 @@ def _source(shard: bytes, offset: int, *, read_only: bool) -> Any:
 @given(stripes())
 def test_encoding_matches_the_definition_for_any_length_offset_and_shard_selection(case: Stripe) -> None:
     shards, chance = _all_shards(case), random.Random(case.seed)
-    for using in engines().values():
-        data = [
-            None if at in case.zeros else _source(shards[at], case.offset + at, read_only=chance.random() < 0.5)
-            for at in range(case.k)
-        ]
-        targets = [
-            Guarded(case.nbytes, case.offset + 3 * at) if chance.random() < 0.8 else None for at in range(case.m)
-        ]
-        encode(Code(case.k, case.m), data, [target and target.view for target in targets], using=using)
-        for at, target in enumerate(targets):
-            assert target is None or target.written() == shards[case.k + at]
-        assert all(shard is None or bytes(shard) == shards[at] for at, shard in enumerate(data)), "a source changed"
+    data = [
+        None if at in case.zeros else _source(shards[at], case.offset + at, read_only=chance.random() < 0.5)
+        for at in range(case.k)
+    ]
+    targets = [Guarded(case.nbytes, case.offset + 3 * at) if chance.random() < 0.8 else None for at in range(case.m)]
+    encode(Code(case.k, case.m), data, [target and target.view for target in targets])
+    for at, target in enumerate(targets):
+        assert target is None or target.written() == shards[case.k + at]
+    assert all(shard is None or bytes(shard) == shards[at] for at, shard in enumerate(data)), "a source changed"
 
 
 @settings(derandomize=True, deadline=None, max_examples=200)
@@ -178,17 +156,16 @@ def test_any_k_or_more_shards_recover_any_requested_shards(case: Stripe) -> None
     shards, chance, n = _all_shards(case), random.Random(case.seed), case.k + case.m
     kept = chance.sample(range(n), chance.randint(case.k, n))
     wanted = chance.sample(range(n), chance.randint(0, n))
-    for using in engines().values():
-        have = {
-            shard: None
-            if shard in case.zeros
-            else _source(shards[shard], case.offset + shard, read_only=chance.random() < 0.5)
-            for shard in kept
-        }
-        want = {shard: Guarded(case.nbytes, case.offset + 2 * shard) for shard in wanted}
-        decode(Code(case.k, case.m), have, {shard: target.view for shard, target in want.items()}, using=using)
-        assert {shard: target.written() for shard, target in want.items()} == {s: shards[s] for s in wanted}
-        assert all(value is None or bytes(value) == shards[shard] for shard, value in have.items()), "a source changed"
+    have = {
+        shard: None
+        if shard in case.zeros
+        else _source(shards[shard], case.offset + shard, read_only=chance.random() < 0.5)
+        for shard in kept
+    }
+    want = {shard: Guarded(case.nbytes, case.offset + 2 * shard) for shard in wanted}
+    decode(Code(case.k, case.m), have, {shard: target.view for shard, target in want.items()})
+    assert {shard: target.written() for shard, target in want.items()} == {s: shards[s] for s in wanted}
+    assert all(value is None or bytes(value) == shards[shard] for shard, value in have.items()), "a source changed"
 
 
 @settings(derandomize=True, deadline=None, max_examples=30)
@@ -198,10 +175,9 @@ def test_the_largest_codes_decode_from_any_k_shards(k: int, seed: int) -> None:
     case = Stripe(k, 64 - k, 200, 1, frozenset(), seed)
     shards = _all_shards(case)
     kept = chance.sample(range(64), k)
-    for using in engines().values():
-        want = {shard: bytearray(200) for shard in range(64) if shard not in kept}
-        decode(Code(k, 64 - k), {shard: shards[shard] for shard in kept}, want, using=using)
-        assert all(bytes(target) == shards[shard] for shard, target in want.items())
+    want = {shard: bytearray(200) for shard in range(64) if shard not in kept}
+    decode(Code(k, 64 - k), {shard: shards[shard] for shard in kept}, want)
+    assert all(bytes(target) == shards[shard] for shard, target in want.items())
 
 
 # ---- pyeclib --------------------------------------------------------------------------------------------------
@@ -250,13 +226,10 @@ def cauchy(k: int, m: int) -> bytes:
     return bytes(GF.over(1, row ^ column) for row in range(k, k + m) for column in range(k))
 
 
-@pytest.mark.parametrize("using", ["isa-l", "numpy"])
 @pytest.mark.parametrize(("k", "m"), [(2, 2), (4, 2), (6, 2), (8, 3), (12, 4)])
 @pytest.mark.parametrize(("kind", "matrix"), [("isa_l_rs_vand", vandermonde), ("isa_l_rs_cauchy", cauchy)])
-def test_with_pyeclibs_matrix_our_engines_write_pyeclibs_parity(
-    kind: str, matrix: Any, k: int, m: int, using: str
-) -> None:
-    chosen = named(using)
+def test_with_pyeclibs_matrix_our_engine_writes_pyeclibs_parity(kind: str, matrix: Any, k: int, m: int) -> None:
+    chosen = engine()
     theirs = payloads(eclib(k, m, kind).encode(random.Random(k).randbytes(k * 16 * 21)))
     targets = list(np.zeros((m, len(theirs[0])), np.uint8))
     chosen.apply(matrix(k, m), m, k, [np.frombuffer(shard, np.uint8) for shard in theirs[:k]], targets)

@@ -1,4 +1,4 @@
-"""encode() and decode(): validate the buffers, then run an engine on them in place.
+"""encode() and decode(): validate the buffers, then run the engine on them in place.
 
     buffers ──▶ validated vectors ──▶ recipe (shards and coefficients) ──▶ copy, zero, engine.apply
 
@@ -7,15 +7,11 @@ allocate shards, verify digests or start threads. Invariants:
 
 - Nothing is written until every count, length and address has been validated.
 - Shards that are known to be zero (in short stripes) cost no reads and no arithmetic.
-- The output does not depend on the engine.
 """
 
 from __future__ import annotations
 
-import functools
 import itertools
-import logging
-import threading
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
@@ -23,8 +19,7 @@ import numpy as np
 
 from holdfast.proto.errors import SnapshotError
 
-from .fallback import Bytes, ErasureEngine, NumpyEngine
-from .isal import EngineRefused, library_names, load
+from .isal import Bytes, engine
 from .matrix import Code, recipe
 
 if TYPE_CHECKING:
@@ -33,13 +28,8 @@ if TYPE_CHECKING:
 BLOCK_BYTES: Final = 1 << 20
 """A good shard length per call for block-wise callers. At 64 KiB the call overhead becomes noticeable."""
 
-log = logging.getLogger(__name__)
-_CHOOSING: Final = threading.Lock()
 
-
-def encode(
-    code: Code, data: Sequence[Buffer | None], parity: Sequence[Buffer | None], *, using: ErasureEngine | None = None
-) -> None:
+def encode(code: Code, data: Sequence[Buffer | None], parity: Sequence[Buffer | None]) -> None:
     """Write the parity of `data`. None in `data` is an all-zero shard, and None in `parity` skips that shard.
 
     Raises:
@@ -50,12 +40,10 @@ def encode(
             "encode takes k data and m parity shards", k=code.k, m=code.m, data=len(data), parity=len(parity)
         )
     wanted = {code.k + at: shard for at, shard in enumerate(parity) if shard is not None}
-    _work(code, dict(enumerate(data)), wanted, using)
+    _work(code, dict(enumerate(data)), wanted)
 
 
-def decode(
-    code: Code, have: Mapping[int, Buffer | None], want: Mapping[int, Buffer], *, using: ErasureEngine | None = None
-) -> None:
+def decode(code: Code, have: Mapping[int, Buffer | None], want: Mapping[int, Buffer]) -> None:
     """Reconstruct the data or parity shards in `want` from any k of those in `have`. None is an all-zero shard.
 
     Raises:
@@ -65,37 +53,10 @@ def decode(
     unknown = sorted(shard for shard in {*have, *want} if not 0 <= shard < code.n)
     if unknown:
         raise SnapshotError("no such shards in this code", k=code.k, m=code.m, shards=unknown)
-    _work(code, have, want, using)
+    _work(code, have, want)
 
 
-def engine() -> ErasureEngine:
-    """Return this process's engine, chosen at the first call: ISA-L if it passes its self-test, otherwise numpy."""
-    with _CHOOSING:  # two threads may start encoding before either has chosen
-        return _chosen()
-
-
-@functools.cache
-def _chosen() -> ErasureEngine:
-    return choose(library_names())
-
-
-def choose(libraries: Sequence[str]) -> ErasureEngine:
-    """Return an engine for the first of `libraries` that passes the self-test, or the numpy engine."""
-    for library in libraries:
-        try:
-            found = load(library)
-        except EngineRefused as refused:
-            log.debug("erasure engine refused: %s", refused)
-            continue
-        log.debug("erasure engine: ISA-L of %s", library)
-        return found
-    log.warning("ISA-L is not available (pip install pyeclib); parity other than XOR falls back to slower numpy code")
-    return NumpyEngine()
-
-
-def _work(
-    code: Code, have: Mapping[int, Buffer | None], want: Mapping[int, Buffer], using: ErasureEngine | None
-) -> None:
+def _work(code: Code, have: Mapping[int, Buffer | None], want: Mapping[int, Buffer]) -> None:
     given = {shard: _vector(shard, buffer) for shard, buffer in have.items() if buffer is not None}
     targets = {shard: _vector(shard, buffer, written=True) for shard, buffer in want.items()}
     empty = frozenset(shard for shard, buffer in have.items() if buffer is None)
@@ -108,7 +69,7 @@ def _work(
     for source, target in how.copies:
         np.copyto(targets[target], given[source])
     if how.targets:
-        (using or engine()).apply(
+        engine().apply(
             how.matrix,
             len(how.targets),
             len(how.sources),
@@ -140,7 +101,7 @@ def _common_length(given: Mapping[int, Bytes], targets: Mapping[int, Bytes]) -> 
 
 
 def _refuse_overlap(given: Mapping[int, Bytes], targets: Mapping[int, Bytes]) -> None:
-    """Check that no target overlaps another shard, because engines write targets while they still read sources.
+    """Check that no target overlaps another shard, because ISA-L writes targets while it still reads sources.
 
     Sources may overlap each other, so two equal shards can be read from the same memory.
     """

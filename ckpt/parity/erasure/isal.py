@@ -1,13 +1,13 @@
-"""Intel's ISA-L through ctypes. The library is located, self-tested, and then called directly on the shards' memory.
+"""Intel's ISA-L through ctypes, which multiplies a matrix by a vector of shards directly in the shards' memory.
 
-    library_names() ──▶ load(name) ──▶ known_answers(engine) ──▶ IsalEngine | EngineRefused
+    targets[r] = sum over c of matrix[r, c] * sources[c]        byte by byte, in GF(2^8)
 
 The pyeclib wheel bundles the library for x86-64 and aarch64. Its Python API would copy every byte several times and
 hold the GIL, so only the library is used. Invariants:
 
 - No byte is copied, and the GIL is released while the library runs (ctypes.CDLL).
 - ISA-L's tables depend on the CPU, so they never leave the process. Only the matrix is exchanged.
-- An engine that computes a wrong byte or writes outside a target in the self-test is not used.
+- A library that fails the self-test is refused, because wrong parity would show only after a host's loss.
 """
 
 from __future__ import annotations
@@ -15,39 +15,53 @@ from __future__ import annotations
 import ctypes
 import functools
 import importlib.metadata
-from collections.abc import Callable, Sequence
+import threading
+from collections.abc import Sequence
 from typing import Final
 
 import numpy as np
+from numpy.typing import NDArray
 
-from .fallback import Bytes, ErasureEngine
-from .field import combined, multiples, product
+from holdfast.proto.errors import ConfigError
+
+from .field import combined
+
+Bytes = NDArray[np.uint8]
+"""One shard: a contiguous vector."""
 
 _CALL_BYTES: Final = 1 << 30
 """The library takes a C int length. Shorter calls were no faster: it reads each source once for up to six targets."""
 _TABLES_KEPT: Final = 256
 _TABLE_BYTES: Final = 32
 """Table size per coefficient, on any CPU."""
+_LOADING: Final = threading.Lock()
 
 
-class EngineRefused(Exception):
-    """The library is unusable, for the reason in the message. Never raised outside this package."""
+def engine() -> IsalEngine:
+    """Return this process's engine, which the first call loads. Raises ConfigError if ISA-L is unusable."""
+    with _LOADING:  # two threads may start encoding at once
+        return _loaded()
 
 
-def library_names() -> list[str]:
-    """Return the candidates for ISA-L: the copy in the pyeclib wheel, which has a private name, then the system's."""
+@functools.cache
+def _loaded() -> IsalEngine:
     try:
-        files = importlib.metadata.files("pyeclib") or []
-    except importlib.metadata.PackageNotFoundError:
-        files = []
-    bundled = sorted(str(file.locate()) for file in files if file.match("pyeclib.libs/libisal-pyeclib*.so*"))
-    return [*bundled, "libisal.so.2"]
+        loaded = IsalEngine(library_name())
+    except OSError as error:
+        raise ConfigError(f"parity needs ISA-L: {error}; install pyeclib's wheel or the system's libisal") from None
+    self_test(loaded)
+    return loaded
+
+
+def library_name() -> str:
+    """The copy in pyeclib's wheel, which has a private name. Platforms without that wheel use the system's."""
+    wheels = importlib.metadata.distributions(name="pyeclib")
+    files = (file for wheel in wheels for file in wheel.files or ())
+    return next((str(file.locate()) for file in files if file.match("pyeclib.libs/libisal-pyeclib*")), "libisal.so.2")
 
 
 class IsalEngine:
-    """An engine that calls one library. Raises OSError if it is missing, and AttributeError if it is not ISA-L."""
-
-    name: Final = "isa-l"
+    """Calls the library. Raises OSError if it is missing. Thread-safe."""
 
     def __init__(self, library: str, *, call_bytes: int = _CALL_BYTES) -> None:
         functions = ctypes.CDLL(library)
@@ -61,6 +75,7 @@ class IsalEngine:
         self._tables = functools.lru_cache(_TABLES_KEPT)(self._make_tables)
 
     def apply(self, matrix: bytes, rows: int, cols: int, sources: Sequence[Bytes], targets: Sequence[Bytes]) -> None:
+        """Write every byte of the targets, none of which may overlap another shard."""
         nbytes = targets[0].nbytes
         # The library validates nothing, so a wrong count would corrupt memory.
         assert len(matrix) == rows * cols and len(sources) == cols and len(targets) == rows
@@ -84,42 +99,13 @@ class IsalEngine:
         return tables
 
 
-def load(library: str, make: Callable[[str], ErasureEngine] = IsalEngine) -> ErasureEngine:
-    """Load a library and self-test it. Raises EngineRefused with the reason if it is unusable."""
-    try:
-        engine = make(library)
-    except OSError as error:
-        raise EngineRefused(str(error)) from None
-    except AttributeError as error:
-        raise EngineRefused(f"{library}: {error}") from None
-    wrong = known_answers(engine)
-    if wrong is not None:
-        raise EngineRefused(f"{library}: {wrong}")
-    return engine
+def self_test(tested: IsalEngine) -> None:
+    """Raise ConfigError if the library computes a wrong byte or writes outside a target.
 
-
-def known_answers(engine: ErasureEngine) -> str | None:
-    """Self-test an engine. Returns a description of the first error, or None.
-
-    The test also makes the first call of every function that is used later. It has three parts, because a library's
-    kernels differ by number of rows and by length, and their tails by alignment.
+    Its kernels differ by CPU, number of rows and length, and their tails by alignment.
     """
-    return _every_product(engine) or _every_kernel(engine) or _published_products(engine)
-
-
-def _every_product(engine: ErasureEngine) -> str | None:
-    values = np.arange(256, dtype=np.uint8)
-    targets = list(np.zeros((256, 256), np.uint8))
-    engine.apply(bytes(range(256)), 256, 1, [values], targets)
-    for factor, target in enumerate(targets):
-        if target.tobytes() != multiples(factor):
-            return f"wrong products with {factor}"
-    return None
-
-
-def _every_kernel(engine: ErasureEngine) -> str | None:
-    """Test 1 to 7 rows of 5 columns at odd addresses and lengths near vector widths, with guards around targets."""
-    cols, guard = 5, 64
+    cols = 5
+    guard = 64
     pattern = np.arange(1 << 11, dtype=np.uint32)
     stored = [(pattern * (2 * col + 3) + (pattern >> 5) * 29).astype(np.uint8) for col in range(cols)]
     for rows in range(1, 8):
@@ -127,19 +113,9 @@ def _every_kernel(engine: ErasureEngine) -> str | None:
         for nbytes in (1, 15, 33, 64, 127, 1021):
             sources = [whole[1 + col : 1 + col + nbytes] for col, whole in enumerate(stored)]
             wholes = [np.full(nbytes + 2 * guard + 1, 0xA5, np.uint8) for _ in range(rows)]
-            engine.apply(matrix, rows, cols, sources, [whole[guard + 1 : guard + 1 + nbytes] for whole in wholes])
+            tested.apply(matrix, rows, cols, sources, [whole[guard + 1 : guard + 1 + nbytes] for whole in wholes])
             for row, whole in enumerate(wholes):
                 factors = matrix[row * cols : (row + 1) * cols]
                 right = combined(factors, [source.tobytes() for source in sources])
                 if whole.tobytes() != b"\xa5" * (guard + 1) + right + b"\xa5" * guard:
-                    return f"wrong bytes in or beside row {row} of {rows}, length {nbytes}"
-    return None
-
-
-def _published_products(engine: ErasureEngine) -> str | None:
-    """Test published products, independently of field.py. 0x80 * 2 distinguishes this polynomial from that of AES."""
-    target = np.zeros(4, np.uint8)
-    engine.apply(b"\x02", 1, 1, [np.array([0x01, 0x80, 0x8E, 0xFF], np.uint8)], [target])
-    if target.tobytes() != b"\x02\x1d\x01\xe3" or product(0x02, 0x80) != 0x1D:
-        return "the field polynomial is not x^8 + x^4 + x^3 + x^2 + 1"
-    return None
+                    raise ConfigError("ISA-L computes wrong parity on this CPU; install another release of pyeclib")

@@ -1,10 +1,9 @@
-"""The erasure codec: reconstruction, input validation, and the choice of engine."""
+"""The erasure codec: reconstruction, input validation, and the engine."""
 
 from __future__ import annotations
 
 import ctypes
 import itertools
-import logging
 import random
 import sys
 import threading
@@ -15,41 +14,20 @@ from typing import Final
 import numpy as np
 import pytest
 
-from holdfast.ckpt.parity.erasure import BLOCK_BYTES, Code, ErasureEngine, decode, encode, engine
-from holdfast.ckpt.parity.erasure.codec import _chosen, choose
-from holdfast.ckpt.parity.erasure.fallback import Bytes, NumpyEngine
+from holdfast.ckpt.parity.erasure import BLOCK_BYTES, Code, codec, decode, encode, engine, isal
 from holdfast.ckpt.parity.erasure.field import combined, inverse, inverted, multiples, product, unit_row
-from holdfast.ckpt.parity.erasure.isal import EngineRefused, IsalEngine, known_answers, library_names, load
+from holdfast.ckpt.parity.erasure.isal import Bytes, IsalEngine, library_name, self_test
 from holdfast.ckpt.parity.erasure.matrix import recipe
 from holdfast.proto.errors import ConfigError, SnapshotError, SnapshotIncomplete
 
 CODES: Final = [(1, 1), (1, 2), (2, 1), (3, 1), (4, 2), (6, 2), (8, 3), (12, 4)]
 
 
-def isal_name() -> str:
-    for name in library_names():
-        try:
-            load(name)
-        except EngineRefused:
-            continue
-        return name
-    pytest.skip("no ISA-L here: neither pyeclib's wheel nor libisal.so.2")
-
-
-def isal() -> IsalEngine:
-    return IsalEngine(isal_name())
-
-
-@pytest.fixture(params=["isa-l", "numpy"])
-def using(request: pytest.FixtureRequest) -> ErasureEngine:
-    return isal() if request.param == "isa-l" else NumpyEngine()
-
-
-def stripe(code: Code, nbytes: int, using: ErasureEngine | None = None, seed: int = 0) -> list[bytes]:
+def stripe(code: Code, nbytes: int, seed: int = 0) -> list[bytes]:
     """All n shards, with random data."""
     data = [random.Random(seed + at).randbytes(nbytes) for at in range(code.k)]
     parity = [bytearray(nbytes) for _ in range(code.m)]
-    encode(code, data, parity, using=using)
+    encode(code, data, parity)
     return data + [bytes(shard) for shard in parity]
 
 
@@ -115,21 +93,19 @@ def test_any_m_lost_shards_are_reconstructed(k: int, m: int) -> None:
     assert patterns == sum(len(list(itertools.combinations(range(code.n), c))) for c in range(1, m + 1))
 
 
-def test_known_answers(using: ErasureEngine) -> None:
+def test_known_answers() -> None:
     """The first parity is 1 ^ 2 ^ 4 ^ 8 = 15. The second (row 01 d9 5c ac) was computed with logarithms."""
     parity = [bytearray(3), bytearray(3)]
-    encode(Code(4, 2), [b"\x01\x00\x80", b"\x02\x01\xff", b"\x04\x00\x55", b"\x08\x00\xaa"], parity, using=using)
+    encode(Code(4, 2), [b"\x01\x00\x80", b"\x02\x01\xff", b"\x04\x00\x55", b"\x08\x00\xaa"], parity)
     assert [bytes(shard).hex() for shard in parity] == ["0f0180", "cad932"]
 
 
-def test_parity_is_written_in_place_whatever_the_buffer(using: ErasureEngine) -> None:
+def test_parity_is_written_in_place_whatever_the_buffer() -> None:
     code, data = Code(2, 2), [b"\x10" * 8, b"\x22" * 8]
     expected = parity_of(code, data)
     words = np.zeros(2, np.float32)
     inside = bytearray(b"\xee" * 12)
-    encode(
-        code, [np.frombuffer(data[0], np.uint16), memoryview(data[1])], [words, memoryview(inside)[3:11]], using=using
-    )
+    encode(code, [np.frombuffer(data[0], np.uint16), memoryview(data[1])], [words, memoryview(inside)[3:11]])
     assert words.tobytes() == expected[0]
     assert bytes(inside) == b"\xee" * 3 + expected[1] + b"\xee"
 
@@ -139,23 +115,23 @@ def parity_of(code: Code, data: Sequence[bytes]) -> list[bytes]:
     return [combined(code.row(shard), data) for shard in range(code.k, code.n)]
 
 
-def test_an_unwanted_parity_and_a_shard_of_zeros_cost_nothing(using: ErasureEngine) -> None:
+def test_an_unwanted_parity_and_a_shard_of_zeros_cost_nothing() -> None:
     code, data = Code(4, 2), [b"abc", b"def", b"ghi"]
     expected = parity_of(code, [*data, bytes(3)])
     parity = bytearray(b"\xff" * 3)
-    encode(code, [*data, None], [None, parity], using=using)
+    encode(code, [*data, None], [None, parity])
     assert bytes(parity) == expected[1]
     short = recipe(code, frozenset({0, 1, 2}), frozenset({3}), (4, 5))
     assert short.sources == (0, 1, 2)
     assert len(short.matrix) == 6
 
 
-def test_a_stripe_of_zeros_has_zeros_as_parity_and_gives_zeros_back(using: ErasureEngine) -> None:
+def test_a_stripe_of_zeros_has_zeros_as_parity_and_gives_zeros_back() -> None:
     parity = [bytearray(b"\xff" * 5) for _ in range(2)]
-    encode(Code(3, 2), [None, None, None], parity, using=using)
+    encode(Code(3, 2), [None, None, None], parity)
     assert parity == [bytearray(5)] * 2
     lost = bytearray(b"\xff" * 5)
-    decode(Code(3, 2), {0: None, 4: None, 3: None}, {1: lost}, using=using)
+    decode(Code(3, 2), {0: None, 4: None, 3: None}, {1: lost})
     assert lost == bytearray(5)
 
 
@@ -173,19 +149,19 @@ def test_mirrors_are_copied_not_computed() -> None:
     assert (mirror.copies, mirror.targets) == (((1, 0), (1, 2)), ())
 
 
-def test_a_spare_shard_at_hand_is_copied_and_a_lost_one_computed_in_one_call(using: ErasureEngine) -> None:
+def test_a_spare_shard_at_hand_is_copied_and_a_lost_one_computed_in_one_call() -> None:
     code = Code(4, 2)
     shards = stripe(code, 100)
     want = {shard: bytearray(100) for shard in (5, 0, 2)}
-    decode(code, {shard: shards[shard] for shard in (1, 2, 3, 4, 5)}, want, using=using)
+    decode(code, {shard: shards[shard] for shard in (1, 2, 3, 4, 5)}, want)
     assert {shard: bytes(target) for shard, target in want.items()} == {s: shards[s] for s in (5, 0, 2)}
 
 
-def test_empty_shards_and_empty_requests_are_fine(using: ErasureEngine) -> None:
-    encode(Code(2, 2), [b"", b""], [bytearray(), bytearray()], using=using)
-    encode(Code(2, 2), [b"ab", b"cd"], [None, None], using=using)
-    decode(Code(2, 1), {0: b"", 2: b""}, {1: bytearray()}, using=using)
-    decode(Code(2, 1), {0: b"ab", 2: b"cd"}, {}, using=using)
+def test_empty_shards_and_empty_requests_are_fine() -> None:
+    encode(Code(2, 2), [b"", b""], [bytearray(), bytearray()])
+    encode(Code(2, 2), [b"ab", b"cd"], [None, None])
+    decode(Code(2, 1), {0: b"", 2: b""}, {1: bytearray()})
+    decode(Code(2, 1), {0: b"ab", 2: b"cd"}, {})
 
 
 # ---- what is refused ----------------------------------------------------------------------------------------
@@ -264,73 +240,43 @@ def test_a_spare_shard_that_decoding_does_not_read_is_not_overwritten_either() -
 # ---- engines ------------------------------------------------------------------------------------------------
 
 
-class WrongTables(IsalEngine):
-    """ISA-L with one flipped bit in the table of its last coefficient."""
-
-    def _make_tables(self, matrix: bytes, rows: int, cols: int) -> ctypes.Array[ctypes.c_char]:
-        good = super()._make_tables(matrix, rows, cols)
-        wrong = ctypes.create_string_buffer(good.raw, len(good))
-        wrong[len(wrong) - 32] = good.raw[len(wrong) - 32] ^ 1
-        return wrong
-
-
-class Spoilt:
-    """The numpy engine, with an error injected into its output."""
-
-    name: Final = "spoilt"
+class Spoilt(IsalEngine):
+    """ISA-L, with an error injected into its output."""
 
     def __init__(self, how: str) -> None:
+        super().__init__(library_name())
         self.how = how
 
     def apply(self, matrix: bytes, rows: int, cols: int, sources: Sequence[Bytes], targets: Sequence[Bytes]) -> None:
-        NumpyEngine().apply(matrix, rows, cols, sources, targets)
+        super().apply(matrix, rows, cols, sources, targets)
         last = targets[-1]
-        if self.how == "many rows" and rows == 7 and cols > 1:
+        if self.how == "many rows" and rows == 7:
             last[0] ^= 1
         elif self.how == "tail" and last.nbytes % 64 == 63:
             last[-1] ^= 1
-        elif self.how == "beside" and cols > 1:
+        elif self.how == "beside":
             ctypes.memset(last.ctypes.data + last.nbytes, 0, 1)
-        elif self.how == "one product" and cols == 1 and rows > 0xD9:
-            targets[0xD9][200] ^= 4
         elif self.how == "does nothing":
             last[:] = 0
 
 
-def test_an_engine_that_is_right_is_accepted(using: ErasureEngine) -> None:
-    assert known_answers(using) is None
+@pytest.mark.parametrize("how", ["many rows", "tail", "beside", "does nothing"])
+def test_a_library_with_one_wrong_byte_is_refused(how: str) -> None:
+    self_test(Spoilt("in nothing"))
+    with pytest.raises(ConfigError, match="wrong parity"):
+        self_test(Spoilt(how))
 
 
-def test_an_engine_with_a_wrong_table_is_refused() -> None:
-    name = isal_name()
-    assert known_answers(WrongTables(name)) == "wrong products with 255"
-    with pytest.raises(EngineRefused, match=r"libisal.*: wrong products with 255"):
-        load(name, WrongTables)
+def test_a_missing_library_is_named_with_its_remedy(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(isal, "library_name", lambda: "libholdfast-is-not-there.so.9")
+    isal._loaded.cache_clear()
+    with pytest.raises(ConfigError, match=r"parity needs ISA-L: libholdfast-is-not-there.*pyeclib"):
+        engine()
 
 
-@pytest.mark.parametrize("how", ["many rows", "tail", "beside", "one product", "does nothing"])
-def test_an_engine_with_one_wrong_byte_is_refused(how: str) -> None:
-    assert known_answers(Spoilt("in nothing")) is None
-    assert known_answers(Spoilt(how)) is not None
-
-
-@pytest.mark.parametrize("name", ["libholdfast-is-not-there.so.9", "libc.so.6"])
-def test_a_library_that_is_not_there_or_not_isal_is_refused(name: str) -> None:
-    with pytest.raises(EngineRefused, match=name if "holdfast" in name else "ec_init_tables"):
-        load(name)
-
-
-def test_without_a_library_numpy_is_used_with_a_warning(caplog: pytest.LogCaptureFixture) -> None:
-    with caplog.at_level(logging.WARNING):
-        chosen = choose(["libholdfast-is-not-there.so.9"])
-    assert chosen.name == "numpy"
-    assert "ISA-L is not available (pip install pyeclib)" in caplog.text
-    assert stripe(Code(4, 2), 1001, chosen) == stripe(Code(4, 2), 1001)
-
-
-def test_the_engine_is_chosen_once_across_threads() -> None:
+def test_the_engine_is_loaded_once_across_threads() -> None:
     together, found = threading.Barrier(8), []
-    _chosen.cache_clear()
+    isal._loaded.cache_clear()
 
     def ask() -> None:
         together.wait()
@@ -345,19 +291,14 @@ def test_the_engine_is_chosen_once_across_threads() -> None:
     assert len({id(one) for one in found}) == 1
 
 
-def test_both_engines_write_the_same_bytes_at_any_length() -> None:
-    fast, slow = isal(), NumpyEngine()
-    for (k, m), nbytes in itertools.product([(1, 3), (3, 1), (4, 2), (5, 7), (12, 4)], [1, 63, 64, 65, 4097, 200_003]):
-        assert stripe(Code(k, m), nbytes, fast) == stripe(Code(k, m), nbytes, slow)
-
-
-def test_a_shard_longer_than_a_call_takes_is_worked_on_in_pieces() -> None:
-    name = isal_name()
-    assert stripe(Code(4, 2), 10_001, IsalEngine(name, call_bytes=1000)) == stripe(Code(4, 2), 10_001, NumpyEngine())
+def test_a_shard_longer_than_a_call_takes_is_worked_on_in_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
+    at_once = stripe(Code(4, 2), 10_001)
+    monkeypatch.setattr(codec, "engine", lambda: IsalEngine(library_name(), call_bytes=1000))
+    assert stripe(Code(4, 2), 10_001) == at_once
 
 
 def test_tables_are_kept_but_not_without_bound() -> None:
-    using, source = isal(), np.arange(16, dtype=np.uint8)
+    using, source = IsalEngine(library_name()), np.arange(16, dtype=np.uint8)
     for at in range(600):
         target = np.zeros(16, np.uint8)
         matrix = bytes([1 + at % 255, at // 255])
@@ -366,13 +307,13 @@ def test_tables_are_kept_but_not_without_bound() -> None:
     assert using._tables.cache_info().currsize == 256
 
 
-def test_threads_encode_at_once_and_each_gets_its_own_bytes(using: ErasureEngine) -> None:
+def test_threads_encode_at_once_and_each_gets_its_own_bytes() -> None:
     wrong: list[tuple[int, int]] = []
+    expected = {k: stripe(Code(k, 3), 5000) for k in (2, 3, 4, 5)}
 
     def work(k: int) -> None:
-        expected = stripe(Code(k, 3), 5000, NumpyEngine())
         for turn in range(20):
-            if stripe(Code(k, 3), 5000, using) != expected:
+            if stripe(Code(k, 3), 5000) != expected[k]:
                 wrong.append((k, turn))
 
     threads = [threading.Thread(target=work, args=(k,)) for k in (2, 3, 4, 5)]
@@ -383,14 +324,14 @@ def test_threads_encode_at_once_and_each_gets_its_own_bytes(using: ErasureEngine
     assert wrong == []
 
 
-def _other_thread_ran_inside(using: ErasureEngine) -> bool:
+def _other_thread_ran_inside() -> bool:
     """Whether a thread that is released just before a 64 MB encode runs before the encode ends.
 
     A long switch interval prevents preemption, so the thread runs only if the call releases the GIL.
     """
     data = [np.full(16 << 20, at, np.uint8) for at in range(4)]
     parity = [np.zeros(16 << 20, np.uint8) for _ in range(2)]
-    encode(Code(4, 2), data, parity, using=using)
+    encode(Code(4, 2), data, parity)
     ready, go, order = threading.Event(), threading.Event(), []
 
     def other() -> None:
@@ -405,7 +346,7 @@ def _other_thread_ran_inside(using: ErasureEngine) -> bool:
         thread.start()
         ready.wait()
         go.set()
-        encode(Code(4, 2), data, parity, using=using)
+        encode(Code(4, 2), data, parity)
         order.append("encoded")
     finally:
         sys.setswitchinterval(interval)
@@ -414,17 +355,16 @@ def _other_thread_ran_inside(using: ErasureEngine) -> bool:
 
 
 def test_the_library_releases_the_gil() -> None:
-    using = isal()
     deadline = time.monotonic() + 60  # a busy machine may wake the other thread too late, some of the times
-    while not _other_thread_ran_inside(using):
+    while not _other_thread_ran_inside():
         assert time.monotonic() < deadline, "no other thread ran during any encode: the GIL was held"
 
 
 def test_the_gil_probe_detects_a_held_gil(monkeypatch: pytest.MonkeyPatch) -> None:
-    name = isal_name()
     monkeypatch.setattr(ctypes, "CDLL", ctypes.PyDLL)
-    holding = IsalEngine(name)
-    assert not any(_other_thread_ran_inside(holding) for _ in range(5))
+    holding = IsalEngine(library_name())
+    monkeypatch.setattr(codec, "engine", lambda: holding)
+    assert not any(_other_thread_ran_inside() for _ in range(5))
 
 
 def test_a_block_is_a_whole_number_of_pages() -> None:
