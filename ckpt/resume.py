@@ -8,8 +8,8 @@ from .remote.location import Location, Place
 from .step_evidence import SavedStep
 from .universal.accounting import is_of_job
 from .universal.disk import place_of
-from .universal.error_causes import naming_causes
 from .universal.folder_moves import is_unfinished
+from .universal.lfs_hint import naming_lfs_pointers
 from .universal.model import Checkpoint
 from .universal.open import is_ours, open_checkpoint
 
@@ -29,7 +29,7 @@ def open_start(path: Place | str) -> Checkpoint:
         if is_ours(place):
             return open_checkpoint(place)
     elif not (is_unfinished(place) or is_unfinished(place.parent)):
-        with naming_causes([place]):
+        with naming_lfs_pointers([place]):
             if is_ours(place):
                 return open_checkpoint(place)
     from .formats.registry import open_any

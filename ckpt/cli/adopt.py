@@ -12,10 +12,12 @@ import argparse
 from pathlib import Path
 from typing import Final
 
+from holdfast.proto.units import format_size
+
 from ..universal.errors import UsageError
 from ..universal.tools.adopt import adopt, covered_files, default_home
 from .arguments import Parser, local_only
-from .console import Console, human, unchecked_json, unchecked_lines
+from .console import Console, unchecked_json, unchecked_lines
 from .source import open_path, record_step, resolve
 
 EXAMPLES: Final = """\
@@ -59,7 +61,7 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
     }
     uncovered = unchecked_lines(checkpoint.skipped, "not covered")
     what = f"{checkpoint.format}, {len(checkpoint.states)} tensors in {pieces} pieces"
-    how = f"{human(total)} digested" if arguments.digest else "no digests: --digest adds them"
+    how = f"{format_size(total)} digested" if arguments.digest else "no digests: --digest adds them"
     if arguments.dry_run:
         console.result(value, [*uncovered, f"would write {home}: {what}, {how}"])
         return 0

@@ -15,8 +15,8 @@ from typing import Any, Final
 from holdfast.proto.errors import HoldfastError
 from holdfast.proto.inputs.terminal import discard, printable
 
-from ..universal.error_causes import naming_causes
 from ..universal.errors import CheckpointError, UsageError
+from ..universal.lfs_hint import naming_lfs_pointers
 from ..util.gc_pause import uncollected
 from .arguments import Parser, make_parser, parse_paths
 from .console import Console
@@ -115,7 +115,7 @@ def _run(verb: str, argv: list[str]) -> int:
     refuse_ignored(parser, verb, argv, arguments)
     sources = parse_paths(arguments)
     console = Console(json=arguments.json, verb=verb, progress=not arguments.no_progress)
-    with naming_causes(sources):
+    with naming_lfs_pointers(sources):
         code: int = module.run(arguments, console)
     return code
 

@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from holdfast.proto.inputs.terminal import printable
+from holdfast.proto.units import format_duration, format_size
 
 REDRAW_S: Final = 0.2
 WIDTH: Final = 24
@@ -101,24 +102,9 @@ def bar(what: str, done: int, total: int, seconds: float) -> str:
     eighths = round(part * WIDTH * 8)
     drawn = "█" * (eighths // 8) + (" ▏▎▍▌▋▊▉"[eighths % 8] if eighths % 8 else "")
     rate = done / seconds if seconds > 0 else 0.0
-    left = f"{duration((total - done) / rate)} left" if rate and done < total else "finishing"
-    return f"{what} {drawn:<{WIDTH}} {part:4.0%}  {human(done)} of {human(total)}  {human(round(rate))}/s  {left}"
-
-
-def human(nbytes: int) -> str:
-    """Format a byte count with a decimal unit."""
-    value, units = float(nbytes), ["B", "KB", "MB", "GB", "TB", "PB"]
-    while abs(value) >= 999.5 and len(units) > 1:
-        value /= 1000
-        units.pop(0)
-    return f"{value:.0f} B" if units[0] == "B" else f"{value:.3g} {units[0]}"
-
-
-def duration(seconds: float) -> str:
-    """Format a duration in seconds, minutes or hours."""
-    if seconds < 90:
-        return f"{seconds:.0f} s" if seconds >= 10 else f"{seconds:.1f} s"
-    return f"{seconds / 60:.0f} min" if seconds < 5400 else f"{seconds / 3600:.1f} h"
+    left = f"{format_duration((total - done) / rate)} left" if rate and done < total else "finishing"
+    amounts = f"{format_size(done)} of {format_size(total)}  {format_size(round(rate))}/s"
+    return f"{what} {drawn:<{WIDTH}} {part:4.0%}  {amounts}  {left}"
 
 
 def table(head: Sequence[str], rows: Iterable[Sequence[object]]) -> list[str]:

@@ -10,13 +10,15 @@ import argparse
 from collections import Counter
 from typing import Any, Final
 
+from holdfast.proto.units import format_size
+
 from ..universal.accounting import framework_of, notes_of
 from ..universal.inventory import fates
 from ..universal.manifest import facts_of
 from ..universal.model import Checkpoint
 from ..universal.tools.verify import digested
 from .arguments import Parser, add_layout
-from .console import Console, human, table
+from .console import Console, table
 from .source import open_reader
 
 EXAMPLES: Final = """\
@@ -102,13 +104,13 @@ def lines(checkpoint: Checkpoint, value: dict[str, Any], *, tensors: bool) -> li
     made = " ".join(str(part) for part in (source.get("framework"), source.get("version")) if part)
     out = [
         f"{value['path']}: {value['format']}{' (adopted)' if value['adopted'] else ''}"
-        f", {value['parameters']:,} parameters, {human(value['bytes'])} in {value['files']} files"
+        f", {value['parameters']:,} parameters, {format_size(value['bytes'])} in {value['files']} files"
         f", {'digests' if value['digests'] else 'no digests'}",
     ]
     if made or mesh:
         out.append(f"written by {made or 'unknown'}{f' on {mesh}' if mesh else ''}")
     rows: list[tuple[object, ...]] = [
-        (s["state"], s["dtype"], s["tensors"], human(s["bytes"])) for s in value["states"]
+        (s["state"], s["dtype"], s["tensors"], format_size(s["bytes"])) for s in value["states"]
     ]
     out += ["", *table(("state", "dtype", "tensors", "bytes"), rows)]
     if checkpoint.groups:
@@ -124,7 +126,7 @@ def lines(checkpoint: Checkpoint, value: dict[str, Any], *, tensors: bool) -> li
     if checkpoint.completeness:
         out += ["", "kept: " + ", ".join(f"{topic} {kept}" for topic, kept in sorted(checkpoint.completeness.items()))]
     if checkpoint.opaque:
-        out.append("other files: " + ", ".join(f"{name} ({human(n)})" for name, n in value["opaque"].items()))
+        out.append("other files: " + ", ".join(f"{name} ({format_size(n)})" for name, n in value["opaque"].items()))
     out += [f"left out: {name} ({why})" for name, why in checkpoint.skipped.items()]
     if value["progress"]:
         out.append("trainer: " + " ".join(f"{key}={item}" for key, item in value["progress"].items()))

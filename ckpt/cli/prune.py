@@ -14,6 +14,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from holdfast.proto.units import format_size
+
 from ..remote.location import Location, Place
 from ..universal.disk import Disk, explained, place_of
 from ..universal.errors import UsageError
@@ -27,7 +29,7 @@ from ..universal.tools.pruning import DROPS, holds, pruned
 from ..universal.view import View
 from . import transfer
 from .arguments import Parser, add_layout, add_writing
-from .console import Console, human
+from .console import Console
 from .run_listing import SavedCheckpoint, list_run
 from .source import open_reader
 from .targets import TO
@@ -135,8 +137,8 @@ def _run_folder(arguments: argparse.Namespace, console: Console) -> int:
     kept = [one.name for series in listing.series for one in series if one.name not in names]
     value = {"path": str(folder), "removed": names, "kept": kept, "bytes": freed, "dry_run": arguments.dry_run}
     word = "would remove" if arguments.dry_run else "removed"
-    lines = [f"{word} {name} ({human(sizes[name])})" for name in names]
-    summary = f"{folder}: {word} {len(names)}, {human(freed)}; {len(kept) + len(listing.untouched)} stay"
+    lines = [f"{word} {name} ({format_size(sizes[name])})" for name in names]
+    summary = f"{folder}: {word} {len(names)}, {format_size(freed)}; {len(kept) + len(listing.untouched)} stay"
     console.result({**value, "untouched": list(listing.untouched)}, [*lines, summary])
     return 0
 

@@ -18,6 +18,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from holdfast.proto.units import format_size
+
 from ..dtypes import ITEM_BYTES
 from ..formats.configs import GENERATION_CONFIG
 from ..formats.safetensors import header_configs
@@ -34,7 +36,7 @@ from ..universal.safetensors_header import build_header
 from ..universal.view import is_optimizer
 from ..universal.write.output import Folder
 from .arguments import Parser, add_layout
-from .console import Console, human
+from .console import Console
 from .source import open_reader
 from .url_target import writing
 
@@ -90,7 +92,7 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
         shards = shards_of(reader.checkpoint, arguments.states, rank, world, arguments.dim)
         total = sum(shard.nbytes for shard in shards)
         value = {"path": arguments.out, "rank": rank, "world": world, "tensors": len(shards), "bytes": total}
-        text = f"{arguments.out}: rank {rank} of {world}, {len(shards)} tensors, {human(total)}"
+        text = f"{arguments.out}: rank {rank} of {world}, {len(shards)} tensors, {format_size(total)}"
         if arguments.dry_run:
             console.result({**value, "dry_run": True}, [f"would write {text}"])
             return 0

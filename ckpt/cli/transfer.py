@@ -17,6 +17,8 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+from holdfast.proto.units import format_duration, format_size
+
 from ..dtypes import ITEM_BYTES
 from ..formats.registry import TARGETS as WRITERS
 from ..formats.registry import kind_for, parse_target, write_as
@@ -44,7 +46,7 @@ from ..universal.read import Reader
 from ..universal.tools.plan import Estimate, Wanted, check, estimate, still_quantized
 from ..universal.view import View, blocks
 from ..universal.write.writer import Details, WriteOptions, Writer
-from .console import Console, duration, human
+from .console import Console
 from .loadable import as_folder, under_loaders_names, unnamed_ties
 from .model_folder import folder_notes
 from .modules import dropped_modules
@@ -133,7 +135,7 @@ def run(reader: Reader, job: Transfer, arguments: argparse.Namespace, console: C
             written = _write(reader, job, local, arguments, jobs)
     value = {"path": str(job.target), **found.as_json(), "bytes_read": reader.bytes_read, **written, "copied": files}
     lost = [f"left out: {line}" for line in (*found.losses, *found.unasked)]
-    text = f"{job.target}: {kind}, {found.tensors} tensors, {human(found.bytes_written)}"
+    text = f"{job.target}: {kind}, {found.tensors} tensors, {format_size(found.bytes_written)}"
     copies = [f"copied: {some(files)}"] if files else []
     console.result({**value, **job.report}, [*lost, *copies, text])
     return 0
@@ -222,13 +224,15 @@ def _writer_options(kind: str, job: Transfer, arguments: argparse.Namespace) -> 
 
 def _plan_lines(found: Estimate, job: Transfer, jobs: int) -> list[str]:
     free = found.free_bytes
-    space = "" if free is None else f" ({human(free)} free){'' if found.bytes_written <= free else '  NOT ENOUGH'}"
+    space = (
+        "" if free is None else f" ({format_size(free)} free){'' if found.bytes_written <= free else '  NOT ENOUGH'}"
+    )
     return [
         f"would write {job.target} as {job.spec}: {found.tensors} tensors",
-        f"  read    {human(found.bytes_read)}",
-        f"  write   {human(found.bytes_written)}{space}",
-        f"  memory  about {human(found.memory_bytes)} with {jobs} jobs",
-        f"  time    about {duration(found.seconds)} on an ordinary disk",
+        f"  read    {format_size(found.bytes_read)}",
+        f"  write   {format_size(found.bytes_written)}{space}",
+        f"  memory  about {format_size(found.memory_bytes)} with {jobs} jobs",
+        f"  time    about {format_duration(found.seconds)} on an ordinary disk",
         *(f"  note    {note}" for note in (*found.notes, *found.unasked)),
         *(f"  loses   {loss}" for loss in found.losses),
     ]

@@ -17,19 +17,22 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from holdfast.proto.inputs.text import LFS_HINT
+from holdfast.proto.units import format_size
+
 from ..remote.location import Place
 from ..universal.accounting import UNACCOUNTED, notes_of, unaccounted
 from ..universal.chunks import digest, stored_offsets
-from ..universal.error_causes import ordinary_cause
 from ..universal.errors import CheckpointError, ObjectStoreError, ignoring_faults
 from ..universal.file_kinds import NO_LOSS
 from ..universal.files import AnyFiles, open_files
+from ..universal.lfs_hint import is_lfs_pointer
 from ..universal.model import Checkpoint, Slab, TensorState
 from ..universal.open import open_checkpoint
 from ..universal.tools.verify import FileFault, digested, stored_bytes, unchecked_files
 from ..universal.tools.verify import verify as verify_checkpoint
 from .arguments import Parser, share
-from .console import Console, human, unchecked_json, unchecked_lines
+from .console import Console, unchecked_json, unchecked_lines
 from .source import open_reader, resolve
 
 EXAMPLES: Final = """\
@@ -65,8 +68,8 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
     found, read, proven = _verify(target, mode, arguments, console)
     root = target.root if isinstance(target, Checkpoint) else target
     for file in dict.fromkeys(fault.file for fault in found if fault.kind != "unexpected"):
-        if isinstance(root, Path) and (cause := ordinary_cause(root / file)):
-            console.note(f"{file} is {cause}")
+        if isinstance(root, Path) and is_lfs_pointer(root / file):
+            console.note(f"{file} is {LFS_HINT}")
     if mode != "quick" and not proven and not found:
         console.note("no digests: only the structure was verified; `holdfast ckpt adopt --digest` adds them")
     for note in notes_of(target) if isinstance(target, Checkpoint) else ():
@@ -207,5 +210,7 @@ def _lines(path: Place, mode: str, found: list[FileFault], read: int, *, proven:
         broken = any(finding.kind != "copies" for finding in found)
         hint = "; next: `holdfast ckpt repair` rebuilds chunks from copies" if code_of(found) == 1 and broken else ""
         return [*(describe(finding) for finding in found), f"{path}: {count}{hint}"]
-    how = {"quick": "structure", "sample": f"structure and {human(read)}", "full": f"all {human(read)}"}[mode]
+    how = {"quick": "structure", "sample": f"structure and {format_size(read)}", "full": f"all {format_size(read)}"}[
+        mode
+    ]
     return [f"{path}: ok ({how if proven or mode == 'quick' else 'structure; no digests'})"]

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from holdfast.proto.units import format_size
+
 from ..dtypes import TORCH_NAMES
 from ..remote.location import Place
 from ..universal.accounting import ADAPTER, CONFIGS, FRAMEWORK, framework_of
@@ -26,7 +28,7 @@ def read_json(root: Place, name: str) -> Any:
     """Parse a JSON file that a framework or a user wrote."""
     with explained(root / name, "reading a JSON file"):
         if (root / name).stat().st_size > JSON_BYTES_MAX:
-            raise UnsupportedError(f"the JSON file is larger than {JSON_BYTES_MAX >> 20} MiB", file=name)
+            raise UnsupportedError(f"the JSON file is larger than {format_size(JSON_BYTES_MAX)}", file=name)
         return parse_saved((root / name).read_bytes(), name)
 
 

@@ -17,11 +17,11 @@ from typing import Final
 
 from ..remote.location import Location
 from ..universal.disk import explained
-from ..universal.error_causes import naming_causes
 from ..universal.errors import CheckpointError, UsageError
 from ..universal.file_kinds import kinds_of
 from ..universal.folder_moves import POINTERS
 from ..universal.inventory import FILES_MAX
+from ..universal.lfs_hint import naming_lfs_pointers
 from ..universal.local_copy import LocalCopy
 from ..universal.model import Checkpoint, safe_path
 from .configs import ADAPTER_CONFIG, MODEL_CONFIG
@@ -49,7 +49,7 @@ def open_url(
         _fill(copy, path, detect)
         # Only downloaded files can explain an error: the others contain zeros.
         headers = [copy.folder / name for name in copy.sizes if name.endswith(_SAFETENSORS)]
-        with naming_causes([*copy.complete.values(), *headers]):
+        with naming_lfs_pointers([*copy.complete.values(), *headers]):
             found = open_local(path)
     except BaseException as error:
         copy.remove()

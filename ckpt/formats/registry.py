@@ -22,10 +22,10 @@ from typing import Any, Final
 from ..remote.location import Location, Place
 from ..universal.accounting import framework_of, keeps_of, unevenness
 from ..universal.disk import local_path, place_of
-from ..universal.error_causes import naming_causes
 from ..universal.errors import CorruptError, IncompleteError, LossyError, UsageError
 from ..universal.folder_moves import is_unfinished
 from ..universal.inventory import with_files, with_neighbours
+from ..universal.lfs_hint import naming_lfs_pointers
 from ..universal.model import BoxFilter, Checkpoint
 from ..universal.open import is_ours, named_by_latest, open_checkpoint
 from ..universal.read import Reader
@@ -99,7 +99,7 @@ def open_any(path: Place | str, wanted: BoxFilter | None = None) -> Checkpoint:
         return _open_url(place, wanted)
     if is_unfinished(place) or is_unfinished(place.parent):
         raise IncompleteError("the writing or removal of this folder has not finished", path=str(place))
-    with naming_causes([place]):
+    with naming_lfs_pointers([place]):
         return _open_any(place, wanted)
 
 

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from holdfast.proto.errors import SnapshotError
+from holdfast.proto.units import format_size
 
 from .memfd import RESERVE_BYTES, Room
 
@@ -39,8 +40,8 @@ class Budget:
         """Return a one-line summary for the user."""
         parts = f"2 snapshots of {self.ranks} rank{'s' * (self.ranks != 1)}"
         if self.parity_bytes:
-            parts += f" {_size(self.snapshot_bytes)}, parity {_size(self.parity_bytes)}"
-        needed, available = _size(self.needed_bytes), _size(self.available_bytes)
+            parts += f" {format_size(self.snapshot_bytes)}, parity {format_size(self.parity_bytes)}"
+        needed, available = format_size(self.needed_bytes), format_size(self.available_bytes)
         return f"protection needs {needed} of this host's memory ({parts}); {available} is available"
 
     def check(self) -> None:
@@ -48,10 +49,6 @@ class Budget:
         if self.needed_bytes > self.available_bytes:
             numbers = {"needed_bytes": self.needed_bytes, "available_bytes": self.available_bytes}
             raise SnapshotError(f"not enough memory: {self.describe()}", **numbers, limit=self.room.limit)
-
-
-def _size(nbytes: int) -> str:
-    return f"{nbytes / 1e9:.2f} GB" if nbytes >= 1e9 else f"{nbytes / 1e6:.1f} MB"
 
 
 def with_margin(nbytes: int, *, has_grown: bool = False) -> int:

@@ -17,7 +17,7 @@ from collections import Counter
 from typing import Any, Final
 
 from holdfast.proto.inputs import limits
-from holdfast.proto.inputs.text import decode, json_mistake, too_deep
+from holdfast.proto.inputs.text import decode, too_deep
 
 from .errors import CorruptError, UsageError
 
@@ -55,8 +55,6 @@ def parse(data: bytes, label: str) -> Any:
     """Parse JSON and reject duplicate keys. `label` names the data in errors."""
     try:
         value = json.loads(data.decode(), object_pairs_hook=lambda pairs: _object(pairs, label))
-    except json.JSONDecodeError as error:
-        raise CorruptError("not JSON", file=label, reason=json_mistake(error)) from error
     except (ValueError, RecursionError) as error:
         raise CorruptError("not JSON", file=label, reason=str(error)[:200]) from error
     if too_deep(value):
@@ -65,7 +63,7 @@ def parse(data: bytes, label: str) -> Any:
 
 
 def parse_saved(data: bytes, label: str) -> Any:
-    """Like parse(), for a file that a user may have edited and saved in any common encoding, such as config.json."""
+    """Like parse(), for a file that a user may have edited and saved with a byte order mark, such as config.json."""
     try:
         return parse(decode(data).encode(), label)
     except limits.InputError as error:

@@ -31,7 +31,7 @@ from holdfast.proto.inputs.text import decode
 
 from ..remote.location import Location, Place
 from .disk import Disk, explained, if_readable, place_of
-from .errors import IncompleteError, UsageError
+from .errors import CorruptError, IncompleteError, UsageError
 from .folder_moves import withdraw
 from .manifest import COMMIT, MANIFEST
 from .objects import read_range
@@ -114,10 +114,11 @@ def own_pointer(folder: Place) -> str | None:
 
 
 def read_pointer(file: Place) -> str:
-    """The name or number in a file such as "latest", which users edit; "" if it is not text. Raises OSError."""
-    with contextlib.suppress(InputError):
+    """The name or number in a file such as "latest", which users edit. Raises OSError or CorruptError."""
+    try:
         return decode(read_range(file, 0, 4096)).strip()
-    return ""
+    except InputError as error:
+        raise CorruptError("the pointer file is not text", file=str(file), reason=str(error)) from None
 
 
 def read_latest(folder: Place | str) -> Place:

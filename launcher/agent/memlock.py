@@ -8,6 +8,8 @@ import resource
 from pathlib import Path
 from typing import Final
 
+from holdfast.proto.units import format_size
+
 from .gpus import gpu_count
 
 LOW_BYTES: Final = 1 << 30
@@ -41,4 +43,4 @@ def problem() -> str:
     """Describe a limit that is too low for this host, or return ""."""
     if not uses_rdma() or (limit := limit_bytes()) is None or limit >= LOW_BYTES:
         return ""
-    return f"RLIMIT_MEMLOCK is {limit >> 10:,} KiB, so NCCL may fail to register memory for RDMA"
+    return f"RLIMIT_MEMLOCK is {format_size(limit)}, so NCCL may fail to register memory for RDMA"

@@ -19,7 +19,7 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.faults import FaultKind
 from holdfast.proto.inputs import limits
 from holdfast.proto.inputs.limits import InputError, excerpt
-from holdfast.proto.inputs.table import read_rows
+from holdfast.proto.inputs.table import TableRow, read_table
 from holdfast.proto.inputs.text import parse_json
 from holdfast.proto.inputs.values import parse_duration, parse_number
 
@@ -43,12 +43,7 @@ ON_REQUEST: Final = ("gone", *DIAGNOSED, *PAUSES)
 """The kinds that `--kinds all` leaves out. A lost device never comes back, and not every job detects a wrong value."""
 TOGETHER_S: Final = 0.05
 """Faults of the same kind within this interval in a trace form one burst."""
-_COLUMNS: Final = (
-    ("seconds", "second", "time", "at", "at_s"),
-    ("kind", "fault"),
-    ("target",),
-    ("hold", "hold_s", "duration"),
-)
+_COLUMNS: Final = (("seconds", "second", "time", "at"), ("kind", "fault"), ("target",), ("hold", "duration"))
 _Row = tuple[float, str, int, float]
 """Seconds from the start, kind, target, and seconds that the fault lasts."""
 
@@ -125,16 +120,17 @@ def read_trace(text: str, *, hold_s: float, speedup: float = 1.0) -> list[Planne
 
 
 def _from_csv(text: str, hold_s: float) -> Iterator[_Row]:
-    for row in read_rows(text, _COLUMNS, required=3):
+    def parse(row: TableRow) -> _Row:
         kind = row.cells["kind"].lower()
-        at, hold = row.decimal("seconds"), row.decimal("hold")
-        try:
-            at_s, held_s = parse_duration(at, zero=True), parse_duration(hold, zero=True) if hold else hold_s
-        except InputError as error:
-            raise row.error(f"{error}; a row is seconds,kind,target[,hold] as in 12.5,kill,3") from None
         if kind not in KINDS:
-            raise row.error(f"unknown fault kind {excerpt(kind)}; choose from {', '.join(KINDS)}")
-        yield at_s, kind, row.count("target"), held_s
+            raise InputError(f"unknown fault kind {excerpt(kind)}; choose from {', '.join(KINDS)}")
+        target = parse_number(row.decimal("target"))  # Spreadsheets and pandas may write 3 as 3.0.
+        if target < 0 or not target.is_integer():
+            raise InputError(f"target must be a whole number from 0 up, not {excerpt(row.cells['target'])}")
+        held_s = parse_duration(row.decimal("hold"), zero=True) if row.cells["hold"] else hold_s
+        return parse_duration(row.decimal("seconds"), zero=True), kind, int(target), held_s
+
+    return read_table(text, _COLUMNS, parse, required=3)
 
 
 def _from_json(text: str, hold_s: float) -> Iterator[_Row]:

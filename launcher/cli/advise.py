@@ -12,11 +12,12 @@ from collections.abc import Sequence
 from dataclasses import asdict, fields, replace
 from typing import Any, Final
 
-from holdfast.ckpt.cli.console import human, table
+from holdfast.ckpt.cli.console import table
 from holdfast.ckpt.parity.placement.redundancy import Redundancy
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.inputs import limits
 from holdfast.proto.inputs.values import size_argument
+from holdfast.proto.units import format_size
 
 from .. import goodput_model as goodput
 from ..event_lines import read_events
@@ -177,14 +178,14 @@ def _unused(arguments: argparse.Namespace, work: Workload, codes: Sequence[Redun
 
 def _why_not(other: Forecast, best: Forecast, memory: int | None) -> str:
     if memory is not None and other.memory > memory:
-        return f"needs {human(other.memory)} per host, more than --memory"
+        return f"needs {format_size(other.memory)} per host, more than --memory"
     if other.goodput < best.goodput - goodput.EQUAL_GOODPUT / 2:
         cause = max(other.lost, key=lambda cause: other.lost[cause] - best.lost[cause])
         return f"has {100 * (best.goodput - other.goodput):.2f} points less goodput, mostly due to {cause}"
     if other.survival < best.survival - goodput.EQUAL_SURVIVAL / 2:
         return f"is about as fast, but expects {other.disk_restores:.2g} restores from disk"
     if other.memory > 1.01 * best.memory:
-        return f"is about as fast and safe, but needs {human(other.memory - best.memory)} more per host"
+        return f"is about as fast and safe, but needs {format_size(other.memory - best.memory)} more per host"
     return "is about as good"
 
 
@@ -195,7 +196,7 @@ def describe(found: Sequence[Forecast], best: Forecast, memory: int | None) -> l
         own = [one for one in found if one.redundancy == code]
         top = max(own, key=lambda one: one.goodput)
         cells = [f"{one.goodput:.2%}{'*' * (one is best)}" for one in own]
-        rows.append([code, *cells, top.checkpoint_every, f"{top.survival:.2%}", human(top.memory)])
+        rows.append([code, *cells, top.checkpoint_every, f"{top.survival:.2%}", format_size(top.memory)])
         others += [f"  {code} {_why_not(top, best, memory)}"] * (code != best.redundancy)
     head = ["redundancy", *(f"N={one.snapshot_every}" for one in own), "checkpoint", "survival", "RAM per host"]
     lost = ", ".join(f"{cause} {part:.2%}" for cause, part in best.lost.items() if part >= 5e-5)
@@ -239,7 +240,7 @@ def main(argv: Sequence[str]) -> int:
     fitting = [one for one in found if arguments.memory is None or one.memory <= arguments.memory]
     if not fitting:
         raise ConfigError(
-            f"no choice fits --memory: each host needs at least {human(min(one.memory for one in found))}"
+            f"no choice fits --memory: each host needs at least {format_size(min(one.memory for one in found))}"
         )
     best = goodput.best_of(fitting)
     stop = goodput.forecast_stop(work, costs, arguments.checkpoint_grace)

@@ -21,7 +21,8 @@ from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.faults import parse_faults
 from holdfast.proto.inputs import limits
-from holdfast.proto.inputs.table import read_rows
+from holdfast.proto.inputs.limits import InputError
+from holdfast.proto.inputs.table import TableRow, read_table
 from holdfast.proto.inputs.text import read_text
 from holdfast.proto.inputs.values import parse_path
 from holdfast.proto.net.address import split
@@ -291,6 +292,12 @@ def unused_run_options(arguments: argparse.Namespace, hosts: int) -> list[str]:
     return unused
 
 
+def _domain_row(row: TableRow) -> TableRow:
+    if row.has_surplus:
+        raise InputError("expected 'HOSTNAME LABEL'; put a label that has blanks in double quotes")
+    return row
+
+
 def _domain(given: str) -> str:
     """This host's failure domain: the given label, or the label in this host's row of the given file."""
     if not given or "://" in given or not os.path.isfile(path := parse_path(given, "--failure-domain")):
@@ -300,9 +307,8 @@ def _domain(given: str) -> str:
     name, text = socket.gethostname(), read_text(path, "--failure-domain")
     labels: dict[str, dict[str, int]] = {}
     with naming("--failure-domain", given):
-        for row in read_rows(re.sub(r"[ \t]+#.*", "", text), _DOMAIN_COLUMNS, required=2, delimiters="\t ;,"):
-            if row.surplus:
-                raise row.error("expected 'HOSTNAME LABEL'; put a label that has blanks in double quotes")
+        table = re.sub(r"[ \t]+#.*", "", text)
+        for row in read_table(table, _DOMAIN_COLUMNS, _domain_row, required=2, delimiters="\t ;,"):
             labels.setdefault(row.cells["hostname"].lower(), {}).setdefault(row.cells["label"], row.line)
         own = labels.get(name.lower(), {})
         if len(own) > 1:

@@ -22,6 +22,7 @@ from rich.live import Live
 from rich.text import Text
 
 from holdfast.proto.errors import ConfigError, PeerLost
+from holdfast.proto.units import format_duration
 
 from .. import job_registry as registry
 from ..check import survival
@@ -32,7 +33,7 @@ from ..observe.report import write_report
 from ..observe.screen import GREEN, GREY, RED, dashboard, progress
 from ..records.files import RunRecords
 from ..records.model import RunModel
-from ..records.summary import duration, number, summarize
+from ..records.summary import number, summarize
 from .drain import ANSWER_S
 from .values import OneLineParser
 
@@ -107,7 +108,8 @@ def with_faults(arguments: argparse.Namespace, out: Path, console: Console) -> R
             live.update(dashboard(model, time.time(), console.width, console.height - 1), refresh=True)
             for outage in model.outages[printed:] if not console.is_interactive else ():
                 print(
-                    f"  step {outage.resume_step}: {outage.cause}; next step in {duration(outage.seconds)}", flush=True
+                    f"  step {outage.resume_step}: {outage.cause}; next step in {format_duration(outage.seconds)}",
+                    flush=True,
                 )
             printed = len(model.outages)
     return model
@@ -140,8 +142,8 @@ def verdict(broken: RunModel, unbroken: RunModel, state: tuple[bool, str]) -> di
     """The lines of the verdict by heading, each with whether its check passed."""
     faulty, clean = (summarize(model, time.time()) for model in (broken, unbroken))
     total = faulty.spans_s.get("total", {})
-    times = f"median {duration(total.get('p50'))}, worst {duration(total.get('worst'))} to the next step"
-    recovery = f"{times}; a step takes {duration(clean.step_s)}; {faulty.exactness}"
+    times = f"median {format_duration(total.get('p50'))}, worst {format_duration(total.get('worst'))} to the next step"
+    recovery = f"{times}; a step takes {format_duration(clean.step_s)}; {faulty.exactness}"
     losses = f"{number(faulty.loss, '.8f')} with faults, {number(clean.loss, '.8f')} without"
     return {
         "faults": survived(broken),

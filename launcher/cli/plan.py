@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from itertools import accumulate, pairwise
 from typing import Any, Final, TypeVar
 
-from holdfast.ckpt.cli.console import human, table
+from holdfast.ckpt.cli.console import table
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.inputs import limits
 from holdfast.proto.inputs.limits import excerpt
@@ -23,6 +23,7 @@ from holdfast.proto.planning.elastic_planner import Costs, moved_bytes, repartit
 from holdfast.proto.planning.memory import MICROBATCHES
 from holdfast.proto.planning.plan import Stage, stages_of
 from holdfast.proto.planning.planner import choose_grid, grid_plan
+from holdfast.proto.units import format_size
 
 from . import plan_memory
 from .values import OneLineParser, given_options, naming, positive, refuse_unused
@@ -156,7 +157,7 @@ def describe(found: Mapping[str, Any]) -> list[str]:
     measured = found["measured"]
 
     def state(nbytes: int) -> str:
-        return human(nbytes) if measured else f"{nbytes} layer{'s' * (nbytes != 1)}"
+        return format_size(nbytes) if measured else f"{nbytes} layer{'s' * (nbytes != 1)}"
 
     rows: list[tuple[object, ...]] = []
     for way, name in (("full", "full job"), ("same_layers", "same layers"), ("cut_anew", "repartitioned")):

@@ -9,12 +9,13 @@ from dataclasses import asdict
 from itertools import groupby
 from typing import Any, Final
 
-from holdfast.ckpt.cli.console import human, table
+from holdfast.ckpt.cli.console import table
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.inputs.values import size_argument
 from holdfast.proto.planning.default_split import lengths
 from holdfast.proto.planning.memory import Training, footprints, layouts, split_of
 from holdfast.proto.planning.overhead import overhead
+from holdfast.proto.units import format_size
 
 from .model_shape import read_shape
 from .values import at_least
@@ -113,17 +114,17 @@ def describe(found: Mapping[str, Any]) -> list[str]:
     rows = [
         (
             *("-" if row[name] is None else row[name] for name in names),
-            *(human(row["bytes"][size]) for size in sizes),
+            *(format_size(row["bytes"][size]) for size in sizes),
             "yes" if row["fits"] else "no",
             f"{row['bubble']:.0%}",
-            human(row["network_bytes"]),
+            format_size(row["network_bytes"]),
             f"{row['slowdown']:.2f}",
             _runs(row["split"]),
         )
         for row in found["layouts"]
     ]
     fitting = sum(row["fits"] for row in found["layouts"])
-    verdict = f"{fitting} of {len(rows)} layouts fit in {USABLE:.0%} of {human(found['device_bytes'])}."
+    verdict = f"{fitting} of {len(rows)} layouts fit in {USABLE:.0%} of {format_size(found['device_bytes'])}."
     advice = (
         ""
         if fitting

@@ -12,6 +12,7 @@ from typing import Any, Final, Literal
 
 from holdfast.ckpt.parity.placement.redundancy import Redundancy
 from holdfast.proto.host_memory import protection_bytes
+from holdfast.proto.units import format_size
 
 Result = Mapping[str, Any]
 Results = Sequence[Result]
@@ -102,7 +103,7 @@ def memory(hosts: Results, state_bytes: int) -> Check:
 
     def problem(one: Result) -> str:
         needed = (one["ranks"] + 1) * PROCESS_BYTES + protection_bytes(state_bytes / len(hosts), parity_fraction)
-        text = f"{one['available_bytes'] / GIB:.1f} GiB is available ({one['limit']}), {needed / GIB:.1f} GiB is needed"
+        text = f"{format_size(one['available_bytes'])} is available ({one['limit']}), {format_size(needed)} is needed"
         return text if one["available_bytes"] < needed else ""
 
     remedy = "raise the memory limit of the container or allocation, stop other work, or use more hosts"
@@ -110,7 +111,7 @@ def memory(hosts: Results, state_bytes: int) -> Check:
         return failed
     least = min(one["available_bytes"] for one in hosts)
     fits = min(one["available_bytes"] - (one["ranks"] + 1) * PROCESS_BYTES for one in hosts) / per_state_byte
-    text = f"{least / GIB:.1f} GiB is available on each host, enough to protect {fits / GIB:.1f} GiB of state in total"
+    text = f"{format_size(least)} is available on each host, enough to protect {format_size(fits)} of state in total"
     return Check("memory", "pass", text, hosts=hosts)
 
 
@@ -120,7 +121,7 @@ def locked_memory(hosts: Results, remedy: str) -> Check:
     if failed := failure(name, hosts, remedy, lambda one: one["problem"]):
         return failed
     limits = [one["limit_bytes"] for one in hosts if one["limit_bytes"] is not None]
-    text = f"{min(limits) >> 10:,} KiB" if limits else "unlimited, or lifted by CAP_IPC_LOCK"
+    text = f"{format_size(min(limits))}" if limits else "unlimited, or lifted by CAP_IPC_LOCK"
     if limits and not any(one["rdma"] for one in hosts):
         return Check(name, "skip", f"{text}, which matters only for GPUs with RDMA", hosts=hosts)
     return Check(name, "pass", text, hosts=hosts)

@@ -23,10 +23,11 @@ import numpy as np
 
 from holdfast.ckpt.universal.own_files import head_of, own_place
 from holdfast.proto.log import own_redactor
+from holdfast.proto.units import format_duration
 
 from ..records.files import EVENTS, replacing
 from ..records.model import KEPT, SPANS, Lane, RunModel
-from ..records.summary import counted, duration, number, summarize, verdicts
+from ..records.summary import counted, number, summarize, verdicts
 
 LANES: Final = 64
 HOST_LANES: Final = 16
@@ -75,7 +76,7 @@ def write_page(template: str, path: Path, **values: Any) -> None:
         finalize=lambda value: redacted(value) if type(value) is str else value,  # Markup is the page's own.
     )
     templates.policies["json.dumps_function"] = lambda value, **options: json.dumps(redacted(value), **options)
-    templates.filters |= {"duration": duration, "number": number, "counted": counted, "verdicts": verdicts}
+    templates.filters |= {"duration": format_duration, "number": number, "counted": counted, "verdicts": verdicts}
     templates.filters["date"] = _date
     page = templates.get_template(f"{template}.html").render(
         plotly=(folder / "plotly-basic.min.js").read_text("utf-8"),

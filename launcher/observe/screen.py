@@ -18,9 +18,11 @@ from rich.panel import Panel
 from rich.table import Table
 from rich.text import Text
 
+from holdfast.proto.units import NONE, format_duration
+
 from ..records.model import SPANS, Outage, RankState, RunModel
 from ..records.steps import Column
-from ..records.summary import LIVE, NONE, RunSummary, counted, duration, number, summarize
+from ..records.summary import LIVE, RunSummary, counted, number, summarize
 
 GREEN, RED, AMBER, BLUE, VIOLET, GREY = (f"color({n})" for n in (35, 197, 172, 33, 135, 244))
 SPAN_STYLES: Final = (AMBER, "color(203)", VIOLET, BLUE)
@@ -116,8 +118,8 @@ def frame(inside: RenderableType, title: str, below: Text | None = None) -> Pane
 def progress(summary: RunSummary, width: int) -> Text:
     """The step, a bar and the time left."""
     step = f" step {number(summary.step)}" + (f" of {summary.until:,} " if summary.until else " ")
-    left = f", {duration(summary.left_s)} left" if summary.left_s else ""
-    times = f" {duration(summary.wall_s)}{left}"
+    left = f", {format_duration(summary.left_s)} left" if summary.left_s else ""
+    times = f" {format_duration(summary.wall_s)}{left}"
     length = max(0, width - len(step) - max(31, len(times) + 1)) if summary.until else 0
     done = round(length * min(1.0, (summary.step or 0) / (summary.until or 1)))
     return line((step, "bold"), ("━" * done, GREEN), ("─" * (length - done), GREY), times)
@@ -176,7 +178,7 @@ def _charts(model: RunModel, summary: RunSummary, width: int, height: int) -> Ta
     speed = f"{number(rate, ',.0f')} tokens/s" if summary.tokens_per_s else f"{number(rate, ',.2f')} steps/s"
     silent_s = model.end - float(recent["time"][-1]) if len(rates) and summary.outcome in LIVE else 0.0
     if silent_s > SILENT_S and (silent_s > 3 * np.median(between) or summary.outcome == "stalled"):
-        speed = f"no step for {duration(silent_s)}"
+        speed = f"no step for {format_duration(silent_s)}"
     known = losses[np.isfinite(losses)]
     span = f"entire run, from {known[0]:.3f}" if len(known) else "not reported, or NaN" if len(losses) else ""
     charts = (
@@ -211,7 +213,7 @@ def _rank_table(model: RunModel, rows: Sequence[Row], hit: dict[int, str], selec
             "pid": str(row.pid or NONE),
             "phase": f"✗ {hit[row.rank]}" if row.rank in hit else phase,
             "step": number(row.step if row.step >= 0 else None),
-            "lease": duration(row.lease_age_s),
+            "lease": format_duration(row.lease_age_s),
             "snapshot": NONE if row.snapshot_step < 0 else f"{behind} behind" if behind else "current",
             "lost": str(losses or ""),
         }
@@ -262,11 +264,11 @@ def _recoveries(model: RunModel, summary: RunSummary, width: int, height: int) -
         table.add_row(
             line((f"step {one.resume_step:,}", GREY)),
             line(("↻ ", BLUE) if one.planned else ("✗ ", RED), one.cause),
-            line((duration(one.seconds), "bold")),
+            line((format_duration(one.seconds), "bold")),
             _span_bar(one, per_s),
             line((one.verdict, GREY if one.verdict == "restored" else GREEN if one.exact else RED)),
         )
-    times = "".join(f"  {name} {duration(value)}" for name, value in summary.spans_s.get("total", {}).items())
+    times = "".join(f"  {name} {format_duration(value)}" for name, value in summary.spans_s.get("total", {}).items())
     legend = Text(" ").join(line((f"■ {span}", style)) for span, style in zip(SPANS, SPAN_STYLES, strict=True))
     return frame(table, counted(summary.recoveries, "recovery") + times, legend)
 

@@ -6,8 +6,10 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from holdfast.proto.units import format_duration, format_size
+
 from ..observe.report import write_page
-from ..records.summary import counted, duration, number
+from ..records.summary import counted, number
 from .figures import Failure, Forecast, Healthy, checkpoint_step
 
 COLUMNS: Final = ("run", "step", "memory", "pause", "repeated", "lost", "result")
@@ -47,8 +49,8 @@ class Result:
         return rows
 
     def _healthy_row(self, run: Healthy) -> tuple[str, ...]:
-        step = f"{duration(run.step_s)} ±{run.step_error_s / run.step_s:.0%}"
-        memory = f"{run.memory_bytes / 1e9:.2f} GB"
+        step = f"{format_duration(run.step_s)} ±{run.step_error_s / run.step_s:.0%}"
+        memory = f"{format_size(run.memory_bytes)}"
         if run is self.baseline:
             return (run.name, step, memory, NONE, NONE, NONE, NONE)
         result = NONE
@@ -70,7 +72,7 @@ class Result:
             notes.append(f"For lose, there is a checkpoint every {checkpoint_step(lost.step)} steps.")
         training_s = self.healthy[0].step_s * self.steps
         if self.forecasts and self.passed and training_s < SETTLED_S:
-            notes.append(f"The steps took {duration(training_s)}, and Holdfast slows the first minute most.")
+            notes.append(f"The steps took {format_duration(training_s)}, and Holdfast slows the first minute most.")
         failed = {failure.recovery for failure in self.failures if failure.violations}
         forecasts = [forecast for forecast in self.forecasts if forecast.recovery not in failed]
         return [*notes, *(_advice(forecast, is_automatic=self.is_automatic) for forecast in forecasts)]
@@ -111,7 +113,7 @@ def _curve(name: str, losses: dict[int, float]) -> dict[str, Any]:
 
 
 def _failure_row(failure: Failure) -> tuple[str, ...]:
-    times = (duration(failure.pause_s), number(failure.repeated_steps), duration(failure.lost_s))
+    times = (format_duration(failure.pause_s), number(failure.repeated_steps), format_duration(failure.lost_s))
     return (f"{failure.recovery}, {failure.kind}", NONE, NONE, *times, _outcome(failure))
 
 
@@ -128,7 +130,7 @@ def _outcome(failure: Failure) -> str:
 
 
 def _advice(forecast: Forecast, *, is_automatic: bool) -> str:
-    plain = f"plain checkpoints every {duration(forecast.plain_interval_s)} lose {forecast.plain_lost:.2%}"
+    plain = f"plain checkpoints every {format_duration(forecast.plain_interval_s)} lose {forecast.plain_lost:.2%}"
     own = "has no known cost, because its loss did not catch up"
     if forecast.lost is not None:
         own = f"loses {forecast.lost:.2%} ±{forecast.lost_error:.2%} of the time"
@@ -141,4 +143,6 @@ def _advice(forecast: Forecast, *, is_automatic: bool) -> str:
         verdict = f"Use {settings} --checkpoint-every 30m"
     elif forecast.verdict == "undecided":
         verdict = f"The steps vary too much to decide: raise --steps. Holdfast's settings would be {settings}"
-    return f"With a failure every {duration(forecast.mtbf_s)}, {forecast.recovery} {own}, and {plain}. {verdict}."
+    return (
+        f"With a failure every {format_duration(forecast.mtbf_s)}, {forecast.recovery} {own}, and {plain}. {verdict}."
+    )

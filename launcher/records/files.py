@@ -14,23 +14,22 @@ from __future__ import annotations
 
 import contextlib
 import heapq
-import io
 import os
 import secrets
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any, BinaryIO, Final, TextIO
+from typing import Any, Final, TextIO
 
 import numpy as np
 
 from holdfast.ckpt.universal.own_files import head_of, own_place
 from holdfast.proto.errors import ConfigError
-from holdfast.proto.inputs.causes import cause_of
-from holdfast.proto.inputs.limits import RECORD_BYTES, TEXT_BYTES, InputError
+from holdfast.proto.inputs.limits import RECORD_BYTES, TEXT_BYTES
 from holdfast.proto.inputs.records import json_of, load_record
 from holdfast.proto.inputs.text import read_text
 from holdfast.proto.inputs.values import parse_path
+from holdfast.proto.units import format_size
 
 from .. import job_registry as registry
 from ..event_log import records_folder
@@ -114,12 +113,12 @@ class RunRecords:
     def _events(self, path: Path) -> Iterator[dict[str, Any]]:
         if not path.is_file():
             return
-        with _as_utf8(path) as file:
+        with path.open("rb") as file:
             file.seek(self._read.setdefault(path, 0))
             while line := file.readline(TEXT_BYTES):
                 if len(line) == TEXT_BYTES:
                     raise ConfigError(
-                        f"{path} has a line above the limit of {TEXT_BYTES >> 20} MiB: it is not an event record"
+                        f"{path} has a line above the limit of {format_size(TEXT_BYTES)}: it is not an event record"
                     )
                 if not line.endswith(b"\n"):
                     return
@@ -128,16 +127,6 @@ class RunRecords:
                     yield event
                 elif line.strip():
                     self.model.damaged += 1
-
-
-def _as_utf8(path: Path) -> BinaryIO:
-    """Open a record as UTF-8. A copy that was saved as UTF-16 or with CR line endings is converted in memory."""
-    with path.open("rb") as file:
-        head = file.read(4096)
-    if (b"\0" in head[:4] and any(head[:4])) or (b"\r" in head and b"\n" not in head):
-        with contextlib.suppress(InputError):  # open_run reports the file's type
-            return io.BytesIO(read_text(path, limit_bytes=RECORD_BYTES).encode())
-    return path.open("rb")
 
 
 def _portions(read: dict[Path, int], until: dict[Path, int]) -> Iterator[Commits]:
@@ -156,7 +145,7 @@ def _valid(commits: Commits) -> Commits:
 def _event(line: bytes) -> dict[str, Any]:
     """Parse one event. Returns an empty dict if the line is not an event."""
     try:
-        event: dict[str, Any] = json_of(line)
+        event: dict[str, Any] = json_of(line.decode("utf-8-sig"))
         return event if 0 < event["time"] < LAST_TIME else {}
     except (ValueError, TypeError, KeyError):
         return {}
@@ -167,9 +156,9 @@ def open_run(name: str | None) -> RunRecords:
     records = RunRecords(_find(name))
     model = records.refresh()
     if model.end < model.start:
-        cause = cause_of(records.events[0])
-        advice = f": it is {cause}" if cause else "; pass the folder that `holdfast run` wrote"
-        raise ConfigError(f"{records.events[0]} has no records of a run{advice}")
+        if records.events[0].is_file():  # The reader's error names the cause, such as another encoding.
+            read_text(records.events[0], "the run has no records in", limit_bytes=RECORD_BYTES)
+        raise ConfigError(f"{records.events[0]} has no records of a run; pass the folder that `holdfast run` wrote")
     return records
 
 

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from holdfast.proto.inputs.typed import as_type
 from holdfast.proto.messages.slow_ranks import describe_straggler
+from holdfast.proto.units import format_size
 
 from .steps import Commits, StepHistory
 
@@ -484,7 +485,7 @@ class RunModel:
             case "protected":
                 self._tolerate(time, int(event["losses_tolerated"]))
             case "checkpoint_written":
-                text = f"step {event['step']:,}: {event['bytes'] / 1e6:,.1f} MB in {event['seconds']:.2f} s"
+                text = f"step {event['step']:,}: {format_size(event['bytes'])} in {event['seconds']:.2f} s"
                 self.checkpoints.append(LogLine(time, "checkpoint", text))
                 self.checkpoint_count += 1
                 self.checkpoint_steps.append(int(event["step"]))

@@ -11,11 +11,12 @@ from typing import Final
 
 import numpy as np
 
+from holdfast.proto.units import NONE
+
 from .goodput import USEFUL, time_spent
 from .model import SPANS, Launch, Outage, RunModel
 
 LIVE: Final = ("starting", "running", "stalled", "recovering")
-NONE: Final = "\N{EN DASH}"
 NOT_SEARCHED: Final = "The heuristics were off, so state that the script has not declared may have been lost unnoticed."
 
 
@@ -169,20 +170,6 @@ def percentiles(values: Sequence[float]) -> dict[str, float]:
     ordered = sorted(values)
     parts = {"p50": 50, "p99": 99, "worst": 100}
     return {name: ordered[math.ceil(len(ordered) * part / 100) - 1] for name, part in parts.items()}
-
-
-def duration(seconds: float | None) -> str:
-    """Format a duration, as in 340 ms, 2.41 s, 3 min 20 s, 5 h 2 min or 30 d 4 h."""
-    if seconds is None:
-        return NONE
-    if seconds < 0.9995:
-        return f"{seconds * 1e3:.{1 if 0 < seconds < 0.00995 else 0}f} ms"
-    if seconds < 59.95:
-        return f"{seconds:.{2 if seconds < 9.995 else 1}f} s"
-    minutes, rest = divmod(round(seconds), 60)
-    hours, minutes = divmod(minutes, 60)
-    days, hours = divmod(hours, 24)
-    return f"{days} d {hours} h" if days else f"{hours} h {minutes} min" if hours else f"{minutes} min {rest} s"
 
 
 def number(value: float | None, form: str = ",") -> str:

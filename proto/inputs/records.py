@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, BinaryIO, TypeVar
 
+from ..units import format_size
 from . import limits
 from .text import too_deep
 from .typed import as_type
@@ -31,7 +32,7 @@ def record_bytes(path: Path) -> bytes:
     with open_record(path) as file:
         size = os.fstat(file.fileno()).st_size
         if size > limits.TEXT_BYTES:
-            raise ValueError(f"it is larger than the limit of {limits.TEXT_BYTES >> 20} MiB")
+            raise ValueError(f"it is larger than the limit of {format_size(limits.TEXT_BYTES)}")
         return file.read(size)
 
 

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import codecs
 import io
 import os
-import re
 import sys
 from typing import Any, Final
 
-_ERRORS: Final = "holdfast-escape"
-_DRAWING: Final = dict(zip("↑↓↻─━│■▸●✗▁▂▃▄▅▆▇█▏▎▍▌▋▊▉…", "^v@-=|#>*x__.-=+*#   ####~", strict=True))
-"""Stand-ins of the same width for the characters in Holdfast's charts and progress bars."""
+_ERRORS: Final = "backslashreplace"
 
 
 def printable(text: str, *, keep: str = "") -> str:
@@ -23,30 +19,7 @@ def printable(text: str, *, keep: str = "") -> str:
     """
     if text.isprintable():
         return text
-    return re.sub(r"[\udc80-\udcff]+|[^ -~]", lambda found: found[0] if found[0] in keep else _safe(found[0]), text)
-
-
-def _safe(part: str) -> str:
-    """`part` is one character, or bytes of a file name that the locale cannot decode and that may be harmless UTF-8."""
-    try:
-        harmless = part.encode(errors="surrogateescape").decode().isprintable()
-    except UnicodeError:
-        harmless = False
-    return part if harmless else "".join(map(_escaped, part))
-
-
-def _escaped(char: str) -> str:
-    code = ord(char) - 0xDC00 if "\udc80" <= char <= "\udcff" else ord(char)  # a byte of a file name
-    return f"\\x{code:02x}" if code < 0x100 else f"\\u{code:04x}" if code < 0x10000 else f"\\U{code:08x}"
-
-
-def _escape_unencodable(error: UnicodeError) -> tuple[str | bytes, int]:
-    """Write the undecodable bytes of a file name as they came, and other characters as escapes."""
-    assert isinstance(error, UnicodeEncodeError)
-    char = error.object[error.start]
-    if "\udc80" <= char <= "\udcff":
-        return char.encode(errors="surrogateescape"), error.start + 1
-    return _DRAWING.get(char) or _escaped(char), error.start + 1
+    return "".join(char if char.isprintable() or char in keep else repr(char)[1:-1] for char in text)
 
 
 class _Output(io.TextIOWrapper):
@@ -76,7 +49,6 @@ def discard(descriptor: int) -> None:
 
 def prepare_streams() -> None:
     """Make stdout and stderr accept any text, in any locale, even after their reader has gone."""
-    codecs.register_error(_ERRORS, _escape_unencodable)
     for name in ("stdout", "stderr"):
         old = getattr(sys, name)
         if old is None:  # closed by the shell, as in `>&-`

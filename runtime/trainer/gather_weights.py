@@ -23,6 +23,7 @@ import torch
 
 from holdfast.proto.errors import ConfigError, Fenced, PeerLost
 from holdfast.proto.ids import NO_STEP
+from holdfast.proto.units import format_size
 
 from ..base.background import in_background
 from ..base.device.streams import adopt, current_stream, new_stream
@@ -174,7 +175,7 @@ class WeightGatherer:
             self._spool = Spool(like)
         except OSError as error:
             self._no_space = (
-                f"cannot assemble the model's {sum(one.nbytes for one in like.values()) / 1e9:.1f} GB in a temporary "
+                f"cannot assemble the model's {format_size(sum(one.nbytes for one in like.values()))} in a temporary "
                 f"file: {error}; set TMPDIR to a larger disk, or export a checkpoint with `holdfast ckpt export`"
             )
             log.warning("%s", self._no_space)

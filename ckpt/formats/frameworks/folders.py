@@ -16,12 +16,13 @@ from itertools import count, takewhile
 from pathlib import Path
 from typing import Any, Final
 
-from holdfast.proto.inputs.causes import cause_of
+from holdfast.proto.inputs.text import LFS_HINT
 
 from ...universal.accounting import FRAMEWORK, UNREAD, some
 from ...universal.disk import explained
 from ...universal.errors import CheckpointError, IncompleteError, UnsafeError, UnsupportedError
 from ...universal.file_kinds import kinds_of
+from ...universal.lfs_hint import is_lfs_pointer
 from ...universal.model import Checkpoint, Kept, safe_path
 from .. import safetensors
 from ..builder import Builder
@@ -220,5 +221,6 @@ def _training_state(root: Path, names: Iterable[str]) -> tuple[dict[str, Any], d
             values[name] = None
         except CheckpointError as error:
             advice = error.fields.get("next")
-            damaged[name] = cause_of(root / name) or error.message + (f"; {advice}" if advice else "")
+            reason = f"{error.message}; {advice}" if advice else error.message
+            damaged[name] = LFS_HINT if is_lfs_pointer(root / name) else reason
     return values, damaged

@@ -24,6 +24,7 @@ from typing import Final
 
 from holdfast.proto import env
 from holdfast.proto.log import job_log
+from holdfast.proto.units import format_size
 from holdfast.runtime.base.repeat import setup
 
 from ...messages import WarmRanks
@@ -158,7 +159,7 @@ class WarmStandbys:
         self._report(WarmRanks(tuple(sorted(one.rank for one in ready)), world_size, nbytes))
         if not self._announced:
             self._announced = True
-            job_log.info(f"warm standbys are ready for {len(ready)} ranks and use {nbytes / 1e6:.0f} MB of host memory")
+            job_log.info(f"warm standbys are ready for {len(ready)} ranks and use {format_size(nbytes)} of host memory")
 
 
 def _set_priority(pid: int, *, background: bool) -> None:

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from holdfast.ckpt.memory.memfd import RESERVE_BYTES
+from holdfast.proto.units import format_size
 
 SETTLED_STEPS: Final = 4
 """By then the snapshots and the optimizer state have their memory."""
@@ -47,7 +48,7 @@ class SetupMemory:
             return ""
         what = "warm standbys" if beside_ranks else "a recovery"
         return (
-            f"warning: {what} may run out of memory: the script's setup has used {self._peak_bytes / 1e9:.2f} GB of "
-            f"this host's memory, and beside the snapshots only {room_bytes / 1e9:.2f} GB is left to repeat it. Give "
+            f"warning: {what} may run out of memory: the script's setup has used {format_size(self._peak_bytes)} of "
+            f"this host's memory, and beside the snapshots only {format_size(room_bytes)} is left to repeat it. Give "
             "the host more memory, lower --redundancy, or load the model in smaller parts"
         )

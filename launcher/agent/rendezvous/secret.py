@@ -102,8 +102,6 @@ def _read(path: Path) -> tuple[str, os.stat_result]:
         content, info = file.read(MAX_BYTES + 1), os.fstat(file.fileno())
     if len(content) > MAX_BYTES:
         raise ConfigError(f"the token file {path} is longer than {MAX_BYTES} bytes; it must hold only the secret")
-    if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        content = content.decode("utf-16", "replace").encode()
     secret = content.removeprefix(codecs.BOM_UTF8).strip()
     if not secret:
         raise ConfigError(f"the token file {path} is empty; write a secret to it, such as from openssl rand -hex 32")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gzip
 import json
 import os
 from pathlib import Path
@@ -12,28 +11,26 @@ import pytest
 from holdfast.launcher.chaos.schedule import PlannedFault, read_trace
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.inputs import limits
-from holdfast.proto.inputs.causes import cause_of
 from holdfast.proto.inputs.limits import InputError
 from holdfast.proto.inputs.terminal import printable
 from holdfast.proto.inputs.text import decode, parse_json, read_text
 from holdfast.proto.inputs.values import parse_duration, parse_path, parse_size
+from holdfast.proto.units import format_duration, format_size
 
 TEXT = "name = 'größe – 5 €'\n\nnext\n"  # noqa: RUF001
 
 
-@pytest.mark.parametrize("newline", ["\n", "\r\n", "\r", "\r\r\n"], ids=repr)
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32", "cp1252"])
-def test_every_encoding_and_line_ending_gives_the_same_text(encoding, newline):
+@pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"], ids=repr)
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
+def test_a_mark_and_every_line_ending_give_the_same_text(encoding, newline):
     assert decode(TEXT.replace("\n", newline).encode(encoding)) == TEXT
 
 
-def test_files_that_were_joined_are_read_line_by_line():
-    assert decode("é\n".encode("utf-8-sig") + "ü\n".encode("utf-8-sig") + "ñ\n".encode("latin-1")) == "é\nü\nñ\n"
-
-
-def test_truncated_utf16_is_refused():
-    with pytest.raises(InputError, match="not valid UTF-16"):
-        decode(TEXT.encode("utf-16")[:-1])
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-32", "cp1252"])
+def test_another_encoding_gets_the_readers_error_with_the_name_of_the_file(encoding, tmp_path):
+    (file := tmp_path / "a").write_text(TEXT, encoding)
+    with pytest.raises(InputError, match=f"--option {file}: 'utf-8' codec can't decode .* save it as UTF-8"):
+        read_text(file, "--option")
 
 
 def test_a_file_above_its_limit_and_an_endless_device_are_refused(tmp_path):
@@ -55,12 +52,10 @@ def test_a_pipe_is_read():
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        ('{"a": 1,\n}', "trailing comma"),
-        ('{\n// why\n"a": 1}', "line 2.*no comments"),
-        ("{'a': 1}", "double quotes"),
-        ('{"a": [1, 2', "ends too early"),
+        ('{\n// why\n"a": 1}', "not JSON: .* line 2 column 1"),
+        ("", "not JSON"),
         ('{"a": 1, "b": 2, "a": 3}', "'a' occurs twice"),
-        pytest.param("[" * 100_000, "nested", id="endless"),
+        pytest.param("[" * 100_000, "recursion depth", id="endless"),
         pytest.param("[" * 66 + "]" * 66, "nested", id="deep"),
         pytest.param("1" * 5000, "digits", id="long"),
     ],
@@ -70,37 +65,21 @@ def test_mistakes_in_json_are_named(text, said):
         parse_json(text)
 
 
-@pytest.mark.parametrize(
-    ("data", "said"),
-    [
-        (b"version https://git-lfs.github.com/spec/v1\noid sha256:ab\nsize 9\n", "git lfs pull"),
-        (b"/annex/objects/SHA256E-s9--ab.pt\n", "git annex get"),
-        (b"\n<!DOCTYPE html><html>", "web page"),
-        (b'<?xml version="1.0"?>\n<Error><Code>AccessDenied', "error message"),
-        (b"Entry not found", "error message"),
-        (b"../../blobs/" + b"a" * 64, "symbolic link"),
-        pytest.param(gzip.compress(b"x", mtime=0), "gzip", id="gzip"),
-        pytest.param(bytes(4096), "zeros", id="zeros"),
-        (b"", "empty"),
-    ],
-)
-def test_ordinary_causes_are_named(tmp_path, data, said):
-    (file := tmp_path / "a").write_bytes(data)
-    assert said in cause_of(file)
-
-
-@pytest.mark.parametrize(
-    "data", [b'{"error": "x", "more": {}}', b"PK\x03\x04" + bytes(26) + b"a/data.pkl", b"404,kill,0"]
-)
-def test_other_files_have_no_cause(tmp_path, data):
-    (file := tmp_path / "a").write_bytes(data)
-    assert cause_of(file) is None
-
-
 def test_sizes():
     spellings = {"4096": 4096, "5GB": 5 << 30, "1.5GiB": 3 << 29, " 2 m ": 2 << 20, "7B": 7, ".5k": 512, "1P": 1 << 50}
     spellings |= {"2e9": 2 * 10**9, "1_000": 1000, "0": 0, "0.001K": 1, "12 bytes": 12}
     assert {text: parse_size(text) for text in spellings} == spellings
+
+
+def test_a_size_is_printed_in_the_unit_in_which_it_is_parsed():
+    texts = ["0 B", "1023 B", "1 KiB", "1.23 MiB", "80 GiB", "1000 GiB", "10 TiB", "2048 PiB"]
+    assert [format_size(parse_size(text)) for text in texts] == texts
+    assert format_size(parse_size("80GB")) == "80 GiB"
+
+
+def test_a_duration_is_printed_as_it_is_parsed():
+    texts = ["2.5 ms", "340 ms", "2.41 s", "3 min 20 s", "5 h 2 min", "30 d 4 h"]
+    assert [format_duration(parse_duration(text)) for text in texts] == texts
 
 
 def test_durations():
@@ -116,11 +95,11 @@ def test_what_is_no_size_or_duration_is_refused(parse, text):
         parse(text)
 
 
-def test_a_tilde_is_the_home_folder_unless_the_path_exists_as_written(tmp_path, monkeypatch):
+def test_a_tilde_is_the_home_folder_unless_it_follows_a_dot(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("HOME", "/home/someone")
     (tmp_path / "~" / "old").mkdir(parents=True)
-    wanted = {"~/new": "/home/someone/new", "~/old": tmp_path / "~/old", "./~/new": tmp_path / "~/new"}
+    wanted = {"~/new": "/home/someone/new", "~/old": "/home/someone/old", "./~/new": tmp_path / "~/new"}
     wanted |= {"~no-such-user/a": "~no-such-user/a", "a/~": "a/~", "run:1/a": "run:1/a"}
     for given, path in wanted.items():
         assert parse_path(given) == parse_path(parse_path(Path(path))) == Path(path)
@@ -135,7 +114,7 @@ def test_urls_are_refused(url):
 
 
 def test_control_characters_become_visible_and_letters_stay():
-    assert printable("größe \x1b]0;x\x07\x9b\r\u202e\udc9b") == r"größe \x1b]0;x\x07\x9b\x0d\u202e\x9b"
+    assert printable("größe \x1b]0;x\x07\x9b\r\u202e\udc9b") == r"größe \x1b]0;x\x07\x9b\r\u202e\udc9b"
     assert printable("a\n\x1b", keep="\n") == "a\n\\x1b"
 
 
@@ -144,11 +123,13 @@ def test_control_characters_become_visible_and_letters_stay():
     [
         "1.5,kill,3\n90,slow,0,2.5",
         "SECONDS; Kind ;Target;Hold\n1,5;KILL;3;\n;;;\n90;Slow;0;2,5\n",
+        "Faults of March, by rack\nExported 2025-03-01;;;\n\nseconds,kind,target,hold\n1.5,kill,3,\n90,slow,0,2.5",
+        "1.5, kill, 3\nTarget;Kind;Hold (s);Seconds\n0;SLOW;2,5;90",
         "sep=;\n1,5;kill;3\n\n90;slow;0;2,5",
         "time (s)\tkind\ttarget\n1.5\tkill\t3.0\n \n1m30s\tslow\t0\t2500ms",
         '"kind","hold","target","seconds","note"\n"kill","","3","1,5","a,\nb"\n"slow","2.5","0","90",""',
         ",seconds,kind,target,hold\n0,1.5,kill,3,\n1,90,slow,0,2.5",
-        '# a "comment, with, commas\n#2,kill,1\n#####\nseconds_in,what,who\n1.5, kill, 3\n90  slow  0  2.5',
+        '# a "comment, with, commas\n#2,kill,1\n#####\n1.5, kill, 3\n90  slow  0  2.5',
     ],
 )
 def test_every_form_of_a_trace_gives_the_same_faults(text):
@@ -171,6 +152,7 @@ def test_every_form_of_a_trace_gives_the_same_faults(text):
             "1,500;kill;1",
             '4,kill,1,,"open',
             "#NV",
+            '"1\n2",kill,1',
         ),
     ],
 )
@@ -187,6 +169,11 @@ def test_a_line_of_an_event_record_that_cannot_be_read_is_named(line):
     first = json.dumps({"event": "rank_lost", "time": 1, "rank": 0})
     with pytest.raises(ConfigError, match=r"^line 2\b"):
         read_trace(f"{first}\n{line}\n{first}\n", hold_s=1.0)
+
+
+def test_a_title_needs_a_header_below_it():
+    with pytest.raises(ConfigError, match=r"^line 1: "):
+        read_trace("Faults of March\n1,kill,0\n", hold_s=1.0)
 
 
 @pytest.mark.parametrize("other", ["12,5;kill;1", "12;kill;1", "12,5\tkill\t1"])

@@ -21,7 +21,7 @@ import pytest
 
 from holdfast.ckpt.cli import main
 from holdfast.ckpt.cli.app import VERBS
-from holdfast.ckpt.cli.console import bar, human, table
+from holdfast.ckpt.cli.console import bar, table
 from holdfast.ckpt.universal.open import open_checkpoint
 from holdfast.ckpt.universal.read import Reader
 from holdfast.ckpt.universal.retention import write_latest
@@ -125,7 +125,6 @@ def test_a_name_with_control_characters_does_not_reach_the_terminal(tmp_path: Pa
 
 
 def test_numbers_are_formatted_readably() -> None:
-    assert [human(n) for n in (0, 999, 1000, 1_234_567, 10**13)] == ["0 B", "999 B", "1 KB", "1.23 MB", "10 TB"]
     assert "50 %" in bar("x", 50, 100, 1.0).replace("50%", "50 %")
     assert "finishing" in bar("x", 100, 100, 1.0)
     assert table(("a", "n"), [("x", 1), ("yy", 22)]) == ["a    n", "x    1", "yy  22"]

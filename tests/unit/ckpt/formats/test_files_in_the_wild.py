@@ -6,7 +6,6 @@ import argparse
 import contextlib
 import copy
 import functools
-import gzip
 import itertools
 import json
 import logging
@@ -116,8 +115,6 @@ OTHERS = {
     "pickle of protocol 0": lambda path: path.write_bytes(pickle.dumps(WEIGHTS, 0)),
     "1.6": lambda path: torch.save(WEIGHTS, path, pickle_protocol=1, _use_new_zipfile_serialization=False),
     "NumPy": lambda path: path.write_bytes(b"\x93NUMPY\1\0" + bytes(120)),
-    "GGUF": lambda path: path.write_bytes(b"GGUF\3\0\0\0" + bytes(120)),
-    "gzip": lambda path: path.write_bytes(gzip.compress(pickle.dumps(WEIGHTS))),
     "exceeds Holdfast's limit": lambda path: torch.save({"w": torch.ones(1).expand(1 << 31, 1 << 31)}, path),
 }
 

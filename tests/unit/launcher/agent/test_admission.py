@@ -59,7 +59,7 @@ def start(*hosts: Admission) -> str:
 # ---- secrets -----------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize("ending", ["", "\n", "\r\n", " \t\n", "\n  \n"])
 def test_a_token_file_holds_the_same_secret_as_the_variable(tmp_path: Path, encoding: str, ending: str) -> None:
     (tmp_path / "data").write_bytes((KEY + ending).encode(encoding))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -115,10 +116,9 @@ def test_times_of_run_take_units():
     assert arguments.checkpoint_grace == 120
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "latin-1"])
-def test_files_that_people_edit_are_read_in_any_encoding(encoding, home, capsys, monkeypatch):
+def test_files_that_people_edit_are_read_as_windows_saves_them(home, capsys, monkeypatch):
     def save(path, text):
-        Path(path).write_text(text, encoding, newline="\r\n")
+        Path(path).write_text(text, "utf-8-sig", newline="\r\n")
 
     save("map.toml", '[layout]\notherwise = "keep"\n[[rule]]\nmatch = "a"\nto = "größe"\n')
     save(home / "model/config.json", '{"name": "größe"}\n')
@@ -128,7 +128,7 @@ def test_files_that_people_edit_are_read_in_any_encoding(encoding, home, capsys,
     assert open_any(".").metadata["model_config"] == {"name": "größe"}
 
     monkeypatch.setattr("socket.gethostname", lambda: "gpu2")
-    for text in ("# racks\ngpu1 a\nGPU2  zürich,1  # new\n", "Label;Host\na;gpu1\n;\nzürich,1 ; gpu2\n"):
+    for text in ("# racks\ngpu1 a\nGPU2  zürich,1  # new\n", "Our racks;\nLabel;Host\na;gpu1\n;\nzürich,1 ; gpu2\n"):
         save("racks", text)
         assert job_options(run_arguments("--failure-domain racks")).domain == "zürich,1"
 
@@ -150,20 +150,29 @@ def test_a_bad_row_of_failure_domains_is_named(text, said, monkeypatch):
 
 
 @pytest.mark.parametrize("verb", ["inspect", "verify"])
+def test_git_lfs_pointers_in_a_holdfast_checkpoint_are_named(verb, capsys):
+    assert main(["ckpt", "convert", "~/model", "copy"]) == 0
+    for file in Path("copy").glob("weights/*"):
+        file.write_text(POINTER)
+    assert main(["ckpt", verb, "copy"]) == 1
+    assert "Git LFS pointer" in capsys.readouterr().err
+
+
 @pytest.mark.parametrize(
-    ("files", "damage", "said"),
+    ("name", "words", "code"),
     [
-        ("MANIFEST.json", lambda data: data.replace(b"\n", b"\r\n"), "line ending conversion"),
-        ("COMMIT", lambda data: b"\xef\xbb\xbf" + data, "changed by an editor"),
-        ("weights/*", lambda data: POINTER.encode(), "Git LFS pointer"),
+        ("a", "plan --costs a", 2),
+        ("a", f"chaos --trace a {JOB}", 2),
+        ("a", "report a", 2),
+        ("a", "ckpt inspect ~/model --layout a", 4),
+        ("latest", "ckpt inspect .", 1),
     ],
 )
-def test_what_git_does_to_a_holdfast_checkpoint_is_named(verb, files, damage, said, capsys):
-    assert main(["ckpt", "convert", "~/model", "copy"]) == 0
-    for file in Path("copy").glob(files):
-        file.write_bytes(damage(file.read_bytes()))
-    assert main(["ckpt", verb, "copy"]) == 1
-    assert said in capsys.readouterr().err
+def test_a_file_in_another_encoding_is_refused(name, words, code, home, capsys):
+    Path(name).write_text((home / "run/events.jsonl").read_text(), "utf-16")
+    line = refusal(words, capsys, code)
+    assert "save it as UTF-8" in line
+    assert re.search(rf"\b{name}\b", line)
 
 
 def test_a_torn_line_of_a_record_is_reported(capsys):

@@ -44,7 +44,7 @@ def test_each_fault_gets_one_line_with_its_remedy(survey, monkeypatch, tmp_path,
     (tmp_path / "file").write_text("kept")
     assert main(["doctor", "--no-jobs", "--checkpoint-dir", str(tmp_path / "file")]) == 1
     lines = [line for line in capsys.readouterr().out.splitlines() if line.startswith("FAIL")]
-    expected = "torch._foreach_norm", "1.0 GiB is available (cgroup", "0.2 GB/s from cpu, below 1", "Not a directory"
+    expected = "torch._foreach_norm", "1 GiB is available (cgroup", "0.2 GB/s from cpu, below 1", "Not a directory"
     for line, text in zip(lines, expected, strict=True):
         assert text in line
         assert "Remedy: " in line

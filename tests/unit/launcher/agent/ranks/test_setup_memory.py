@@ -20,7 +20,7 @@ def test_a_recovery_gets_the_ranks_memory_back_and_a_warm_standby_does_not(avail
     for used in (2, 10, 3):
         memory.observe(used * GB)
     warning = memory.warning(4 * GB, available * GB + RESERVE_BYTES, beside_ranks=beside_ranks)
-    assert warning.partition(" may run out of memory: the script's setup has used 10.00 GB")[0] == start
+    assert warning.partition(" may run out of memory: the script's setup has used 9.31 GiB")[0] == start
 
 
 def test_a_mapped_weight_file_does_not_count_and_its_copy_does(tmp_path):
