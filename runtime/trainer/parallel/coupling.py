@@ -5,16 +5,15 @@
       ── one tensor alone ──────────────────────────▶ the same update?   a count or a position; random numbers
 
 The first comparison keeps all shapes and random numbers, so an optimizer that batches tensors or draws noise passes it.
-Both are made after each step, with small and with large gradients. Gradients keep a direction, because optimizers that
-estimate their step size raise it only then. Weights span many magnitudes, so that rounding hides no update.
+Both are made after each step, with small and with large gradients. trial_table.py has the examples.
 """
 
 from __future__ import annotations
 
 import random
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Iterator
+from dataclasses import replace
 from enum import Enum, auto
 from itertools import islice
 from typing import Any, Final, NamedTuple
@@ -29,12 +28,9 @@ from holdfast.proto.errors import is_device_error
 from ...base.device import rng
 from ...base.state.optimizer import is_torchs
 from ...base.state.optimizer_wrappers import layers_of, state_of
-from .optimizer_trial import FIRST_STEPS, SPIKES, Clock, Sample, numbers_of, same, samples_of, step_with
+from .optimizer_trial import FIRST_STEPS, Sample, numbers_of, same, samples_of
+from .trial_table import COUPLING, Example, Holder, Tensors
 
-ROWS: Final = (12, 16, 12)
-"""The tensor that also runs alone has a shape of its own, so that no optimizer batches it with another."""
-EQUAL_ROWS: Final = (12, 12, 12)
-SMALL_SCALE: Final = 1e-2
 ROUNDING: Final = 1e-3
 """The fraction of an update by which a kernel for several tensors may differ from the kernel for one."""
 STEADY_STEPS: Final = 100
@@ -76,31 +72,7 @@ def couples_groups(sample: Sample) -> bool:
     return _dependence(sample, apart=True) in (Dependence.COUPLED, Dependence.UNKNOWN)
 
 
-@dataclass(frozen=True, slots=True)
-class _Example:
-    """The initial weights, and the gradients of each step by its number."""
-
-    weights: Sequence[torch.Tensor]
-    gradients: Mapping[int, Sequence[torch.Tensor]]
-
-    def mapped(self, change: Callable[[Sequence[torch.Tensor]], Sequence[torch.Tensor]]) -> _Example:
-        return _Example(change(self.weights), {number: change(own) for number, own in self.gradients.items()})
-
-
-def _example(sample: Sample, scale: float, rows: Sequence[int]) -> _Example:
-    generator = torch.Generator().manual_seed(1)
-    dims = sample.parameter.dim()
-    shapes = tuple((count, 8, *[2] * dims)[:dims] for count in rows)
-    weights = [tensor * (-4 * tensor.abs()).exp() for tensor in sample.drawn(shapes, generator)]
-    directions = sample.drawn(shapes, generator)
-    gradients = {}
-    for number in sample.step_numbers():
-        pairs = zip(directions, sample.drawn(shapes, generator), strict=True)
-        gradients[number] = [(direction + noise / 2) * (scale * SPIKES[number % 3]) for direction, noise in pairs]
-    return _Example(weights, gradients)
-
-
-def _changed(tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+def _changed(tensors: Tensors) -> list[torch.Tensor]:
     return [tensors[0].flatten().roll(1).view_as(tensors[0]).abs() * 7, *tensors[1:]]
 
 
@@ -123,14 +95,13 @@ class _Draws(TorchFunctionMode):
         return func(*args, **(kwargs or {}))
 
 
-def _steps(sample: Sample, example: _Example, *, apart: bool) -> Iterator[_Result]:
-    made, parameters = sample.build(example.weights)
+def _steps(sample: Sample, example: Example, *, apart: bool) -> Iterator[_Result]:
+    holder = Holder(sample, example.weights)
+    made = holder.optimizer
+    parameters = [*holder.parameters.values()]
     if apart:
         made.param_groups[:] = [made.param_groups[0] | {"params": [parameter]} for parameter in parameters]
-    clock = Clock(made)
-    for number, gradients in example.gradients.items():
-        clock.before(number)
-        step_with(made, parameters, gradients)
+    for _ in holder.run(example):
         numbers = [float(table[key]) for table, key in numbers_of(made, without=parameters[0])]
         yield _Result([(p.detach().clone(), _tensors_of(made, p)) for p in parameters], numbers)
 
@@ -141,7 +112,7 @@ def _tensors_of(optimizer: torch.optim.Optimizer, parameter: nn.Parameter) -> di
     return {name: kept.clone() for name, kept in state.items() if type(kept) is torch.Tensor and kept.numel() > 1}
 
 
-def _run(sample: Sample, example: _Example, *, apart: bool) -> list[_Result]:
+def _run(sample: Sample, example: Example, *, apart: bool) -> list[_Result]:
     """Return the results of the steps before the first one that fails, as it may beyond the end of a schedule."""
     results: list[_Result] = []
     try:
@@ -153,7 +124,7 @@ def _run(sample: Sample, example: _Example, *, apart: bool) -> list[_Result]:
     return results
 
 
-def _is_random(sample: Sample, example: _Example, steps: int, *, apart: bool) -> bool:
+def _is_random(sample: Sample, example: Example, steps: int, *, apart: bool) -> bool:
     """Whether the optimizer draws from any generator in its first `steps` steps."""
     attributes = (value for layer in layers_of(sample.optimizer) for value in vars(layer).values())
     if any(isinstance(value, (random.Random, np.random.Generator, np.random.RandomState)) for value in attributes):
@@ -172,18 +143,17 @@ def _is_close(start: torch.Tensor, first: torch.Tensor, second: torch.Tensor) ->
 
 def _dependence(sample: Sample, *, apart: bool) -> Dependence:
     """With `apart`, each tensor is in a group of its own."""
-    found = _compare(sample, _example(sample, SMALL_SCALE, ROWS), apart=apart)
-    rows = ROWS
-    if found is Dependence.UNKNOWN:  # It may stack the tensors of a group.
-        rows = EQUAL_ROWS
-        found = _compare(sample, _example(sample, SMALL_SCALE, rows), apart=apart)
-    if found in (Dependence.COUPLED, Dependence.UNKNOWN):
-        return found
-    large = _compare(sample, _example(sample, sample.large_scale(), rows), apart=apart)
-    return large if large in (Dependence.COUPLED, Dependence.RANDOM) else found
+    for small, large in COUPLING:
+        found = _compare(sample, small.example(sample), apart=apart)
+        if found is Dependence.COUPLED:
+            return found
+        if found is not Dependence.UNKNOWN:
+            later = _compare(sample, large.example(sample), apart=apart)
+            return later if later in (Dependence.COUPLED, Dependence.RANDOM) else found
+    return Dependence.UNKNOWN
 
 
-def _compare(sample: Sample, example: _Example, *, apart: bool) -> Dependence:
+def _compare(sample: Sample, example: Example, *, apart: bool) -> Dependence:
     together = _run(sample, example, apart=apart)
     changed = _run(sample, example.mapped(_changed), apart=apart)
     compared = list(zip(together, changed, strict=False))
@@ -192,7 +162,7 @@ def _compare(sample: Sample, example: _Example, *, apart: bool) -> Dependence:
         return Dependence.COUPLED if is_repeatable else Dependence.RANDOM
     has_common_statistic = not all(same(first.numbers, second.numbers) for first, second in compared)
     if has_common_statistic and len(example.gradients) < STEADY_STEPS:
-        steady = _Example(example.weights, dict.fromkeys(range(1, STEADY_STEPS + 1), example.gradients[1]))
+        steady = Example(example.weights, dict.fromkeys(range(1, STEADY_STEPS + 1), example.gradients[1]))
         if _compare(sample, steady, apart=apart) is Dependence.COUPLED:
             return Dependence.COUPLED
     alone = _run(sample, example.mapped(lambda tensors: tensors[1:2]), apart=apart)

@@ -1,8 +1,7 @@
-"""Runs an optimizer's class with its actual settings on small tensors, to observe what it does.
+"""Builds optimizers of a script's class and settings over small tensors, for the trials of trial_table.py.
 
-coupling.py and zero1_check.py compare such runs. A run reaches behaviour that starts after a warm-up, or occurs in
-every k-th step, by setting the step counters forward. Invariant: it changes neither the script's optimizer and
-parameters nor the process's RNG state, and calls none of the script's hooks.
+Invariant: a trial changes neither the script's optimizer and parameters nor the process's RNG state, and calls none of
+the script's hooks.
 
 A trial misses behaviour that needs larger tensors or is confined to steps that no setting names, and a `step` method
 that the script has replaced on the object. A `step()` that writes to a global variable or a file does so here too.
@@ -38,8 +37,6 @@ COPY_DEPTH: Final = 5
 FIRST_STEPS: Final = 6
 LAST_STEP: Final = 840_000
 """Follows any usual warm-up, and is a multiple of the usual periods."""
-SPIKES: Final = (1.0, 1.0, 30.0)
-"""Factors of the gradients in successive steps, for optimizers that compare a norm with its running average."""
 _PLAIN: Final = (int, float, str, Enum, type(None))
 _NO_OPTION: Final = (nn.Module, torch.optim.Optimizer, type(None))
 _FAILURES: Final = (RuntimeError, ValueError, TypeError, LookupError, ArithmeticError, AttributeError, AssertionError)
@@ -95,10 +92,6 @@ class Sample:
         around = {number + offset for number in (*integers, LAST_STEP) for offset in range(3)}
         return sorted({*range(1, FIRST_STEPS + 1), *around})
 
-    def large_scale(self) -> float:
-        """Return a factor for gradients that exceeds any useful clipping threshold."""
-        return min(1e6, torch.finfo(self.dtype).max / 1e3)
-
 
 def samples_of(optimizer: torch.optim.Optimizer, *, masters: bool) -> Iterator[tuple[Sample, list[nn.Parameter]]]:
     """Yield a sample and the parameters of each kind in each group. With `masters`, 16 bits are updated in float32."""
@@ -109,13 +102,6 @@ def samples_of(optimizer: torch.optim.Optimizer, *, masters: bool) -> Iterator[t
             kinds.setdefault((dtype, parameter.device, () if is_torchs(optimizer) else traits), []).append(parameter)
         for (dtype, _, traits), alike in kinds.items():
             yield Sample(optimizer, group, max(alike, key=torch.Tensor.dim), dtype, traits), alike
-
-
-def step_with(optimizer: torch.optim.Optimizer, parameters: Sequence[nn.Parameter], gradients: Sequence[Any]) -> None:
-    """Step with copies of these gradients."""
-    for parameter, gradient in zip(parameters, gradients, strict=True):
-        parameter.grad = gradient.clone()
-    optimizer.step()
 
 
 def numbers_of(

@@ -6,16 +6,16 @@
 LAMB, Adafactor and Muon use statistics of entire tensors. They pass a second trial, with one optimizer per complete
 tensor, and their parameters get owners (owners.py). Optimizers that use all tensors together fail both. The
 instructions for the last few elements of a tensor may also round differently (zero1_ranges.py). An optimizer's class
-reveals none of this, so the trial uses its actual settings, on this machine and with its thread count. The example is
-small and has odd sizes, but is large enough for torch to use several threads. Further runs on the small tensors
-cover later steps and large gradients (optimizer_trial.py, coupling.py).
+reveals none of this, so the trial uses its actual settings, on this machine and with its thread count. trial_table.py
+has the examples.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Final
 
 import torch
 from torch import nn
@@ -26,17 +26,11 @@ from ...base.state.optimizer import is_torchs
 from ...base.state.optimizer_wrappers import state_of
 from ..parameters.optimizer_views import with_parameters
 from .coupling import Dependence, dependences
-from .optimizer_trial import SPIKES, Clock, Sample, Shapes, attributes_of, same, samples_of, step_with
+from .optimizer_trial import Sample, attributes_of, same, samples_of
+from .trial_table import OWNERS, SHARDS_LATER, SHARDS_LONG, SHARDS_SHORT, Holder, Tensors, Trial
 from .zero1_ranges import Range, shard_layer
 
-SHAPES: Final[Shapes] = ((257, 301), (19, 29), (5,))
-"""One shape large enough for threads, one split at odd multiples of GRAIN, and one that leaves most shards empty."""
 HOLDERS: Final = 3
-STEPS: Final = 8
-"""Where rounding differs, it affects one element in a few hundred per step, and the example has 77,000 elements."""
-SHAPES_AGAIN: Final[Shapes] = SHAPES[1:]
-STEPS_AGAIN: Final = 2
-"""A shorter trial for a replacement process: its predecessor ran the full trial, which would delay the recovery."""
 _DIFFERS: Final = "gives different results on a shard than on the complete parameter"
 _COUPLED: Final = "updates a parameter differently without the other parameters, or at random"
 
@@ -85,36 +79,101 @@ def _judge(sample: Sample, *, again: bool) -> frozenset[str] | None:
     torch's own optimizers have one algorithm for all sizes, so the short trial decides. The long one tests rounding.
     """
     try:
-        states = _prove(sample, short=True)
+        states = _compare(sample, SHARDS_SHORT, _Shard)
         if not is_torchs(sample.optimizer):
-            _prove_later(sample)
-            states = _prove(sample, short=False)
+            _compare_later(sample)
+            states = _compare(sample, SHARDS_LONG, _Shard)
     except Exception as error:
         if is_device_error(error):
             raise
-        _prove_separable(sample)
+        _compare(sample, OWNERS, _Owner)
         return None
-    return _prove(sample, short=False) if is_torchs(sample.optimizer) and not again else states
+    return _compare(sample, SHARDS_LONG, _Shard) if is_torchs(sample.optimizer) and not again else states
 
 
-def _prove_separable(sample: Sample) -> None:
-    """Compare one optimizer with an owner for each tensor, and with a rank that owns none. Raises ConfigError."""
-    generator = torch.Generator().manual_seed(1)
-    shapes = ((12, 8, *[2] * sample.parameter.dim())[: sample.parameter.dim()],) * 2
-    start = sample.drawn(shapes, generator)
-    whole, wholes = sample.build(start)
-    owners = [sample.build(start) for _ in range(len(start) + 1)]
-    for number in range(STEPS):
-        gradients = [tensor * _scale(sample.group, number) for tensor in sample.drawn(shapes, generator)]
-        step_with(whole, wholes, gradients)
-        for index, (made, own) in enumerate(owners):
-            with with_parameters(made, dict.fromkeys(own[:index] + own[index + 1 :])):
-                step_with(made, own[index : index + 1], gradients[index : index + 1])
-    for index, (made, own) in enumerate(owners):
-        ours = [(p.detach(), dict(state_of(made).get(p, {}))) for p in own[index : index + 1]]
-        theirs = [(p.detach(), dict(state_of(whole).get(p, {}))) for p in wholes[index : index + 1]]
-        if not same(ours, theirs) or not _same_settings(whole, made):
-            raise ConfigError(_line(sample.optimizer, _COUPLED))
+def _compare_later(sample: Sample) -> None:
+    for trial in SHARDS_LATER:
+        try:
+            _compare(sample, trial, _Shard)
+        except Exception as error:  # A job may never get as far, for example beyond the end of a schedule.
+            if isinstance(error, ConfigError) or is_device_error(error):
+                raise
+
+
+class _Shard(Holder):
+    """A rank that updates a range of each flattened weight."""
+
+    def __init__(self, sample: Sample, weights: Tensors, rank: int) -> None:
+        super().__init__(sample, weights)
+        self._ranges = [ranges[rank] for ranges in shard_layer([weight.numel() for weight in weights], HOLDERS)]
+        complete = [*self.parameters.values()]
+        self.parameters = {index: nn.Parameter(part.detach()) for index, part in enumerate(self._cut(complete))}
+        stand_in(self.optimizer, {id(complete[i]): (part, self._ranges[i]) for i, part in self.parameters.items()})
+
+    def _cut(self, tensors: Tensors) -> Tensors:
+        return [tensor.view(-1)[start:stop] for tensor, (start, stop) in zip(tensors, self._ranges, strict=True)]
+
+    def step(self, gradients: Tensors) -> None:
+        super().step(self._cut(gradients))
+
+
+class _Owner(Holder):
+    """A rank that updates only the weight with its number. The last rank has none."""
+
+    def __init__(self, sample: Sample, weights: Tensors, rank: int) -> None:
+        super().__init__(sample, weights)
+        self._others = [self.parameters.pop(index) for index in range(len(weights)) if index != rank]
+
+    def step(self, gradients: Tensors) -> None:
+        with with_parameters(self.optimizer, dict.fromkeys(self._others)):
+            super().step(gradients)
+
+
+def _compare(sample: Sample, trial: Trial, kind: type[_Shard | _Owner]) -> frozenset[str]:
+    """Run the trial undivided and on HOLDERS ranks of this kind. Returns the element-wise states.
+
+    Raises ConfigError if the results differ.
+    """
+    example = trial.example(sample)
+    whole = Holder(sample, example.weights)
+    ranks = [kind(sample, example.weights, rank) for rank in range(HOLDERS)]
+    deque(zip(*(holder.run(example) for holder in (whole, *ranks)), strict=True), maxlen=0)
+    elementwise = {
+        name
+        for parameter in whole.parameters.values()
+        for name, value in state_of(whole.optimizer).get(parameter, {}).items()
+        if torch.is_tensor(value) and value.shape == parameter.shape
+    }
+    if difference := _difference(whole, ranks):
+        raise ConfigError(_line(sample.optimizer, _COUPLED if kind is _Owner else difference))
+    return frozenset(map(str, elementwise))
+
+
+def _difference(whole: Holder, ranks: Sequence[Holder]) -> str:
+    """Describe the first difference in the weights, the state or the groups. Empty if all bits are equal."""
+    for index, parameter in whole.parameters.items():
+        own = [(rank.parameters[index], rank.optimizer) for rank in ranks if index in rank.parameters]
+        if not _equal(parameter.detach(), [part.detach() for part, _ in own]):
+            return _DIFFERS
+        state = state_of(whole.optimizer).get(parameter, {})
+        states = [state_of(optimizer).get(part, {}) for part, optimizer in own]
+        if any(other.keys() != state.keys() for other in states):
+            return "has different state keys for a shard and a complete parameter"
+        for name, value in state.items():
+            parts = [other[name] for other in states]
+            is_elementwise = torch.is_tensor(value) and value.shape == parameter.shape
+            if not (_equal(value, parts) if is_elementwise else all(same(value, part) for part in parts)):
+                return f"{_DIFFERS}, in its {name}"
+    for rank in ranks:
+        pairs = zip(whole.optimizer.param_groups, rank.optimizer.param_groups, strict=True)
+        if not all(same(group[key], other.get(key)) for group, other in pairs for key in group if key != "params"):
+            return f"{_DIFFERS}, in the settings of its groups"
+    return ""
+
+
+def _equal(whole: torch.Tensor, parts: Tensors) -> bool:
+    """Whether the concatenated `parts` are bit-identical to `whole`."""
+    return same(whole.reshape(-1), torch.cat([part.reshape(-1) for part in parts]))
 
 
 def stand_in(
@@ -142,93 +201,6 @@ def stand_in(
             )
             kept[name] = value.reshape(-1)[start:stop].clone() if cut else value
         states[part] = kept
-
-
-def _prove(sample: Sample, *, short: bool) -> frozenset[str]:
-    count = STEPS_AGAIN if short else STEPS
-    scales = {number + 1: _scale(sample.group, number) for number in range(count)}
-    return _sharded_run(sample, SHAPES_AGAIN if short else SHAPES, scales)
-
-
-def _prove_later(sample: Sample) -> None:
-    """Raise ConfigError if shards differ in later steps or with large gradients, as with clipping after a warm-up."""
-    for scale in (1.0, sample.large_scale()):
-        try:
-            _sharded_run(sample, SHAPES_AGAIN, {number: scale * SPIKES[number % 3] for number in sample.step_numbers()})
-        except ConfigError:
-            raise
-        except Exception as error:  # A job may never get as far, for example beyond the end of a schedule.
-            if is_device_error(error):
-                raise
-
-
-def _sharded_run(sample: Sample, shapes: Shapes, scales: Mapping[int, float]) -> frozenset[str]:
-    """`scales` has the factor of the gradients for each step's number."""
-    generator = torch.Generator().manual_seed(1)
-    if sample.parameter.dim() > 2:
-        shapes += ((9, 7, *[3] * (sample.parameter.dim() - 2)),)
-    start = sample.drawn(shapes, generator)
-    ranges = shard_layer([tensor.numel() for tensor in start], HOLDERS)
-    whole, wholes = sample.build(start)
-    holders: list[tuple[torch.optim.Optimizer, list[nn.Parameter]]] = []
-    for holder in range(HOLDERS):
-        made, copies = sample.build(start)
-        own = [nn.Parameter(p.detach().view(-1)[slice(*r[holder])]) for p, r in zip(copies, ranges, strict=True)]
-        stand_in(made, {id(p): (o, r[holder]) for p, o, r in zip(copies, own, ranges, strict=True)})
-        holders.append((made, own))
-    clocks = [Clock(whole), *(Clock(made) for made, _ in holders)] if max(scales) > len(scales) else []
-    for number, scale in scales.items():
-        for clock in clocks:
-            clock.before(number)
-        gradients = [tensor * scale for tensor in sample.drawn(shapes, generator)]
-        step_with(whole, wholes, gradients)
-        for holder, (made, own) in enumerate(holders):
-            parts = [g.view(-1)[slice(*r[holder])] for g, r in zip(gradients, ranges, strict=True)]
-            step_with(made, own, parts)
-    return _compare(sample.optimizer, (whole, wholes), holders)
-
-
-def _scale(group: Mapping[str, Any], number: int) -> float:
-    """Return a step's gradient scale. Rounding differences show best when an update is as large as the weight."""
-    rate = abs(float(group.get("initial_lr", group.get("lr", 1.0))))
-    return 1.0 if number % 2 else min(1.0 / max(rate, 1e-4), 1e4) * (0.03 if number % 4 else 1.0)
-
-
-def _compare(
-    optimizer: torch.optim.Optimizer,
-    whole: tuple[torch.optim.Optimizer, list[nn.Parameter]],
-    holders: Sequence[tuple[torch.optim.Optimizer, list[nn.Parameter]]],
-) -> frozenset[str]:
-    elementwise: set[str] = set()
-    for index, parameter in enumerate(whole[1]):
-        if not _equal(parameter.detach(), [own[index].detach() for _, own in holders]):
-            raise ConfigError(_line(optimizer, _DIFFERS))
-        kept = state_of(whole[0]).get(parameter, {})
-        of_parts = [state_of(made).get(own[index], {}) for made, own in holders]
-        if any(part.keys() != kept.keys() for part in of_parts):
-            raise ConfigError(_line(optimizer, "has different state keys for a shard and a complete parameter"))
-        for name, value in kept.items():
-            parts = [part[name] for part in of_parts]
-            if torch.is_tensor(value) and value.shape == parameter.shape:
-                elementwise.add(str(name))
-                is_same = _equal(value, parts)
-            else:
-                is_same = all(same(value, part) for part in parts)
-            if not is_same:
-                raise ConfigError(_line(optimizer, f"{_DIFFERS}, in its {name}"))
-    if not all(_same_settings(whole[0], made) for made, _ in holders):
-        raise ConfigError(_line(optimizer, f"{_DIFFERS}, in the settings of its groups"))
-    return frozenset(elementwise)
-
-
-def _same_settings(whole: torch.optim.Optimizer, part: torch.optim.Optimizer) -> bool:
-    pairs = zip(whole.param_groups, part.param_groups, strict=True)
-    return all(same(group[key], other.get(key)) for group, other in pairs for key in group if key != "params")
-
-
-def _equal(whole: torch.Tensor, parts: Sequence[torch.Tensor]) -> bool:
-    """Whether the concatenated `parts` are bit-identical to `whole`."""
-    return same(whole.reshape(-1), torch.cat([part.reshape(-1) for part in parts]))
 
 
 def _line(optimizer: torch.optim.Optimizer, what: str) -> str:

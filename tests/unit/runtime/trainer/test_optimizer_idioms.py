@@ -14,7 +14,7 @@ from holdfast.proto.errors import ConfigError, PeerLost
 from holdfast.runtime.trainer.api import _label
 from holdfast.runtime.trainer.config import TrainerConfig
 from holdfast.runtime.trainer.layers.optimizers import members_of
-from holdfast.runtime.trainer.parallel.zero1_check import STEPS as TRIAL_STEPS
+from holdfast.runtime.trainer.parallel.trial_table import STEPS as TRIAL_STEPS
 from holdfast.runtime.trainer.session import TrainerSession
 from holdfast.runtime.trainer.worker import Worker
 

@@ -31,7 +31,8 @@ from holdfast.runtime.trainer.comm.mailbox import complete
 from holdfast.runtime.trainer.config import TrainerConfig
 from holdfast.runtime.trainer.engine import Engine
 from holdfast.runtime.trainer.layers.state import ModelState, build_layer
-from holdfast.runtime.trainer.parallel.zero1_check import HOLDERS, SHAPES, Verdict, prove
+from holdfast.runtime.trainer.parallel.trial_table import SHAPES
+from holdfast.runtime.trainer.parallel.zero1_check import HOLDERS, Verdict, prove
 from holdfast.runtime.trainer.parallel.zero1_ranges import GRAIN, grain_of, shard_layer
 from holdfast.runtime.trainer.session import TrainerSession
 from holdfast.runtime.trainer.worker import Worker
