@@ -381,13 +381,6 @@ def chaos(session: nox.Session) -> None:
     session.run(HOLDFAST, "chaos", *session.posargs, "--", *job, **PATIENT)
 
 
-@nox.session(name="bench-checkpoints", python=False, requires=["interop"])
-def bench_checkpoints(session: nox.Session) -> None:
-    """Benchmark checkpoint operations against DeepSpeed's tools and others."""
-    pip(session, "interop", "huggingface_hub")
-    session.run(tool("holdfast", "interop"), "bench", "checkpoints", *session.posargs, **PATIENT)
-
-
 MAIN_PYTEST = (tool("pytest"), "-q")
 CUDA_PYTEST = ("env", *on_mock_gpus("cuda"), "-m", "pytest", "-q")
 TITAN_PYTEST = (
@@ -520,8 +513,8 @@ part("combinations", (30, 180), lambda: campaign("combinations", "--random", *si
 part("protection", (10, 60), lambda: campaign("protection", *sized("--count 3")))
 part("hosts", (6, 120), lambda: campaign("host_losses", *sized("--codes 2+2 --sample 4")))
 part("chaos", (15, 90), lambda: long_tests(*sized("-n 3"), *CHAOS_TESTS))
-part("soak", (8, 60), lambda: [HOLDFAST, "bench", "soak", *sized("--minutes 1 --layouts 2x2")])
-part("goodput", (10, 20), lambda: [HOLDFAST, "bench", "goodput", *sized("--failures 24 --speedup 16.7")])
+part("soak", (8, 60), lambda: [HOLDFAST, "bench", "campaign", "soak", *sized("--minutes 1 --layouts 2x2")])
+part("goodput", (10, 20), lambda: [HOLDFAST, "bench", "campaign", "goodput", *sized("--failures 24 --speedup 16.7")])
 part("patience", (6, 40), lambda: campaign("patience", "--minutes", *sized("0.5", "20")))
 part(
     "age",

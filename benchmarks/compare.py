@@ -1,12 +1,11 @@
-"""Compare Holdfast with torchrun + DCP, torchft, lm-resiliency, torch.distributed.pipelining and DeepSpeed.
+"""Compare Holdfast with torchrun + DCP, torchft, lm-resiliency and DeepSpeed.
 
     holdfast bench compare --prepare      only install the baselines and create DeepSpeed's checkpoints
     holdfast bench compare --short        one round; results and plot go to holdfast-runs/
     holdfast bench compare                three rounds; in a checkout, updates the recorded results
 
-The measurements come from the benchmarks recovery, protect, engine and checkpoints. The systems take turns in every
-round. The contests of real_size follow, with their own result file; --short skips them unless --only names them. If a
-system fails or cannot be installed, its row gives the reason and the exit code is 1.
+The systems take turns in every round. If a system fails or cannot be installed, its row gives the reason and the exit
+code is 1.
 """
 
 from __future__ import annotations
@@ -21,22 +20,19 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from holdfast.benchmarks.checkpoint import __main__ as checkpoints
-from holdfast.benchmarks.checkpoint import fixtures
+from holdfast.benchmarks.checkpoint import conversions, fixtures
 from holdfast.benchmarks.harness.environments import CACHE, INSTALLS, draw, environment, packages_of
 from holdfast.benchmarks.harness.logged import LoggedJob
 from holdfast.benchmarks.harness.publish import newest, reason, seconds, update_page
 from holdfast.benchmarks.harness.rows import PUBLISH, Line, exec_row, option, row
 from holdfast.benchmarks.recovery import faults, lost_rank
-from holdfast.benchmarks.testing.report import markdown
-from holdfast.benchmarks.throughput import real_size
-from holdfast.benchmarks.throughput.engine import engine as engine_row
+from holdfast.benchmarks.testing.report import markdown, spread
 
-TABLES = {"recovery": ("pipeline", "ddp"), "step": ("engine",), "checkpoints": ("convert", "export")}
+TABLES = {"recovery": ("ddp",), "checkpoints": ("convert", "export")}
 """The contests of each table in benchmarks/results/README.md. A table's marker is "bench compare NAME"."""
 OURS = "Holdfast"
 COLUMNS = ["", "baseline", "baseline, s", "Holdfast, s", "baseline / Holdfast"]
-FAILURES = (RuntimeError, SystemExit, subprocess.SubprocessError, checkpoints.NotInstalled)
+FAILURES = (RuntimeError, SystemExit, subprocess.SubprocessError)
 Sides = dict[str, Any]
 """System -> the spread of its times in seconds, or the reason why it has none."""
 
@@ -45,17 +41,6 @@ def in_turns(trials: dict[str, faults.Trial], rounds: int) -> Sides:
     """Run one job with one kill for each system in each round."""
     lines = {line["system"]: line for line in faults.in_turns(trials, rounds)}
     return {name: lines[name].get("failed") or lines[name]["recovery_s"] for name in trials}
-
-
-def pipeline(rounds: int) -> Sides:
-    """Pipeline of 4 ranks: SIGKILL to the next committed step
-
-    The model is a decoder with 0.1 M parameters. Holdfast uses its defaults: one standby and a snapshot of every step.
-    torchrun saves every 5 steps, and the steps that it loses are not counted against it. It runs with
-    TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1, without which its restarts fail with gloo.
-    """
-    launchers = {OURS: "holdfast", "torchrun + DCP": "torchrun"}
-    return in_turns({title: lost_rank.pipeline(name, "tiny").lose_rank for title, name in launchers.items()}, rounds)
 
 
 def ddp(rounds: int) -> Sides:
@@ -86,24 +71,14 @@ def ddp(rounds: int) -> Sides:
     return in_turns(trials, rounds)
 
 
-def engine(rounds: int) -> Sides:
-    """1F1B step without failures, 4 stages
-
-    The model is a decoder with 1.7 M parameters, trained with 8 microbatches. Both systems run in the same processes,
-    in shuffled turns. Holdfast sums gradients in its fixed tree order, and torch accumulates them in place.
-    """
-    line = next(engine_row.measure(engine_row.parser().parse_args(["--preset=demo", f"--steps={6 * rounds}"])))
-    return {OURS: line["ours_s"], "torch.distributed.pipelining": line["peer_s"]}
-
-
 def convert(rounds: int) -> Sides:
     """ZeRO-2 checkpoint of 1.2 GB to universal
 
     Both commands run with their defaults and are timed from start to exit. The sources are in the page cache, and the
     outputs are compared bit for bit. Holdfast also writes checksums and waits for fsync; DeepSpeed's tool does neither.
     """
-    line = next(checkpoints.convert(setting(rounds)))
-    return {OURS: line["ours"]["wall"], "DeepSpeed ds_to_universal": line["peer"]["wall"]}
+    ours, theirs = conversions.convert(setting(rounds))
+    return {OURS: spread(ours), "DeepSpeed ds_to_universal": spread(theirs)}
 
 
 def export(rounds: int) -> Sides:
@@ -111,18 +86,18 @@ def export(rounds: int) -> Sides:
 
     The method is the same as for the conversion. Both write the fp32 master weights of 84 M parameters as safetensors.
     """
-    line = next(checkpoints.export(setting(rounds)))
-    return {OURS: line["ours"]["wall"], "DeepSpeed zero_to_fp32": line["peer"]["wall"]}
+    ours, theirs = conversions.export(setting(rounds))
+    return {OURS: spread(ours), "DeepSpeed zero_to_fp32": spread(theirs)}
 
 
-CONTESTS = {contest.__name__: contest for contest in (pipeline, ddp, engine, convert, export)}
+CONTESTS = {contest.__name__: contest for contest in (ddp, convert, export)}
 """The first line of a contest's docstring is its title; the rest is printed as its settings."""
 
 
-def setting(rounds: int) -> checkpoints.Setting:
-    """Return the checkpoint benchmark's settings, with DeepSpeed's environment and the cached checkpoints."""
+def setting(rounds: int) -> conversions.Setting:
+    """Return the settings of the conversions, with DeepSpeed's environment and the cached checkpoints."""
     (CACHE / "checkpoints").mkdir(parents=True, exist_ok=True)
-    return checkpoints.Setting(CACHE / "checkpoints", rounds, 1, environment("deepspeed"))
+    return conversions.Setting(CACHE / "checkpoints", rounds, environment("deepspeed"))
 
 
 def prepare() -> None:
@@ -131,7 +106,7 @@ def prepare() -> None:
         environment(name)
     where = setting(1)
     for stage in (2, 3):
-        print(fixtures.deepspeed(where.work, where.peer(), stage, 1), file=sys.stderr)
+        print(fixtures.deepspeed(where.work, where.deepspeed, stage), file=sys.stderr)
 
 
 def rows(found: dict[str, Sides]) -> list[list[str]]:
@@ -196,7 +171,7 @@ def run(names: list[str], rounds: int, path: Path, checkout: Path | None) -> Ite
 @row(
     option("--short", action="store_true", help="run one round, and do not update the documentation"),
     option("--rounds", type=int, choices=range(1, 100), default=3, metavar="N", help="default 3"),
-    option("--only", nargs="+", choices=[*CONTESTS, *real_size.CONTESTS], help="publishes only with --publish"),
+    option("--only", nargs="+", choices=CONTESTS, help="publishes only with --publish"),
     option("--prepare", action="store_true", help=f"only install the baselines, in {CACHE}"),
     PUBLISH,
     publishes=lambda arguments: arguments.publish or not (arguments.short or arguments.only),
@@ -207,14 +182,7 @@ def main(arguments: argparse.Namespace) -> Iterator[Line]:
         prepare()
         return
     rounds = 1 if arguments.short else arguments.rounds
-    names = arguments.only or [*CONTESTS, *(() if arguments.short else real_size.CONTESTS)]
-    if small := [name for name in names if name in CONTESTS]:
-        yield from run(small, rounds, arguments.results, arguments.checkout)
-    if large := [name for name in names if name in real_size.CONTESTS]:
-        options = real_size.main.parser().parse_args([f"--rounds={rounds}", "--only", *large])
-        options.publish = arguments.checkout is not None
-        if real_size.main.run("real_size", options):
-            yield {"failed": "real_size"}
+    yield from run(arguments.only or list(CONTESTS), rounds, arguments.results, arguments.checkout)
 
 
 if __name__ == "__main__":

@@ -1,12 +1,11 @@
 """Run every command of docs/performance.md at one commit, and record the results in the checkout.
 
-    holdfast bench all                         takes hours, and needs root and 20 GB of memory
-    holdfast bench all --skip convergence      leaves out the longest part
-    holdfast bench all --list                  only prints the commands
+    holdfast bench all                 takes hours, and needs root and 20 GB of memory
+    holdfast bench all --skip job      leaves out the longest part
+    holdfast bench all --list          only prints the commands
 
-A command that fails does not stop the others, and makes the exit code 1. `convergence` writes to holdfast-runs/, and
-the others to benchmarks/results/. The figures on the page itself are then updated from those files. `convergence` needs
-the text that benchmarks/README.md names, as input.txt in the checkout.
+A command that fails does not stop the others, and makes the exit code 1. The results go to benchmarks/results/. The
+figures on the page itself are then updated from those files.
 """
 
 from __future__ import annotations
@@ -16,7 +15,6 @@ import re
 import shlex
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 from holdfast.benchmarks.harness.launch import HOLDFAST
@@ -24,25 +22,17 @@ from holdfast.benchmarks.harness.rows import exec_row
 from holdfast.benchmarks.testing.report import commit_of, find_checkout
 from holdfast.launcher.cli.bench import ROWS, resolved
 
-UNPUBLISHED = ("lost_time spare --rounds 2",)
-"""Commands that run although the page has no figure from them."""
-PUBLISHING = ("lost_time", "overhead", "compare", "real_size")
-"""These benchmarks also rewrite their tables in benchmarks/results/README.md."""
-
 
 def commands(checkout: Path) -> dict[str, str]:
     """Return the arguments of `holdfast bench` in the last column of the page, each with the row that it runs."""
     cells = re.findall(r"\| `([^`|]+)` \|$", (checkout / "docs/performance.md").read_text(), re.MULTILINE)
-    return {cell: resolved(cell.split()[0], cell.split()[1:])[0] for cell in (*cells, *UNPUBLISHED)}
+    return {cell: resolved(cell.split()[0], cell.split()[1:])[0] for cell in cells}
 
 
 def arguments_of(command: str, name: str) -> list[str]:
     """Add the options that make a command record its results."""
     words = shlex.split(command)
-    if "DIR" in words:
-        words[words.index("DIR")] = f"holdfast-runs/{name}-{time.strftime('%Y%m%d-%H%M%S')}"
-        return words
-    return [*words, *(["--publish"] if name in PUBLISHING else ["--results", f"benchmarks/results/{name}.jsonl"])]
+    return [*words, *(["--publish"] if name == "compare" else ["--results", f"benchmarks/results/{name}.jsonl"])]
 
 
 def main(argv: list[str]) -> int:

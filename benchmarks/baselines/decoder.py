@@ -6,7 +6,6 @@ Only Holdfast's systems import its runtime. `setup_s` in the log is the time to 
 from __future__ import annotations
 
 import argparse
-import contextlib
 import itertools
 import sys
 import time
@@ -22,7 +21,6 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler
 
 from holdfast.benchmarks.baselines.dcp import Checkpoints
-from holdfast.benchmarks.harness.lockstep import Gate
 from holdfast.benchmarks.harness.logged import log_step
 from holdfast.examples.model import PRESETS, build_layers, loss
 from holdfast.examples.text import TextDataset, load_tokens
@@ -74,25 +72,22 @@ def ddp(arguments: argparse.Namespace) -> None:
     began_s = time.monotonic()
     dist.init_process_group("gloo")
     module, optimizer, loader = build_replica(arguments.preset, dist.get_rank())
-    model = nn.parallel.DistributedDataParallel(torch.compile(module) if arguments.compile else module)
+    model = nn.parallel.DistributedDataParallel(module)
     setup_s = time.monotonic() - began_s
-    guard = contextlib.nullcontext
     if arguments.system == "protect":
         import holdfast
 
         run = holdfast.protect(model, optimizer)
-        guard = run.guard
         batches = run.batches(loader, until=STEPS)
     elif arguments.system == "dcp":
         batches = checkpointed(model, optimizer, loader)
     else:
         batches = replicated(model, optimizer, loader, arguments.packages)
     for step, (tokens, targets) in batches:
-        with guard():
-            loss(model(tokens), targets).backward()
-            optimizer.step()
-            optimizer.zero_grad()
-            log_step(dist.get_rank(), step, setup_s=setup_s)
+        loss(model(tokens), targets).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        log_step(dist.get_rank(), step, setup_s=setup_s)
 
 
 def torchft(arguments: argparse.Namespace) -> None:
@@ -135,15 +130,8 @@ def trainer(arguments: argparse.Namespace) -> None:
     options = pretrain.parse_arguments(["--preset", arguments.preset, "--steps", str(STEPS), *arguments.pretrain])
     config = PRESETS[arguments.preset]
     training = pretrain.make_trainer(options, replace(config, context=options.context or config.context), load_tokens())
-    if arguments.turns:
-        gate = Gate()
-        gate.wait(0, None)
     for step in training.steps(until=STEPS):
-        result = step.run()
-        if not arguments.turns:
-            log_step(training.rank, result.step)
-        elif not gate.wait(step.number, result.loss):
-            break
+        log_step(training.rank, step.run().step)
 
 
 def main() -> None:
@@ -151,11 +139,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("system", choices=["protect", "dcp", "lm_resiliency", *loops])
     parser.add_argument("preset", choices=PRESETS)
-    parser.add_argument("--compile", action="store_true")
     parser.add_argument("--packages", help="folder in which lm-resiliency is installed")
     parser.add_argument("--replica", type=int, help="with torchft")
     parser.add_argument("--tuned", action="store_true", help="with torchft")
-    parser.add_argument("--turns", action="store_true", help="a benchmark releases the Trainer's steps")
     parser.add_argument("--pretrain", nargs=argparse.REMAINDER, default=[], help="options of examples/pretrain.py")
     arguments = parser.parse_args()
     loops.get(arguments.system, ddp)(arguments)

@@ -1,1 +1,1 @@
-"""Benchmarks of checkpoint conversion, saving, loading and verification."""
+"""Benchmarks of checkpoint conversion."""

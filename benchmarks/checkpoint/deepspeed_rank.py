@@ -1,6 +1,6 @@
 """One rank of a DeepSpeed job that takes two steps and saves the checkpoint to be converted.
 
-    torchrun --nproc-per-node 2 deepspeed_rank.py '{"stage": 2, "scale": 1, "save": FOLDER}'
+    torchrun --nproc-per-node 2 deepspeed_rank.py '{"stage": 2, "save": FOLDER}'
 
 Each step trains on one short sequence, because only the files matter.
 """
@@ -9,17 +9,16 @@ from __future__ import annotations
 
 import json
 import os
-import runpy
 import sys
-from pathlib import Path
 
 import deepspeed
 import torch
 from torch import nn
 
-# DeepSpeed's environment may not have Holdfast installed, so state.py is loaded by its path.
-STATE = runpy.run_path(str(Path(__file__).with_name("state.py")))
-BLOCKS, VOCABULARY, WIDTH, shapes = (STATE[name] for name in ("BLOCKS", "VOCABULARY", "WIDTH", "shapes"))
+WIDTH = 768
+BLOCKS = 10
+VOCABULARY = 17_000
+"""A GPT with 84 M parameters."""
 
 
 class Block(nn.Module):
@@ -39,10 +38,10 @@ class Block(nn.Module):
 
 
 class Model(nn.Module):
-    def __init__(self, scale: int) -> None:
+    def __init__(self) -> None:
         super().__init__()
-        self.embed = nn.Embedding(VOCABULARY * scale, WIDTH)
-        self.blocks = nn.ModuleList([Block() for _ in range(BLOCKS * scale)])
+        self.embed = nn.Embedding(VOCABULARY, WIDTH)
+        self.blocks = nn.ModuleList([Block() for _ in range(BLOCKS)])
         self.norm = nn.LayerNorm(WIDTH)
 
     def forward(self, tokens: torch.Tensor) -> torch.Tensor:
@@ -58,8 +57,7 @@ def main() -> None:
     deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # use gloo; compiling this op takes minutes
     deepspeed.init_distributed(dist_backend="gloo", auto_mpi_discovery=False, verbose=False)
     torch.manual_seed(7)
-    model = Model(options["scale"])
-    assert {name: tuple(p.shape) for name, p in model.named_parameters()} == shapes(options["scale"])
+    model = Model()
     config = {
         "train_micro_batch_size_per_gpu": 1,
         "gradient_accumulation_steps": 1,

@@ -1,7 +1,7 @@
 """Training jobs that take steps only when the benchmark lets them, so that several can stay alive and take turns.
 
-    Job.advance(n) ── "run until step k, and save these steps" over a Unix socket ──▶ Gate.wait() in every rank
-                   ◀── step, time and loss after each step ─────────────────────────
+    Job.advance(n) ── "run until step k" over a Unix socket ──▶ Gate.wait() in every rank
+                   ◀── step, time and loss after each step ───
 
 A rank that replaces a killed one connects by itself and receives the current target. Closing the socket ends the job.
 """
@@ -15,10 +15,8 @@ import os
 import selectors
 import signal
 import socket
-import statistics
 import time
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -34,35 +32,10 @@ IDLE_S = 0.15
 """A job is idle when it uses less than a tenth of a core, and another tenth for each launcher, for this long."""
 
 
-@dataclass(frozen=True)
-class Turn:
-    """The cost of one step of real_size_rank.py, over all processes of its job."""
-
-    step: int
-    clock_s: float
-    cpu_s: float
-    training_s: float
-    """The part of `cpu_s` that the ranks spent on the training computation and its collectives."""
-    saving: bool
-    """Whether a snapshot or checkpoint was being written during the step."""
-    first: bool
-    """Whether this is the first step that the save overlaps."""
-    quiet: bool
-    """Whether none was being written, and none began at the end of the step."""
-
-
-def outside_share(turns: Iterable[Turn]) -> float:
-    """Return the CPU time outside the training computation, as a share of the CPU time inside it."""
-    cpu_s, training_s = map(sum, zip(*((turn.cpu_s, turn.training_s) for turn in turns), strict=True))
-    return cpu_s / training_s - 1
-
-
 class Gate:
     """A rank's end of the socket."""
 
     def __init__(self, rank: int | None = None) -> None:
-        self.saves: list[int] = []
-        """The steps whose state the benchmark wants saved."""
         self._rank = int(os.environ["RANK"]) if rank is None else rank
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._socket.connect(SOCKET)
@@ -78,17 +51,8 @@ class Gate:
         while self._target <= done:
             if not (message := self._socket.recv(65536)):
                 return False
-            self._target, self.saves = json.loads(message)
+            self._target = json.loads(message)
         return True
-
-
-def proc_bytes(processes: Sequence[psutil.Process], file: str, field: str) -> int:
-    """The sum of a field of /proc/PID/`file` over the processes that are still alive."""
-    total = 0
-    for process in processes:
-        with contextlib.suppress(OSError, IndexError):
-            total += 1024 * int(Path(f"/proc/{process.pid}/{file}").read_text().split(f"\n{field}:")[1].split()[0])
-    return total
 
 
 class Job(LoggedJob):
@@ -100,13 +64,8 @@ class Job(LoggedJob):
         """`others` are the commands of further launchers, such as those of other hosts."""
         super().__init__()
         self.step = 0
-        self.saves: list[int] = []
-        """The steps whose state the ranks save. Add a step before it is released. -N suppresses the snapshot of N."""
-        self.history: list[dict[str, Any]] = []
-        """All reports in the order of their arrival, including those of repeated steps."""
         self._ranks = ranks
         self._reports: dict[int, dict[int, Any]] = {}  # by step, then by rank
-        self._peak_private_bytes = 0
         self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._listener.bind(str(self.folder / SOCKET))
         self._listener.listen()
@@ -130,8 +89,8 @@ class Job(LoggedJob):
         self._collect()
         began_s = time.monotonic()
         self._send(self.step + steps)
-        while not self._complete() and self._selector.select(DEADLINE_S / 10):  # Sampling memory would take a core.
-            self._poll(())
+        while not self._complete() and self._selector.select(DEADLINE_S / 10):
+            self._poll()
         self._collect()
         return self.end_s(self.step) - began_s
 
@@ -142,33 +101,14 @@ class Job(LoggedJob):
     def is_training(self) -> bool:
         """Receive the reports that have arrived, and return whether some are still to come."""
         while self._selector.select(0):
-            self._poll(())
+            self._poll()
         return not self._complete()
-
-    def turn(self, *, settle: bool = False) -> Turn:
-        """Run one step. With `settle`, a step that saves lasts until the background work has ended."""
-        before, tree = self.reports(), self.processes()
-        first = self.step in self.saves or any(one.get("submitted") == self.step for one in before)
-        saving = first or any(one["saving"] for one in before)
-        used_s, began_s = cpu_s(tree), time.monotonic()
-        self._release(self.step + 1)
-        after, ended_s = self.reports(), self.end_s(self.step)
-        quiet = not (saving or any(one["saving"] for one in after))
-        if settle and not quiet:
-            self._await_idle()
-            ended_s = time.monotonic() - IDLE_S
-        training_s = sum(one["training_s"] for one in after)
-        return Turn(self.step, ended_s - began_s, cpu_s(tree) - used_s, training_s, saving, first, quiet)
 
     def rest(self) -> float:
         """Wait for background work to end, and return its CPU time."""
         used_s = cpu_s(tree := self.processes())
         self._await_idle()
         return cpu_s(tree) - used_s
-
-    def cpu_s(self) -> float:
-        """The CPU time of the job's live processes."""
-        return cpu_s(self.processes())
 
     def reports(self) -> list[dict[str, Any]]:
         """Wait for the current step, and return the ranks' reports of it."""
@@ -185,34 +125,6 @@ class Job(LoggedJob):
         os.kill(victim, signal.SIGKILL)
         self._release(self.step + (not after_s))
         return killed_s
-
-    def recover(self) -> float:
-        """Kill the last rank. Returns the seconds until all ranks have completed the next step."""
-        killed_s = self.kill(self._ranks - 1)
-        return self.end_s(self.step) - killed_s
-
-    def losses(self) -> list[float]:
-        """Return each step's loss, averaged over the ranks that reported one."""
-        steps = [self._reports[step].values() for step in range(1, self.step + 1)]
-        return [statistics.fmean(one["loss"] for one in reports if one["loss"] is not None) for reports in steps]
-
-    def state_bytes(self) -> int:
-        """The largest state that a rank has reported after its first step; 0 if none does."""
-        return max(one.get("state_bytes", 0) for one in self._reports[1].values())
-
-    def reset_peak(self) -> None:
-        """Leave what has happened so far out of peak_bytes()."""
-        self._peak_private_bytes = 0
-
-    def peak_bytes(self) -> int:
-        """The peak PSS of the process tree, shared memory included.
-
-        Reading PSS walks the page tables, which would slow the steps. So PSS is read now, while the job is idle, and
-        the peak of anonymous memory above its present size is added. That is a counter, sampled during the steps.
-        """
-        tree = self.processes()
-        transient = max(0, self._peak_private_bytes - proc_bytes(tree, "status", "RssAnon"))
-        return proc_bytes(tree, "smaps_rollup", "Pss") + transient
 
     def _end(self) -> None:
         """Let the ranks leave their loops, and kill whatever has not ended soon after."""
@@ -248,17 +160,17 @@ class Job(LoggedJob):
 
     def _send_target(self, connection: Any) -> None:
         with contextlib.suppress(OSError):  # The rank was killed.
-            connection.send(json.dumps([self.step, self.saves]).encode())
+            connection.send(json.dumps(self.step).encode())
 
     def _collect(self) -> None:
         """Receive reports until all ranks have reached the target."""
         if self._complete():
             return
-        tree, deadline_s = self.processes(), time.monotonic() + DEADLINE_S
+        deadline_s = time.monotonic() + DEADLINE_S
         while not self._complete():
             if any(one.poll() is not None for one in self.launchers) or time.monotonic() > deadline_s:
                 raise RuntimeError(f"{self.output()}\nthe job ended or stalled before it completed step {self.step}")
-            self._poll(tree)
+            self._poll()
 
     def _complete(self) -> bool:
         reports = self._reports.get(self.step, {}).values()
@@ -272,10 +184,9 @@ class Job(LoggedJob):
                 raise RuntimeError(f"the job does not become idle after step {self.step}")
             used_s = now_s
             for _ in range(round(IDLE_S / SAMPLE_S)):
-                self._poll(tree)
+                self._poll()
 
-    def _poll(self, tree: Sequence[psutil.Process]) -> None:
-        self._peak_private_bytes = max(self._peak_private_bytes, proc_bytes(tree, "status", "RssAnon"))
+    def _poll(self) -> None:
         for key, _ in self._selector.select(SAMPLE_S):
             if key.fileobj is self._listener:
                 connection = self._listener.accept()[0]
@@ -288,7 +199,6 @@ class Job(LoggedJob):
         with contextlib.suppress(ConnectionResetError):
             if message := connection.recv(4096):
                 report = json.loads(message)
-                self.history.append(report)
                 self._reports.setdefault(report["step"], {})[report["rank"]] = report
                 return
         self._selector.unregister(connection)

@@ -1,4 +1,4 @@
-"""How the rows of lost_time launch a job, kill a part of it, time its recovery and compare the systems."""
+"""How the benchmarks of recovery launch a job, kill a part of it, time its recovery and compare the systems."""
 
 from __future__ import annotations
 

@@ -12,9 +12,9 @@ from holdfast.benchmarks.harness.launch import TORCHRUN
 from holdfast.benchmarks.harness.logged import LoggedJob
 from holdfast.benchmarks.harness.rows import Line, option, row
 from holdfast.benchmarks.recovery.faults import Fault, Figures, Side, in_turns
-from holdfast.benchmarks.recovery.lost_host import ROUNDS
 from holdfast.benchmarks.recovery.lost_rank import RECORDED_RUN
 from holdfast.launcher.chaos.namespaces import EmulatedHosts
+from holdfast.launcher.cli.values import at_least
 
 HOSTS = 3
 HEALTHY_STEPS = 5
@@ -25,7 +25,10 @@ def _until_fewer_train(job: LoggedJob, fault: Fault) -> Figures:
     return {"recovery_s": fault.seconds_until(max(step["ns"] for step in first))}
 
 
-@row(ROUNDS, option("--gigabytes", type=float, default=1.0, help="the state of the complete model"))
+@row(
+    option("--rounds", type=at_least(1), default=3),
+    option("--gigabytes", type=float, default=1.0, help="the state of the complete model"),
+)
 def stages(arguments: argparse.Namespace) -> Iterator[Line]:
     """Measure the time from the loss of a torch pipeline's last host until two stages train in place of three.
 

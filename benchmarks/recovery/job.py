@@ -56,13 +56,12 @@ from holdfast.benchmarks.harness.rows import Line, exec_row, option, row
 from holdfast.benchmarks.harness.slow_storage import SlowStorage
 from holdfast.benchmarks.harness.time_slices import SlicedJob
 from holdfast.benchmarks.recovery import job_times
-from holdfast.benchmarks.recovery.job_times import Contest, Samples, Step, Timeline
-from holdfast.benchmarks.recovery.lost_time import RESTARTS, phases
-from holdfast.benchmarks.recovery.lost_time_model import cost_of
+from holdfast.benchmarks.recovery.job_times import Contest, Samples, Step, Timeline, cost_of, phases
 from holdfast.benchmarks.testing.report import lines
 from holdfast.benchmarks.throughput.step_cost import MODEL, RANKS
 from holdfast.proto.inputs.values import parse_duration
 
+RESTARTS = ("--standalone", "--max-restarts", "100")
 SCRIPT = "benchmarks.baselines.finetune"
 BASELINES = ("transformers", "dcp")
 SLOW_STORAGE = "slow_storage"

@@ -7,14 +7,14 @@ Every contest pairs Holdfast with a baseline. The baseline's steps away from sav
 from __future__ import annotations
 
 import itertools
+import math
 import random
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from statistics import fmean, quantiles
 from typing import Any, NamedTuple
 
-from holdfast.benchmarks.recovery.lost_time_model import Costs, cost_of
-from holdfast.proto.recovery.interval import fallback_fraction
+from holdfast.proto.recovery.interval import fallback_fraction, kept_fraction
 
 SAVE_STEPS = 5
 """A save may slow this many steps down, including the kernel's writing."""
@@ -25,6 +25,39 @@ START_STEPS = 20
 WINDOWS = 8
 CHECKPOINT_EVERY_S = 1800.0
 FAILURES = {"5 min": 300.0, "3 h": 3 * 3600.0, "12 days": 12 * 86400.0}
+INTERVALS = sorted({round(1.05**power) for power in range(300)})
+
+
+@dataclass(frozen=True)
+class Costs:
+    """What a system loses, in steps of the unbroken job."""
+
+    steady: float
+    """In every step, apart from saves."""
+    save: float
+    failure: float
+    """In each failure, apart from what grows with the interval."""
+    intervals: float
+    """Intervals that a failure redoes: 0.5 for a return to the newest save, 0 if the state survives."""
+
+    def goodput(self, every: float, mtbf: float) -> float:
+        """The model of `holdfast advise`. `mtbf` is the time between failures, in steps."""
+        step = 1 + self.steady + self.save / every
+        return kept_fraction(2 * self.intervals * every * step / mtbf) * math.exp(-self.failure / mtbf) / step
+
+    def best_interval(self, mtbf: float) -> int:
+        return max(INTERVALS, key=lambda every: self.goodput(every, mtbf) if every <= max(1, mtbf) else 0.0)
+
+
+def cost_of(saves: Sequence[float]) -> float:
+    """The mean cost. Noise earns no system a credit."""
+    return max(0.0, fmean(saves or [0.0]))
+
+
+def phases(kills: int, chance: random.Random) -> list[float]:
+    """Return seeded fractions of an interval. Their mean is one half, so that few kills estimate the mean loss."""
+    early = [chance.uniform(0.05, 0.5) for _ in range(kills // 2)]
+    return [phase for one in early for phase in (one, 1 - one)] + [0.5] * (kills % 2)
 
 
 class Step(NamedTuple):

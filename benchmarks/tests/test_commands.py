@@ -30,7 +30,6 @@ def test_every_row_imports_and_has_help(name: str, capsys: pytest.CaptureFixture
 
 def test_python_runs_a_row_by_its_module(monkeypatch: pytest.MonkeyPatch) -> None:
     modules = {name: row.target.removesuffix(":main") for name, row in bench.ROWS.items() if ":main" in row.target}
-    modules |= {"recovery": "recovery.rank_failure", "engine": "throughput.engine"}
     del modules["gpu"]  # It runs in the same process.
     monkeypatch.delenv("RANK", raising=False)
     monkeypatch.setattr(sys, "argv", ["module", "--rounds", "5"])
@@ -40,36 +39,28 @@ def test_python_runs_a_row_by_its_module(monkeypatch: pytest.MonkeyPatch) -> Non
             runpy.run_path(script_path(f"benchmarks.{module}"), run_name="__main__")
 
 
-def test_the_help_lists_at_most_twelve_benchmarks(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_help_lists_the_command_of_every_row(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit, match=r"^0$"):
         bench.main(["--help"])
-    listed = capsys.readouterr().out.partition("benchmarks:\n")[2].partition("\n\n")[0].splitlines()
-    assert [line.split()[0] for line in listed] == ["script", *bench.BENCHMARKS]
-    assert len(listed) <= 12
+    _, *listed = capsys.readouterr().out.partition("their rows:\n")[2].partition("\n\n")[0].splitlines()
+    commands = [line.strip().partition("  ")[0].split() for line in listed]
+    assert [bench.resolved(name, options) for name, *options in commands] == [[row] for row in bench.ROWS]
 
 
-def test_a_row_runs_with_and_without_the_name_of_its_benchmark() -> None:
-    for benchmark, rows in bench.BENCHMARKS.items():
-        for row in rows:
-            assert bench.resolved(benchmark, [row, "-x"]) == bench.resolved(row, ["-x"]) == [row, "-x"]
+def test_a_row_runs_only_under_the_name_of_its_benchmark() -> None:
+    assert bench.resolved("elastic", ["stages", "-x"]) == ["stages", "-x"]
     with pytest.raises(ConfigError, match="no row"):
-        bench.resolved("lost_time", ["engine"])
+        bench.resolved("lost_time", ["stages"])
+    with pytest.raises(ConfigError, match="invalid choice"):
+        bench.main(["stages"])
 
 
-def test_the_name_of_a_removed_benchmark_runs_its_neighbour_and_keeps_the_result_file() -> None:
-    found = bench.resolved("replicas", ["--ranks", "2", "4", "--results", "out.jsonl"])
-    assert found == ["real_size", "--only", "replicas_2", "--results=out.jsonl"]
-    assert {name for name, *_ in bench.ALIASES.values()} <= bench.ROWS.keys()
-
-
-@pytest.mark.parametrize("name", ["compression", "real_size"])
 def test_a_missing_package_is_named_in_one_line(
-    name: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setitem(sys.modules, "transformers", None)
-    monkeypatch.setattr(sys, "argv", [name])
     with pytest.raises(SystemExit, match=r"^2$"):
-        run_row(name)
+        run_row("job")
     (line,) = capsys.readouterr().err.splitlines()
     assert line.endswith("pip install transformers")
 
@@ -79,10 +70,9 @@ def test_every_command_of_the_performance_page_is_valid() -> None:
     assert {"job", "step_cost"} <= set(commands.values())
     for command, name in commands.items():
         benchmark, *words = published.arguments_of(command, name)
-        if name != "convergence":
-            row = pkgutil.resolve_name(f"holdfast.benchmarks.{bench.ROWS[name].target}")
-            arguments = row.parser().parse_args(bench.resolved(benchmark, words)[1:])
-            assert arguments.results or arguments.publish
+        row = pkgutil.resolve_name(f"holdfast.benchmarks.{bench.ROWS[name].target}")
+        arguments = row.parser().parse_args(bench.resolved(benchmark, words)[1:])
+        assert arguments.results or arguments.publish
 
 
 def test_only_changes_to_the_source_make_a_checkout_unfit_for_publishing(tmp_path: Path) -> None:

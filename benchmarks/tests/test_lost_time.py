@@ -1,4 +1,4 @@
-"""The arithmetic of `holdfast bench lost_time`, `job` and `overhead`. Nothing is timed here."""
+"""The arithmetic of `holdfast bench lost_time`, and of the recovery times. Nothing is timed here."""
 
 from __future__ import annotations
 
@@ -10,68 +10,15 @@ from typing import Any
 
 import pytest
 
-from holdfast.benchmarks.harness.lockstep import Turn
 from holdfast.benchmarks.harness.logged import LoggedJob, log_step
 from holdfast.benchmarks.harness.slow_storage import SlowStorage
-from holdfast.benchmarks.recovery import faults, job, job_times, lost_time, lost_time_model
-from holdfast.benchmarks.throughput import overhead
-
-
-def system(title: str, *, every: int = 20, intervals: float = 0.5, **changes: Any) -> dict[str, Any]:
-    failure = {"downtime": 4.0, "redone": intervals * every + 1, "intervals": intervals, "every": every, "new_step": 5}
-    line = {"title": title, "replicas": True, "kind": "replayed", "mtbf_s": 300.0, "step_s": 1.0, "pairs": [(1, 1)]}
-    return {**line, "saves": [2.0], "every": every, "rate": None, "failures": [failure], "losses": [], **changes}
+from holdfast.benchmarks.recovery import faults, job, job_times
 
 
 @pytest.mark.parametrize("kills", [1, 2, 5])
 def test_kills_fall_on_average_in_the_middle_of_an_interval(kills: int) -> None:
-    phases = lost_time.phases(kills, random.Random(kills))
+    phases = job_times.phases(kills, random.Random(kills))
     assert (len(phases), fmean(phases)) == (kills, pytest.approx(0.5))
-
-
-def test_a_baseline_is_computed_at_youngs_interval_whatever_interval_it_ran_with() -> None:
-    lost = [1 - lost_time_model.computed(system("DCP", every=every), 1.0, 86400) for every in (10, 40)]
-    assert lost == [pytest.approx((2 * 2 / 86400) ** 0.5 + 5 / 86400, rel=0.01)] * 2
-
-
-def test_a_job_that_survives_every_kill_still_pays_for_its_periodic_snapshots_and_for_returns_to_them() -> None:
-    line = system("Holdfast", intervals=0.0, rate=0.1 / 300, fallback=0.1)
-    assert 1 - lost_time_model.computed(line, 1.0, 86400) == pytest.approx(2 / 1024 + (5 + 51.2) / 86400, rel=0.01)
-
-
-def test_the_speed_of_the_machine_during_a_run_does_not_change_the_ratio() -> None:
-    (group,) = lost_time_model.curves([system("Holdfast", step_s=3.0), system("DCP")]).values()
-    assert group["Holdfast"] == group["DCP"]
-
-
-def test_a_slower_step_is_lost_time_and_its_noise_widens_the_interval() -> None:
-    line = system("torchft", intervals=0.0, saves=[], pairs=[(1.0, 1.0), (1.5, 1.0)] * 8)
-    (group,) = lost_time_model.curves([line]).values()
-    point = group["torchft"][0]
-    assert point["goodput"] == pytest.approx((300 / 1.25 - 5) / 300)
-    assert point["interval"] == pytest.approx([1 / 1.375 - 5 / 300, 1 / 1.125 - 5 / 300], abs=0.025)
-
-
-def test_an_observed_point_is_never_compared_with_a_computed_one() -> None:
-    summary = lost_time_model.summary([system("Holdfast"), system("DCP"), system("torchft", kind="computed")])
-    assert "| 5 min, replayed | 5 min, computed |" in summary
-    assert "| Holdfast / best baseline |  | 1.00 |" in summary
-    assert "measured:" not in summary
-
-
-@pytest.mark.parametrize(("losses", "agree"), [([3.0, None, 1.0, 0.5], True), ([3.0, 2.0, 1.0000001], False)])
-def test_exact_systems_must_have_the_same_losses(losses: list[float | None], agree: bool) -> None:
-    found = [system("Holdfast", losses=losses), system("DCP", losses=[3.0, 2.0, 1.0]), system("torchft")]
-    assert lost_time_model.compare_losses(found)[1] == agree
-
-
-def test_the_mean_step_spreads_a_snapshot_over_its_interval_and_the_share_ignores_the_machines_speed() -> None:
-    def turn(training_s: float, outside: float, first: bool = False) -> Turn:
-        return Turn(0, training_s * (1 + outside), training_s * (1 + outside), training_s, first, first, not first)
-
-    pairs = [(turn(2, 0.01), turn(1, 0)), (turn(2, 0.01), turn(1, 0))]
-    line = overhead.summarize(pairs, [turn(2, 0.41, first=True), turn(2, 0.11)], {"every": 100, "rate": None})
-    assert line["mean"] == pytest.approx({"outside": 1.015, "clock": 2.03, "cpu": 2.03})
 
 
 def test_a_step_that_a_survivor_completed_after_the_kill_is_not_new(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -4,7 +4,7 @@
 still fault.
 
 `enlarge` requests huge pages for fresh memory, so that each fault maps 2 MiB instead of 4 KiB where the system allows
-it. Loading into new memory then takes a third less time (measured with benchmarks/checkpoint).
+it. Loading into new memory then takes a third less time.
 
 `allocate` gets all pages of fresh memory in one call, for blocks that are mostly too small for huge pages.
 """

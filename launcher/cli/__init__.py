@@ -47,7 +47,7 @@ examples:
   holdfast status
   holdfast plan --layers 32 --stages 4 --replicas 2 --lost 3
   holdfast chaos --every 30s --kinds kill,hang -- holdfast run --nproc-per-node 4 train.py
-  holdfast bench lost_time recovery
+  holdfast bench compare --short
   holdfast run --help
 """
 

@@ -96,9 +96,9 @@ def test_every_benchmark_imports_from_the_wheel(from_wheel: Path, tmp_path: Path
     ("arguments", "expected"),
     [
         ("campaign --seeds 1 --kills 2 --layouts PP=4", '"failed": []'),
-        ("cycles --cycles 1", '"rank0_same_pid": true'),
+        ("campaign cycles --cycles 1", '"rank0_same_pid": true'),
         pytest.param(
-            "soak --minutes 0.1 --layouts 2x2 --kinds kill",
+            "campaign soak --minutes 0.1 --layouts 2x2 --kinds kill",
             '"differs": []',
             marks=pytest.mark.skipif(os.geteuid() != 0, reason="emulated hosts need root"),
         ),

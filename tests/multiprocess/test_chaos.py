@@ -1,4 +1,4 @@
-"""`holdfast chaos` on a real job. Faults of whole hosts are in `holdfast bench soak`, which `make test-long` runs."""
+"""`holdfast chaos` on a real job. Faults of whole hosts are in `holdfast bench campaign soak`."""
 
 from __future__ import annotations
 

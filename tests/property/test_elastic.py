@@ -7,10 +7,11 @@ from collections.abc import Mapping
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from holdfast.benchmarks.testing.oracles import every_plan
 from holdfast.proto.planning.elastic_planner import WORTH_MOVING, Costs, moved_bytes, repartition, reroute, step_seconds
 from holdfast.proto.planning.plan import Stage, staged_plan, stages_of
 from holdfast.proto.planning.planner import grid_plan
+
+from support.oracles import every_plan
 
 Job = tuple[tuple[Stage, ...], frozenset[int], Costs]
 

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from holdfast.benchmarks.testing.oracles import lost_slots
 from holdfast.ckpt.parity.placement.place import survivable
 from holdfast.ckpt.parity.placement.redundancy import Placement
+
+from support.oracles import lost_slots
 
 __all__ = ["lost_slots", "tolerance"]
 

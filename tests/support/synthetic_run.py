@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from holdfast.benchmarks.testing.synthetic_records import SyntheticRecords
 from holdfast.launcher.event_log import records_folder
 from holdfast.launcher.records.steps import STEP
+
+from support.synthetic_records import SyntheticRecords
 
 
 class SyntheticRun(SyntheticRecords):

@@ -11,7 +11,6 @@ from dataclasses import asdict
 
 import pytest
 
-from holdfast.benchmarks.testing.synthetic_records import SyntheticRecords
 from holdfast.launcher import event_log, job_registry
 from holdfast.launcher.coordinator.rpc import tie_log
 from holdfast.launcher.coordinator.state.tie_break import Claim
@@ -26,6 +25,8 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.log import RedactingFormatter, job_log
 from holdfast.proto.messages.agent import Term
 from holdfast.runtime.base.rank.excepthook import describe_error
+
+from support.synthetic_records import SyntheticRecords
 
 
 def huge(path):

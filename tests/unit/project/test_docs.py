@@ -88,7 +88,7 @@ def test_the_quoted_figures_are_the_recorded_ones():
     headline = prose("README.md").partition("\n## Results\n")[2].partition("\n## ")[0]
     assert headline
     assert figures(headline) - figures(performance) == set()
-    records = {"compare|step_cost real_size": "README.md", "lost_time job": "job.jsonl"}
+    records = {"compare": "README.md", "lost_time job": "job.jsonl"}
     for command, name in records.items():
         quoted = re.findall(rf"^\|[^|]*\|(.*)\| `(?:{command})", performance, re.MULTILINE)
         lines = (ROOT / "benchmarks/results" / name).read_text().splitlines()

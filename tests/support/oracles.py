@@ -1,4 +1,4 @@
-"""Brute-force reference implementations that tests and benchmarks compare the real algorithms with."""
+"""Brute-force reference implementations that tests compare the real algorithms with."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Compare the goodput that `holdfast advise` predicts with that of a job under `holdfast chaos`.
 
-    holdfast bench lost_time goodput [--failures 40] [--speedup 10] [--hosts 1]
-    holdfast bench lost_time goodput --curves docs/images/goodput-clusters.png       only draw the computed curves
+    holdfast bench campaign goodput [--failures 40] [--speedup 10] [--hosts 1]
+    holdfast bench campaign goodput --curves docs/images/goodput-clusters.png       only draw the computed curves
 
 A short calibration run provides the recovery costs. Then an hour's failures, at seeded uniform times, are replayed
 `--speedup` times faster, because at their real spacing almost any model would be accurate. The prediction uses the
