@@ -231,13 +231,13 @@ def versions(session: nox.Session) -> None:
     end = session.name.removeprefix("versions-")
     devices(session)
     pytest(session, end, "-n", "2", *BY_FILE, "-m", "smoke", *files_with(r"mark\.smoke", "tests/multiprocess"))
-    kept_ranks = () if end == "oldest" else ("keep_ranks", "rebuildable_groups")
+    standbys = () if end == "oldest" else ("rebuildable_groups",)
     files = (
         "tests/versions",
         *(f"tests/interop/test_{name}.py" for name in ("launch_commands", "recovery", "private_names")),
         *(f"tests/interop/test_{name}.py" for name in ("resume", "own_resume")),
         "tests/interop/test_global_batch.py::test_only_fsdp2_that_did_not_accumulate_reduces_each_microbatch",
-        *(f"tests/multiprocess/test_{name}.py" for name in ("platforms", *kept_ranks)),
+        *(f"tests/multiprocess/test_{name}.py" for name in ("platforms", *standbys)),
         "tests/multiprocess/test_protect_foreign.py::test_ranks_that_die_under_torchrun_leave_no_trace",
         *(f"tests/unit/runtime/base/{name}.py" for name in ("rank/test_hang_probe", "state/test_dtensor")),
         "tests/unit/runtime/base/test_torch_compat.py",

@@ -25,9 +25,7 @@ PAGES = [Path(__file__).parent / "reference" / name for name in ("api.md", "cli.
 GENERATED = re.compile(r"<!-- generated: (\S+) -->\n.*?<!-- end -->", re.DOTALL)
 SECTION = re.compile(r"^([A-Z]\w+):\n((?:    .*\n|\n)+)", re.MULTILINE)
 """A section of a Google-style docstring: its title and its indented body."""
-INTERNAL = {"Effect", "StaleGeneration", "SnapshotLost", "again", "CUT_SHORT", "refusal_for", "ignoring_faults"}
-RENAMED = {"holdfast.dcp.Writer": "holdfast.dcp.MemoryWriter", "holdfast.dcp.Reader": "holdfast.dcp.MemoryReader"}
-WITHOUT_MEMBERS = {"holdfast.dcp", *RENAMED}
+INTERNAL = {"Effect", "again", "CUT_SHORT", "refusal_for", "ignoring_faults"}
 WIDTH = 100
 OPTION = re.compile(r"^  -.*\n(?: {3,}.*\n)*", re.MULTILINE)
 """An option with its help."""
@@ -85,7 +83,7 @@ def definition(name: str) -> griffe.Object:
     """Find a public name in the source. Importing it would need Ray and every framework."""
     if (module := parsed(name)) is not None:
         return module
-    package, _, last = RENAMED.get(name, name).rpartition(".")
+    package, _, last = name.rpartition(".")
     member = parsed(package).members[last]
     return definition(member.target_path) if member.is_alias else member
 
@@ -126,14 +124,14 @@ def api_reference(name: str, item: griffe.Object, level: int = 3) -> Iterator[st
         has_default = item.value is not None and "class-attribute" in item.labels
         yield f"`{item.annotation} = {item.value}`" if has_default else f"`{item.annotation}`"
     elif item.is_class:
-        if bases := [f"`{base}`" for base in item.bases if str(base) != "DeprecatedMembers"]:
+        if bases := [f"`{base}`" for base in item.bases]:
             yield f"A subclass of {' and '.join(bases)}."
         if "__init__" in item.members:
             yield signature(item.name, item["__init__"])
     for part in (item, item.members.get("__init__")):
         if part is not None and part.docstring:
             yield SECTION.sub(section_text, part.docstring.value + "\n").rstrip()
-    if item.is_function or name in WITHOUT_MEMBERS:
+    if item.is_function:
         return
     for key, member in item.members.items():
         if key.startswith("_") or key in INTERNAL or member.is_alias:

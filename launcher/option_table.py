@@ -251,12 +251,6 @@ GROUPS: Final = {
             variable=env.WARM_STANDBYS,
         ),
         Option(
-            "--keep-ranks",
-            "",
-            "keep the healthy ranks of a protect() script running, and replace only the lost one",
-            variable=env.KEEP_RANKS,
-        ),
-        Option(
             "--heuristics",
             env.HEURISTICS_MODES,
             "off protects only what the script passes or its framework declares: no search for other state, no "

@@ -87,7 +87,6 @@ class JobOptions:
     protect: bool = False
     heuristics: str = "on"
     warm_standbys: bool = False
-    keep_ranks: bool = False
     keep_global_batch: bool = False
     skip_bad_steps: int = 0
     skip_steps: str = ""

@@ -30,13 +30,11 @@ RECOVERY: Final = "HOLDFAST_RECOVERY"  # recovery mode, see proto/recovery/fallb
 IMPLIED: Final = "HOLDFAST_IMPLIED"  # the options that only --experiment has set, which yield to the script
 SNAPSHOT_EVERY: Final = "HOLDFAST_SNAPSHOT_EVERY"  # steps between snapshots, or "auto"; unset: the script decides
 MTBF: Final = "HOLDFAST_MTBF"  # --mtbf, in seconds
-MEMORY: Final = "HOLDFAST_MEMORY"  # folder in memory for a script's own checkpoints; unset: there is no room
 PROTECT: Final = "HOLDFAST_PROTECT"  # "1": --protect
 EXPERIMENT: Final = "HOLDFAST_EXPERIMENT"  # --experiment
 HANDOVER: Final = "HOLDFAST_HANDOVER"  # abstract unix socket for a program that would start its own ranks
 HANDED_OVER: Final = "HOLDFAST_HANDED_OVER"  # "1": an outer `holdfast run` has started this one with the same options
 WARM_STANDBYS: Final = "HOLDFAST_WARM_STANDBYS"  # "1": --warm-standbys
-KEEP_RANKS: Final = "HOLDFAST_KEEP_RANKS"  # "1": --keep-ranks
 KEEP_GLOBAL_BATCH: Final = "HOLDFAST_KEEP_GLOBAL_BATCH"  # "1": --keep-global-batch
 GLOBAL_BATCHES: Final = "HOLDFAST_GLOBAL_BATCHES"  # after a restart: the batches that it keeps, see global_batch.py
 PROBE: Final = "HOLDFAST_PROBE"  # set by `holdfast chaos` and `holdfast bench script`, see probe.py
@@ -47,9 +45,7 @@ SETUP_RECORDS: Final = "HOLDFAST_SETUP_RECORDS"  # private folder of the host fo
 TRAINING_SINCE: Final = "HOLDFAST_TRAINING_SINCE"  # in a repeated setup: files changed since this time are the job's
 OWNER: Final = "HOLDFAST_OWNER"  # PID[:SCRIPT]: only a child of PID, or a process that runs SCRIPT, can be the rank
 HOST_LEASE: Final = "HOLDFAST_HOST_LEASE"  # --host-lease, in seconds
-REJOIN_TIMEOUT: Final = "HOLDFAST_REJOIN_TIMEOUT"  # seconds that a rank may take to rejoin under --keep-ranks
 SETUP_ALONE: Final = "HOLDFAST_SETUP_ALONE"  # "1": this process runs the script's setup from its rank's record
-ALL_ALONE: Final = "restart"  # a value of SETUP_ALONE: all ranks do, and then meet at MASTER_ADDR:MASTER_PORT
 LOG_LEVEL: Final = "HOLDFAST_LOG_LEVEL"  # --log-level
 REPORT: Final = "HOLDFAST_REPORT"  # set by the user; "0": no report is written when a job ends
 VERIFY: Final = "HOLDFAST_VERIFY"  # set by the user; "on", "passive" or "off": how recoveries are verified
@@ -76,8 +72,8 @@ ENCRYPT_TRANSFERS: Final = "HOLDFAST_ENCRYPT_TRANSFERS"  # "1": state that trave
 
 OF_RANK: Final = (
     *(JOB, TOKEN, AGENT, SNAPSHOT_MANAGER, PARITY_SERVICE, SAVER, COORDINATOR, RUN_DIR, ADDRESS, HOST, HOST_LEASE),
-    *(INCARNATION, FAULTS, PRELOADED, MIN_RANKS, MAX_RANKS, CHECKPOINTS, RESUME, TRANSPORT, ZERO, RECOVERY, MEMORY),
-    *(SNAPSHOT_EVERY, SNAPSHOTS, PROTECT, HANDOVER, WARM_STANDBYS, KEEP_RANKS, SETUP_RECORDS, SETUP_ALONE),
+    *(INCARNATION, FAULTS, PRELOADED, MIN_RANKS, MAX_RANKS, CHECKPOINTS, RESUME, TRANSPORT, ZERO, RECOVERY),
+    *(SNAPSHOT_EVERY, SNAPSHOTS, PROTECT, HANDOVER, WARM_STANDBYS, SETUP_RECORDS, SETUP_ALONE),
     *(SEED, TRAINING_SINCE, OWNER, TRACE, PROBE, MTBF, RESUME_NAMED, RESUME_STEP, RESUME_MAP),
     *(KEEP_GLOBAL_BATCH, GLOBAL_BATCHES, EXPERIMENT, IMPLIED),
     *(SKIP_BAD_STEPS, SKIP_STEPS, AUDIT_EVERY, EXPORT_DIR),

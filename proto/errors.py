@@ -118,13 +118,6 @@ def is_device_error(error: BaseException) -> bool:
     return isinstance(error, RuntimeError) and _DEVICE_MESSAGE.search(str(error)) is not None
 
 
-class StaleGeneration(HoldfastError):
-    """Deprecated and never raised, because messages from older generations are dropped. Handlers may still name it."""
-
-    effect: ClassVar[Effect] = "none"
-    handled_by: ClassVar[str] = "rank"
-
-
 class SnapshotError(HoldfastError):
     """A snapshot cannot be made or read."""
 
@@ -138,12 +131,6 @@ class SnapshotIncomplete(SnapshotError):
 
 class SnapshotCorrupt(SnapshotError):
     """A piece does not match the checksum that it was sealed with, and counts as missing."""
-
-
-class SnapshotLost(SnapshotError):
-    """Deprecated and never raised; a job whose state is lost ends with JobFailed. Handlers may still name it."""
-
-    handled_by: ClassVar[str] = "operator"
 
 
 class ProtocolViolation(HoldfastError):

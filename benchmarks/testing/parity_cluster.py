@@ -22,12 +22,13 @@ from typing import Any, ClassVar
 import numpy as np
 
 from holdfast.ckpt.ipc.sockets import readable
-from holdfast.ckpt.memory.arena import ArenaEntry, arena_bytes
-from holdfast.ckpt.memory.client import ManagerClient, MappedBuffer
-from holdfast.ckpt.memory.table import ALIGN_BYTES, HEADER_BYTES, aligned, layout
-from holdfast.ckpt.parity.client import ParityServiceClient, ProtectedPage
+from holdfast.ckpt.memory.client import ManagerClient
+from holdfast.ckpt.memory.memfd import MappedBuffer
+from holdfast.ckpt.memory.table import ALIGN_BYTES, HEADER_BYTES, ArenaEntry, aligned, arena_bytes, layout
+from holdfast.ckpt.parity.client import ParityServiceClient
 from holdfast.ckpt.parity.placement.place import place
 from holdfast.ckpt.parity.placement.redundancy import HostInfo, Placement, Redundancy, SlotInfo
+from holdfast.ckpt.parity.shared_page import ProtectedPage
 from holdfast.proto.errors import PeerLost
 
 DEADLINE_S = 120.0

@@ -45,7 +45,8 @@ from ..universal.model import Checkpoint, TensorState
 from ..universal.read import Reader
 from ..universal.tools.plan import Estimate, Wanted, check, estimate, still_quantized
 from ..universal.view import View, blocks
-from ..universal.write.writer import Details, WriteOptions, Writer
+from ..universal.write.staging import WriteOptions
+from ..universal.write.writer import Details, Writer
 from .console import Console
 from .loadable import as_folder, under_loaders_names, unnamed_ties
 from .model_folder import folder_notes

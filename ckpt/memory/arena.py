@@ -35,23 +35,9 @@ from typing import Any, Final
 
 from holdfast.proto.errors import HoldfastError, SnapshotCorrupt, SnapshotError, SnapshotIncomplete
 
-from ..deprecated import install_aliases
 from ..pieces import Piece
 from .digest import DIGEST_BYTES, NO_PREFIX, Prefix, digest_of, digest_while
-from .table import ALIGN_BYTES, HEADER_BYTES, ArenaEntry, Table, aligned, arena_bytes, layout, place
-
-__all__ = [
-    "BUFFERS",
-    "HEADER_BYTES",
-    "RESTORABLE",
-    "SPARES",
-    "ArenaBuffer",
-    "ArenaEntry",
-    "BufferState",
-    "Table",
-    "arena_bytes",
-    "layout",
-]
+from .table import ALIGN_BYTES, HEADER_BYTES, ArenaEntry, Table, aligned, place
 
 MAGIC: Final = b"HFARENA1"
 VERSION: Final = 2
@@ -500,6 +486,3 @@ def _state(word: int, verdict: int) -> BufferState:
     ):
         return BufferState(verdict & 0xFF)
     return BufferState(state) if state <= BufferState.COPIED else BufferState.CORRUPT
-
-
-install_aliases(globals())

@@ -1,9 +1,9 @@
 """The snapshot manager's client. Calls block, have a deadline, and may be made from any thread.
 
     ManagerClient(...) ── hello ──▶ manager            one request at a time; each connection is one lease
-      .arena(slot, half, nbytes)  ▸ writable MappedBuffer: half.begin() ▸ bytes ▸ half.finish()
-      .copied(slot, half, step)   ▸ returns when the manager has seen COPIED in its own mapping
-      .list() .open(slot, half)   ▸ private MappedBuffer of a SEALED buffer: half.read() ▸ half.verify()
+      .arena(slot, index, nbytes)  ▸ writable MappedBuffer: buffer.begin() ▸ bytes ▸ buffer.finish()
+      .copied(slot, index, step)   ▸ returns when the manager has seen COPIED in its own mapping
+      .list() .open(slot, index)   ▸ private MappedBuffer of a SEALED buffer: buffer.read() ▸ buffer.verify()
 
 The client neither retries nor reconnects, because only the caller can decide how to handle a lost manager. After
 PeerLost the client is closed, but its buffers remain mapped and can be offered to the next manager with adopt(). Tables
@@ -18,12 +18,9 @@ from typing import Any, Final
 
 from holdfast.proto.errors import SnapshotError
 
-from ..deprecated import install_aliases
 from ..ipc.rpc import Client, FrameLimits
 from .deadlines import allowance_s
 from .memfd import MappedBuffer
-
-__all__ = ["BufferInfo", "ManagerClient", "MappedBuffer"]
 
 LIMITS: Final = FrameLimits(64 << 10)
 _PREPARED_MAX: Final = 512  # each takes a descriptor
@@ -37,7 +34,7 @@ class BufferInfo:
 
     Attributes:
         slot: The slot that the buffer belongs to.
-        half: The buffer's index within the slot.
+        index: The buffer's index within the slot.
         step: The step in the buffer's header.
         state: EMPTY, FILLING, COPIED, SEALED or CORRUPT. COPIED and SEALED buffers can be opened.
         nbytes: The buffer's size.
@@ -47,18 +44,13 @@ class BufferInfo:
     """
 
     slot: int
-    half: int
+    index: int
     step: int
     state: str
     nbytes: int
     fill: int = 0
     partition: int = 0
     memory: int = field(default=0, compare=False)
-
-    @property
-    def index(self) -> int:
-        """The buffer's index within the slot."""
-        return self.half
 
     @property
     def whole(self) -> bool:
@@ -69,7 +61,7 @@ class BufferInfo:
 class ManagerClient(Client):
     """A connection to the host's snapshot manager.
 
-    Methods identify a buffer by `slot`, the rank whose state it holds, and `half`, its index within the slot. Every
+    Methods identify a buffer by `slot`, the rank whose state it holds, and `index`, its index within the slot. Every
     method raises PeerLost if the manager is gone or misses the deadline.
 
     Args:
@@ -135,12 +127,12 @@ class ManagerClient(Client):
         wait_ms = int(QUICK_S * 1000) if parity else 0
         return str(self._call("admit", self._timeout_s + QUICK_S, wait_ms=wait_ms, report=report)["line"])
 
-    def arena(self, slot: int, half: int, nbytes: int, node: int | None = None) -> MappedBuffer:
+    def arena(self, slot: int, index: int, nbytes: int, node: int | None = None) -> MappedBuffer:
         """Map a buffer for writing, allocating it if it is missing or too small.
 
         Args:
             slot: The buffer's slot.
-            half: The buffer's index within the slot.
+            index: The buffer's index within the slot.
             nbytes: The minimum size.
             node: The preferred NUMA node for new memory.
 
@@ -151,24 +143,24 @@ class ManagerClient(Client):
             SnapshotError: The host does not have enough memory.
         """
         reply = self._call(
-            "arena", self._working_s(nbytes), want_fd=True, slot=slot, half=half, nbytes=nbytes, node=node
+            "arena", self._working_s(nbytes), want_fd=True, slot=slot, index=index, nbytes=nbytes, node=node
         )
-        return MappedBuffer(reply["fd"], self._job, slot=slot, index=half)
+        return MappedBuffer(reply["fd"], self._job, slot=slot, index=index)
 
-    def copied(self, slot: int, half: int, step: int) -> None:
+    def copied(self, slot: int, index: int, step: int) -> None:
         """Report that `step` has been copied into a buffer.
 
         Raises:
             SnapshotIncomplete: The manager's mapping of the buffer does not hold a complete snapshot of that step.
         """
-        self._call("copied", self._quick_s, slot=slot, half=half, step=step)
+        self._call("copied", self._quick_s, slot=slot, index=index, step=step)
 
-    def adopt(self, slot: int, half: int, mapped: MappedBuffer) -> bool:
+    def adopt(self, slot: int, index: int, mapped: MappedBuffer) -> bool:
         """Offer a buffer that is still mapped to a manager that may have been restarted.
 
         Args:
             slot: The buffer's slot.
-            half: The buffer's index within the slot.
+            index: The buffer's index within the slot.
             mapped: The caller's mapping.
 
         Returns:
@@ -179,18 +171,18 @@ class ManagerClient(Client):
             SnapshotCorrupt: The memory is not a valid buffer of this job.
         """
         if mapped.fd < 0:
-            raise SnapshotError("cannot offer a closed snapshot buffer to the manager", slot=slot, half=half)
-        return bool(self._call("adopt", self._quick_s, fd=mapped.fd, slot=slot, half=half)["adopted"])
+            raise SnapshotError("cannot offer a closed snapshot buffer to the manager", slot=slot, index=index)
+        return bool(self._call("adopt", self._quick_s, fd=mapped.fd, slot=slot, index=index)["adopted"])
 
-    def drop(self, slot: int, half: int) -> None:
+    def drop(self, slot: int, index: int) -> None:
         """Free a buffer's memory."""
-        self._call("drop", self._quick_s + allowance_s(self.held_bytes()), slot=slot, half=half)
+        self._call("drop", self._quick_s + allowance_s(self.held_bytes()), slot=slot, index=index)
 
     # ---- all processes----------------------------------------------------------------------------------
 
     def list(self) -> tuple[BufferInfo, ...]:
         """Return every buffer that the manager holds, sorted by slot and index."""
-        return tuple(BufferInfo(**row) for row in self._call("list", self._quick_s)["halves"])
+        return tuple(BufferInfo(**row) for row in self._call("list", self._quick_s)["buffers"])
 
     def watch(self, since: int, wait_s: float) -> tuple[int, tuple[BufferInfo, ...]]:
         """Wait for the list of buffers to change. Other calls on this client block in the meantime.
@@ -203,9 +195,9 @@ class ManagerClient(Client):
             The current version and the list of buffers.
         """
         reply = self._call("watch", wait_s + QUICK_S, since=since, wait_ms=int(wait_s * 1000))
-        return int(reply["version"]), tuple(BufferInfo(**row) for row in reply["halves"])
+        return int(reply["version"]), tuple(BufferInfo(**row) for row in reply["buffers"])
 
-    def open(self, slot: int, half: int) -> MappedBuffer:
+    def open(self, slot: int, index: int) -> MappedBuffer:
         """Map a complete snapshot for reading.
 
         Returns:
@@ -215,29 +207,29 @@ class ManagerClient(Client):
             SnapshotIncomplete: The buffer does not exist or holds no complete snapshot.
             SnapshotCorrupt: The snapshot is marked corrupt.
         """
-        reply = self._call("open", self._working_s(), want_fd=True, slot=slot, half=half)
-        return MappedBuffer(reply["fd"], self._job, slot=slot, index=half, writable=False)
+        reply = self._call("open", self._working_s(), want_fd=True, slot=slot, index=index)
+        return MappedBuffer(reply["fd"], self._job, slot=slot, index=index, writable=False)
 
-    def corrupt(self, slot: int, half: int, step: int) -> bool:
+    def corrupt(self, slot: int, index: int, step: int) -> bool:
         """Report a digest mismatch in the snapshot of `step`, which the manager then checks itself.
 
         Returns:
             True if the snapshot is marked corrupt. False if the manager finds it intact or overwritten.
         """
-        return bool(self._call("corrupt", self._working_s(), slot=slot, half=half, step=step)["marked"])
+        return bool(self._call("corrupt", self._working_s(), slot=slot, index=index, step=step)["marked"])
 
-    def verified(self, slot: int, half: int, fill: int) -> None:
+    def verified(self, slot: int, index: int, fill: int) -> None:
         """Report that all data of this fill was just read and matches its sealed digest."""
-        self._call("verified", self._quick_s, slot=slot, half=half, fill=fill)
+        self._call("verified", self._quick_s, slot=slot, index=index, fill=fill)
 
-    def verify(self, slot: int, half: int, fill: int, since_ns: int) -> None:
+    def verify(self, slot: int, index: int, fill: int, since_ns: int) -> None:
         """Return once some process of this host has verified this fill after `since_ns` (time.monotonic_ns).
 
         Raises:
             SnapshotCorrupt: The data does not match its sealed digest. The buffer is then marked corrupt.
             SnapshotIncomplete: The buffer was overwritten.
         """
-        self._call("verify", self._working_s(), slot=slot, half=half, fill=fill, since_ns=since_ns)
+        self._call("verify", self._working_s(), slot=slot, index=index, fill=fill, since_ns=since_ns)
 
     def held_bytes(self) -> int:
         """Return the total size of the buffers that the manager holds, or their declared size if that is larger."""
@@ -263,12 +255,12 @@ class ManagerClient(Client):
         """
         self._call("prepare", self._quick_s, sizes=[*sizes[:_PREPARED_MAX]])
 
-    def seal(self, slot: int, half: int, memory: int, fill: int, digest: bytes) -> bool:
+    def seal(self, slot: int, index: int, memory: int, fill: int, digest: bytes) -> bool:
         """Seal a fill with a digest that the parity service computed. Only that service may call this.
 
         Args:
             slot: The buffer's slot.
-            half: The buffer's index within the slot.
+            index: The buffer's index within the slot.
             memory: The `BufferInfo.memory` of the buffer that was digested.
             fill: The fill that was digested.
             digest: The digest of all of its data.
@@ -279,13 +271,10 @@ class ManagerClient(Client):
         Raises:
             SnapshotIncomplete: The buffer's memory was replaced.
         """
-        values: dict[str, Any] = {"slot": slot, "half": half, "memory": memory, "fill": fill, "digest": digest.hex()}
+        values: dict[str, Any] = {"slot": slot, "index": index, "memory": memory, "fill": fill, "digest": digest.hex()}
         reply = self._call("seal", self._quick_s, **values)
         return bool(reply["sealed"])
 
     def bye(self) -> None:
         """End the job: the manager frees all memory and exits. Only an agent or an admin may call this."""
         self._call("bye", self._quick_s)
-
-
-install_aliases(globals())

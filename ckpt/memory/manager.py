@@ -123,7 +123,7 @@ class Manager:
         return {
             "arena": (("rank", "standby", "protector"), self._arena),
             "copied": (ROLES, self._copied),
-            "list": (ROLES, lambda call: {"halves": self._store(call).listing()}),
+            "list": (ROLES, lambda call: {"buffers": self._store(call).listing()}),
             "watch": (ROLES, self._watch),
             "seal": (("protector",), self._seal),
             "open": (ROLES, self._open),
@@ -181,7 +181,7 @@ class Manager:
         """Return the list of buffers once its version differs from `since`, or after `wait_ms`."""
         since, wait_ms = call.integer("since"), call.integer("wait_ms", _WATCH_MS_MAX)
         store = self._stores.watch(call.caller["trainer"], since, wait_ms / 1000)
-        return {"version": store.version, "halves": store.listing()}
+        return {"version": store.version, "buffers": store.listing()}
 
     def _seal(self, call: Call) -> dict[str, Any]:
         digest = from_hex(call.header.get("digest"))
@@ -241,8 +241,8 @@ class Manager:
 
 
 def _place(call: Call) -> tuple[int, int]:
-    """(slot, half) of a request."""
-    return call.integer("slot", _SLOTS_MAX), call.integer("half", SPARES[-1])
+    """(slot, index) of a request."""
+    return call.integer("slot", _SLOTS_MAX), call.integer("index", SPARES[-1])
 
 
 # ---- ranks that an agent leaves behind when it is killed ----------------------------------------------------

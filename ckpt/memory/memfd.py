@@ -165,15 +165,10 @@ class MappedBuffer:
             self.buffer: Final = ArenaBuffer(self._map, job, writable=writable)
         except (OSError, ValueError) as error:
             self._unmap()
-            raise SnapshotCorrupt("cannot map a snapshot buffer", slot=slot, half=index, reason=str(error)) from error
+            raise SnapshotCorrupt("cannot map a snapshot buffer", slot=slot, index=index, reason=str(error)) from error
         except BaseException:
             self._unmap()
             raise
-
-    @property
-    def half(self) -> ArenaBuffer:
-        """The released name of `buffer`."""
-        return self.buffer
 
     @property
     def fd(self) -> int:

@@ -1,6 +1,6 @@
 """The snapshot buffers that a manager holds, and the operations on them. This module uses no sockets.
 
-    (slot, half) ──▶ MappedBuffer        slot: the rank whose state it is; half: buffer 0 or 1 (alternating), or a spare
+    (slot, index) ──▶ MappedBuffer       slot: the rank whose state it is; index: 0 or 1 (alternating), or a spare
 
     create ──▶ EMPTY ── rank: begin ▸ FILLING ▸ finish ▸ COPIED ─┬─ parity service: digest ▸ seal() ─▶ SEALED
                                                                  └─ worker: digest ─▶ SEALED or CORRUPT
@@ -30,11 +30,11 @@ from holdfast.proto.host_memory import protection_bytes
 from holdfast.proto.linux import lacks_seal
 
 from .allocator import Allocator
-from .arena import BUFFERS, HEADER_BYTES, RESTORABLE, SPARES, BufferState
+from .arena import BUFFERS, RESTORABLE, SPARES, BufferState
 from .budget import PARITY_SLOT, Budget, with_margin
 from .digest import DigestWorker, digest_while
 from .memfd import RESERVE_BYTES, MappedBuffer, read_only, room
-from .table import aligned
+from .table import HEADER_BYTES, aligned
 
 
 @dataclass(slots=True)
@@ -165,7 +165,7 @@ class ArenaStore:
         with self._use(slot, buffer) as held:
             state, found, *_ = held.mapped.buffer.peek()
             if state not in RESTORABLE or found != step:
-                named = {"slot": slot, "half": buffer, "step": step, "found": found, "state": state.name}
+                named = {"slot": slot, "index": buffer, "step": step, "found": found, "state": state.name}
                 raise SnapshotIncomplete("the snapshot buffer does not hold the reported step", **named)
             self.counters.copied += 1
             self._change()
@@ -187,7 +187,7 @@ class ArenaStore:
             if lacks_seal(fd):
                 os.close(fd)
                 raise SnapshotCorrupt(
-                    "the offered snapshot buffer is not sealed against shrinking", slot=slot, half=buffer
+                    "the offered snapshot buffer is not sealed against shrinking", slot=slot, index=buffer
                 )
             mapped = MappedBuffer(fd, self.job, slot=slot, index=buffer)
             try:
@@ -224,7 +224,7 @@ class ArenaStore:
         with self.changed:
             for (slot, buffer), held in sorted(self._held.items()):
                 state, step, fill, partition = held.mapped.buffer.peek()
-                row = {"slot": slot, "half": buffer, "step": step, "state": state.name, "nbytes": held.mapped.nbytes}
+                row = {"slot": slot, "index": buffer, "step": step, "state": state.name, "nbytes": held.mapped.nbytes}
                 rows.append({**row, "fill": fill, "partition": partition, "memory": held.mapped.memory_number})
         return rows
 
@@ -234,7 +234,7 @@ class ArenaStore:
             if held.mapped.buffer.state is BufferState.COPIED:
                 self.worker.submit(lambda: self._digest_and_seal(slot, buffer), urgent=True).result()
             state, step, *_ = held.mapped.buffer.peek()
-            named = {"slot": slot, "half": buffer, "step": step}
+            named = {"slot": slot, "index": buffer, "step": step}
             if held.retired:
                 raise SnapshotIncomplete("the snapshot buffer was replaced", **named)
             if state is BufferState.CORRUPT:
@@ -295,7 +295,7 @@ class ArenaStore:
                 return found if needed() else buffer.sealed_digest()  # a reader finished first
 
             if not buffer.holds(fill):
-                raise SnapshotIncomplete("the snapshot was overwritten while it was read", slot=slot, half=index)
+                raise SnapshotIncomplete("the snapshot was overwritten while it was read", slot=slot, index=index)
             try:
                 buffer.verify(digest)
             except SnapshotCorrupt:
@@ -322,7 +322,7 @@ class ArenaStore:
         with self._use(slot, index) as held, self.changed:
             buffer = held.mapped.buffer
             if held.mapped.memory_number != memory:
-                raise SnapshotIncomplete("the snapshot buffer was replaced", slot=slot, half=index)
+                raise SnapshotIncomplete("the snapshot buffer was replaced", slot=slot, index=index)
             if buffer.holds(fill) and buffer.state is BufferState.COPIED:
                 buffer.seal(fill, digest)
                 self.counters.sealed += 1
@@ -348,7 +348,7 @@ class ArenaStore:
         with self.changed:
             held = self._held.get((slot, buffer))
             if held is None:
-                raise SnapshotIncomplete("no such snapshot buffer", slot=slot, half=buffer)
+                raise SnapshotIncomplete("no such snapshot buffer", slot=slot, index=buffer)
             held.users += 1
         try:
             yield held

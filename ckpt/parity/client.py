@@ -13,16 +13,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
-from ..deprecated import install_aliases
 from ..ipc.rpc import Client, FrameLimits
-from ..memory.budget import PARITY_SLOT
 from ..memory.deadlines import allowance_s
-from .shared_page import NO_DUTY, ProtectedPage
+from .shared_page import ProtectedPage
 
 if TYPE_CHECKING:
     from .placement.redundancy import Placement
 
-__all__ = ["NO_DUTY", "PARITY_SLOT", "ParityServiceClient", "ProtectedPage", "Rebuilt"]
 
 LIMITS: Final = FrameLimits(4 << 20)
 """A header fits a placement of 128 hosts or the status of its stripes."""
@@ -34,18 +31,13 @@ _GRACE_S: Final = 2.0
 class Rebuilt:
     """The result of a rebuild. The local snapshot manager holds the slot in the SEALED state."""
 
-    half: int
+    index: int
     nbytes: int
     source: str
     """"held" if it was already here, "copy" if copied from another host, "parity" if decoded."""
     shards: tuple[str, ...]
     """Where the bytes came from, such as "host 3 slot 2" or "host 4 stripe 0.1"."""
     seconds: float
-
-    @property
-    def index(self) -> int:
-        """The buffer's index within the slot."""
-        return self.half
 
 
 class ParityServiceClient(Client):
@@ -80,16 +72,18 @@ class ParityServiceClient(Client):
         return int(self._call("reserve", wait_s, placement=placement.to_json(), me=me)["nbytes"])
 
     def rebuild(
-        self, slot: int, step: int, *, partition: int = 0, halves: Sequence[int] = (0, 1), deadline_s: float = 60.0
+        self, slot: int, step: int, *, partition: int = 0, buffers: Sequence[int] = (0, 1), deadline_s: float = 60.0
     ) -> Rebuilt:
-        """Rebuild the snapshot of `slot` at `step` and `partition` into one of the buffers `halves`, and seal it.
+        """Rebuild the snapshot of `slot` at `step` and `partition` into one of `buffers`, and seal it.
 
         Raises SnapshotIncomplete, naming what is missing, no later than the deadline.
         """
         wait_s = deadline_s + _GRACE_S
-        values: dict[str, Any] = {"slot": slot, "step": step, "partition": partition, "halves": list(halves)}
+        values: dict[str, Any] = {"slot": slot, "step": step, "partition": partition, "buffers": list(buffers)}
         reply = self._call("rebuild", wait_s, **values, deadline_s=deadline_s)
-        return Rebuilt(reply["half"], reply["nbytes"], reply["source"], tuple(reply["shards"]), float(reply["seconds"]))
+        return Rebuilt(
+            reply["index"], reply["nbytes"], reply["source"], tuple(reply["shards"]), float(reply["seconds"])
+        )
 
     def bye(self) -> None:
         """Notify the service that the job has ended (agents and admins only)."""
@@ -115,6 +109,3 @@ class ParityServiceClient(Client):
     def page(self) -> ProtectedPage:
         """Map the shared page, which can be read without a call. Map it again after the service restarts."""
         return ProtectedPage(self._call("page", want_fd=True)["fd"])
-
-
-install_aliases(globals())

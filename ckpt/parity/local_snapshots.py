@@ -21,11 +21,11 @@ from typing import Final
 from holdfast.proto.errors import SnapshotCorrupt, SnapshotError, SnapshotIncomplete
 
 from ..memory.arena import BUFFERS, RESTORABLE, SPARES, ArenaBuffer, BufferState, HeaderWord
+from ..memory.budget import PARITY_SLOT
 from ..memory.client import BufferInfo, ManagerClient
 from ..memory.digest import NO_PREFIX, Prefix, digest_of
 from ..memory.table import HEADER_BYTES, Table
 from .change_signal import ChangeCounter
-from .client import PARITY_SLOT
 from .options import BLOCK_BYTES
 from .peers import Inventory
 from .placement.redundancy import Placement

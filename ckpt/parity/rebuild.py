@@ -23,10 +23,10 @@ from typing import TYPE_CHECKING, Final
 
 from holdfast.proto.errors import SnapshotCorrupt, SnapshotError, SnapshotIncomplete
 
-from ..memory.arena import ArenaBuffer, arena_bytes
+from ..memory.arena import ArenaBuffer
 from ..memory.client import BufferInfo, ManagerClient
 from ..memory.digest import DIGEST_BLOCK_BYTES, RunningDigest
-from ..memory.table import HEADER_BYTES, Table
+from ..memory.table import HEADER_BYTES, Table, arena_bytes
 from ..util.madvise import populate
 from .client import Rebuilt
 from .peers import LOST, Sealed

@@ -28,7 +28,7 @@ from ..ipc.handshake import Key
 from ..ipc.rpc import WIDE, Call, FrameLimits, LocalAuthenticator, Operations, Server
 from ..memory.client import ManagerClient
 from .change_signal import ChangeCounter
-from .client import LIMITS, NO_DUTY
+from .client import LIMITS
 from .encode import Duty, Encoder
 from .local_snapshots import Local, LocalBuffer
 from .options import BLOCK_BYTES, ParityOptions
@@ -38,7 +38,7 @@ from .placement.redundancy import Placement
 from .rebuild import RebuildCounters, RebuildTurns, SlotRebuild
 from .record_relay import RecordRelay
 from .replacement_memory import replacement_buffers
-from .shared_page import ProtectedPageWriter
+from .shared_page import NO_DUTY, ProtectedPageWriter
 from .store import ParityStore
 from .stripe_reader import Sources
 
@@ -237,10 +237,10 @@ class ParityService:
         return {"nbytes": self._store.reserve(_placement(call), me if type(me) is int and me >= 0 else self._me)}
 
     def _rebuild(self, call: Call) -> dict[str, Any]:
-        slot, step, buffers = call.integer("slot", 1 << 20), call.integer("step"), call.header.get("halves")
+        slot, step, buffers = call.integer("slot", 1 << 20), call.integer("step"), call.header.get("buffers")
         wait_s = call.header.get("deadline_s")
         if not isinstance(buffers, list) or not buffers or any(type(h) is not int or h not in (0, 1) for h in buffers):
-            raise ProtocolViolation("halves must be a list of 0 and 1", halves=repr(buffers)[:40])
+            raise ProtocolViolation("buffers must be a list of 0 and 1", buffers=repr(buffers)[:40])
         if not isinstance(wait_s, (int, float)) or not 0 < wait_s < 86400:
             raise ProtocolViolation("deadline_s must be a number of seconds", deadline_s=repr(wait_s)[:40])
         deadline = time.monotonic() + wait_s

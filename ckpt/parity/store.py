@@ -21,14 +21,16 @@ from typing import Any
 
 from holdfast.proto.errors import SnapshotError, SnapshotIncomplete
 
-from ..memory.arena import HEADER_BYTES, RESTORABLE, ArenaEntry, BufferState, arena_bytes
-from ..memory.client import ManagerClient, MappedBuffer
-from .client import NO_DUTY, PARITY_SLOT
+from ..memory.arena import RESTORABLE, BufferState
+from ..memory.budget import PARITY_SLOT
+from ..memory.client import ManagerClient
+from ..memory.memfd import MappedBuffer
+from ..memory.table import HEADER_BYTES, ArenaEntry, arena_bytes
 from .local_snapshots import Local, LocalBuffer
 from .peers import Sealed
 from .placement.redundancy import Placement
 from .seal_record import BlockDigests, SealRecord, blocks_of, digest_of_block
-from .shared_page import ProtectedPageWriter
+from .shared_page import NO_DUTY, ProtectedPageWriter
 
 _TAIL_BYTES = 64 << 10
 _PLACEMENTS_KEPT = 4
@@ -350,5 +352,5 @@ def parity_room(placement: Placement, me: int) -> int:
 def records_of(held: LocalBuffer) -> list[SealRecord]:
     """Return the seal records in the metadata of a parity buffer."""
     if held.table is None:
-        raise SnapshotError("the parity buffer's table has not been read", half=held.index)
+        raise SnapshotError("the parity buffer's table has not been read", index=held.index)
     return [SealRecord.from_json(value) for value in held.table.metadata["records"]]

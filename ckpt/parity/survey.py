@@ -15,8 +15,8 @@ from dataclasses import dataclass, field
 
 from holdfast.proto.errors import SnapshotCorrupt, SnapshotIncomplete
 
+from ..memory.budget import PARITY_SLOT
 from ..memory.digest import digest_of
-from .client import PARITY_SLOT
 from .peers import LOST, Inventory, Sealed
 from .placement.redundancy import Chunk, Placement, Stripe
 from .seal_record import SealRecord

@@ -25,7 +25,8 @@ from ..universal.retention import NAME, committed, committed_steps, own_pointer,
 from ..universal.write.direct import is_on_block_device
 from ..universal.write.journal import Journal, is_staging
 from ..universal.write.save import GATHERED_BYTES, Part, put_parts, save_universal
-from ..universal.write.writer import Assembled, Details, WriteOptions, Writer
+from ..universal.write.staging import WriteOptions
+from ..universal.write.writer import Assembled, Details, Writer
 from ..util.parallel import usable_cpus
 from .attempt import LEFTOVER, Attempt
 from .disk_space import is_disk_full, may_not_fit

@@ -30,9 +30,9 @@ from holdfast.proto.errors import HoldfastError, PeerLost, SnapshotError, Snapsh
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.recovery.save_duty import SaveDuty
 
+from ..memory.budget import PARITY_SLOT
 from ..memory.client import BufferInfo, ManagerClient
 from ..memory.deadlines import allowance_s
-from ..parity.client import PARITY_SLOT
 from ..remote.location import Place
 from ..remote.retry import within
 from ..universal.disk import Disk, if_readable

@@ -1,7 +1,6 @@
 """Creates and connects everything that runs beside the ranks on one host. A spare has the same parts, but no ranks.
 
 HostServices ─┬─ HostDaemons       coordinator, snapshot manager, checkpoint saver, parity service
-              ├─ HostMemory        the HOLDFAST_MEMORY folder
               ├─ Loop (a thread)   supervisor, standbys, orders from the leader, liveness port
               └─ HostShutdown      stops all of the above in the right order
 """
@@ -44,8 +43,6 @@ from .forkserver.warm_standbys import WarmStandbys
 from .gpus import gpu_names, nccl_variables
 from .host_daemons import HostDaemons
 from .host_spec import Site, own_release
-from .memory_dir.folder import MemoryFolder
-from .memory_dir.lifecycle import HostMemory
 from .preemption import Preemption, TimeLimit
 from .ranks.devices import HostDevices
 from .ranks.supervisor import Supervisor
@@ -108,7 +105,6 @@ class HostServices:
         self._agent_socket = f"{job}-agent-{label}"
         self._parts = HostComponents(
             daemons,
-            HostMemory(run),
             Loop(lambda error: self.supervisor.on_crash(error)),
             Preemption(run.options.preemption_file, run.options.preemption_command),
         )
@@ -142,11 +138,6 @@ class HostServices:
         """The stream to the leader."""
         assert self._parts.session is not None
         return self._parts.session
-
-    @property
-    def memory(self) -> MemoryFolder | None:
-        """The HOLDFAST_MEMORY folder, if this host has one."""
-        return self._parts.memory.folder
 
     def bootstrap(self) -> Bootstrap:
         """The information that other hosts need to join the job."""
@@ -203,8 +194,6 @@ class HostServices:
             variables[env.IMPLIED] = " ".join(daemons.saving.implied)
         if daemons.saving.is_named:
             variables[env.RESUME_NAMED] = "1"
-        if self.memory is not None:
-            variables[env.MEMORY] = str(self.memory.path)
         variables[env.SETUP_RECORDS] = str(daemons.local.directory)
         if self.run.handover:
             variables[env.HANDOVER] = self.run.handover
@@ -213,8 +202,7 @@ class HostServices:
         return variables
 
     def close_for_new_hosts(self) -> None:
-        """Stop everything except HOLDFAST_MEMORY, because the rendezvous changed the hosts of an unprotected job."""
-        self._parts.memory.release()
+        """Stop everything, because the rendezvous changed the hosts of an unprotected job."""
         self.run.host = None  # a signal that arrives from here on stops the job
         self.shutdown.close()
         self.run.fork_server, self.run.saved = None, False
@@ -284,10 +272,9 @@ class HostServices:
         if site.leads or not self.run.default_folder:
             claim(daemons.events, self.job, fresh=site.leads)
         daemons.coordinator.child.start()
-        parts.memory.open(self.job, site, daemons.saving)
-        cleanup = [self.memory.root] if self.memory is not None else []
+        cleanup = []
         with contextlib.suppress(ConfigError):  # _register() warns
-            cleanup += [job_registry.path_of(self.job)] if site.leads else []
+            cleanup = [job_registry.path_of(self.job)] if site.leads else []
         # A job that started on one host gets its first parity in mid-run. A problem then is logged, not fatal.
         daemons.start_others(cleanup, job_log.warning if site.hosts == 1 else lambda why: self.supervisor.refuse(why))
         self._first_leader = self._first_leader or daemons.coordinator.address
@@ -385,7 +372,7 @@ class HostServices:
         TimeLimit(
             run.end_time,
             parts.daemons.stop_s,
-            has_state=lambda: self.supervisor.view().managed or parts.memory.has_checkpoints(),
+            has_state=lambda: self.supervisor.view().managed,
             is_ending=lambda: self.ending,
         ).start(parts.loop, run.signals)
         self.session.start(self._first_leader)

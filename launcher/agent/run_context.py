@@ -22,7 +22,6 @@ from ..records.files import LOGS_MARK, logs_of
 from .control.protocol import OwnWait
 from .exit_code import OnDisk
 from .forkserver.standby_pool import ForkServer
-from .memory_dir.folder import MemoryFolder
 from .rendezvous.admission import Admission
 from .rendezvous.bootstrap import Bootstrap
 from .services.checkpoint_options import Saving
@@ -84,8 +83,6 @@ class LocalRun:
     """See is_postponed() in forkserver/standby_pool.py."""
     handover: str = ""
     """The socket on which a program may ask for ranks that it would otherwise start itself."""
-    memory: MemoryFolder | None = None
-    """The HOLDFAST_MEMORY folder, while it passes from one set of hosts to the next."""
     events: Path | None = None
     folder: Path | None = None
     default_folder: bool = False

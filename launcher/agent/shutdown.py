@@ -35,7 +35,6 @@ from .event_loop import Loop
 from .exit_code import JobInterrupted, unsaved_steps
 from .host_daemons import HostDaemons
 from .host_spec import Site
-from .memory_dir.lifecycle import HostMemory
 from .preemption import Preemption
 from .ranks.supervisor import Supervisor
 from .run_context import LocalRun
@@ -55,7 +54,6 @@ class HostComponents:
     """Everything that must be shut down. The optional components are set as the start-up creates them."""
 
     daemons: HostDaemons
-    memory: HostMemory
     loop: Loop
     preemption: Preemption
     liveness_port: LivenessPort | None = None
@@ -168,10 +166,8 @@ class HostShutdown:
             stack.callback(self._close_recorder, finished)  # last, so that saving never waits for the report
             stack.callback(daemons.remove_directory)
             stack.callback(job_registry.remove, self._job)
-            stack.callback(parts.memory.close)
             stack.callback(self._kill_untracked_ranks)
             stack.callback(daemons.manager.close)
-            stack.callback(self._save_memory_folder)
             if daemons.parity_service is not None:  # the last checkpoint may need parity
                 stack.callback(daemons.parity_service.close)
             # A stopped host leaves the job only after it has saved. The other hosts, which may be stopped later or not
@@ -249,10 +245,6 @@ class HostShutdown:
     def _has_other_hosts(self) -> bool:
         session = self._parts.session
         return self._site.hosts != 1 or (session is not None and len(session.liveness_ports) > 1)
-
-    def _save_memory_folder(self) -> None:
-        supervisor = self._parts.supervisor
-        self._parts.memory.save(self._parts.daemons.saving, protected=supervisor is not None and supervisor.managed)
 
     def _close_recorder(self, finished: bool) -> None:
         recorder, supervisor = self._parts.recorder, self._parts.supervisor

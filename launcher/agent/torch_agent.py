@@ -106,10 +106,8 @@ class HoldfastAgent(LocalElasticAgent):
         if not isinstance(spec.entrypoint, str):
             with torch_compat.extra_environment(sharing):
                 return super()._start_workers(worker_group)  # type: ignore[no-any-return]
-        if self._host is not None and self._host.memory is not None:
-            self._host.memory.restart()
         with self._guard.exchange():
-            same = self._restarts.same_hosts(worker_group, self._host, self._local_run.saving.asked)
+            same = self._restarts.same_hosts(worker_group, self._host)
         if not same and self._host is not None:
             self._host.close_for_new_hosts()
             self._host = None
@@ -119,7 +117,6 @@ class HoldfastAgent(LocalElasticAgent):
         if self._host.site.leads and self._host.site.several:
             phase = ALONE if self._host.site.hosts == 1 else PLAIN
             publish(self._restarts.store, self._host.bootstrap(), phase, self._local_run.admission)
-        self._restarts.begin(self._host)
         supervisor = self._host.supervisor
         ours = self._host.environment(self._epoch) | sharing
         supervisor.attached = False
@@ -165,7 +162,6 @@ class HoldfastAgent(LocalElasticAgent):
         """Stop using torch's rendezvous, which would log an error every few seconds once the first host is lost."""
         assert self._host is not None
         admit_spares(self.get_worker_group().store, self._host.bootstrap(), self._local_run.admission)
-        self._restarts.close()
         self._handler.detach()
 
     def _exit_barrier(self) -> None:
@@ -191,14 +187,9 @@ class HoldfastAgent(LocalElasticAgent):
             return super()._monitor_workers(worker_group)  # type: ignore[no-any-return]
         supervisor = self._host.supervisor
         supervisor.status.changing.wait(4 * supervisor.watcher.rest_s)  # torch checks ten times a second
-        result, memory = self._check_workers(worker_group, self._host), self._host.memory
+        result = self._check_workers(worker_group, self._host)
         if result.is_failed() and not self._managed():
             self._guard.rank_failed()
-        if memory is not None and result.state is WorkerState.HEALTHY:
-            memory.tidy()
-            self._restarts.mirror()
-        elif memory is not None and result.state is WorkerState.SUCCEEDED:
-            memory.ended_well = True
         return result
 
     def _check_workers(self, worker_group: WorkerGroup, host: HostServices) -> RunResult:
@@ -252,7 +243,6 @@ class HoldfastAgent(LocalElasticAgent):
                 self._host.supervisor.freeze()
             super()._shutdown(death_sig, *args, **kwargs)
         finally:
-            self._restarts.close()
             if self._host is not None:
                 self._host.shutdown.close()
 

@@ -245,7 +245,7 @@ def _check_startup(arguments: argparse.Namespace) -> None:
         raise ConfigError("--warm-standbys needs the fork server: remove --standbys 0")
     if arguments.skip_bad_steps and arguments.snapshots == "off":
         raise ConfigError("--skip-bad-steps needs snapshots to go back to: remove --snapshots off")
-    for name in ("protect", "warm_standbys", "keep_ranks"):
+    for name in ("protect", "warm_standbys"):
         for other in ("no_python", "run_path") if getattr(arguments, name) else ():
             if getattr(arguments, other):
                 option, obstacle = (f"--{one.replace('_', '-')}" for one in (name, other))

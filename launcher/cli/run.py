@@ -184,7 +184,7 @@ def _check_versions(arguments: argparse.Namespace) -> None:
     check_gpu_names()
     if getattr(arguments, "numa_binding", None):
         TORCH.require(features.NUMA_BINDING)
-    if arguments.keep_ranks or arguments.warm_standbys:
+    if arguments.warm_standbys:
         TORCH.require(features.REBUILDABLE_GROUPS)
     for warning in filter(None, (untested("Python", platform.python_version(), *PYTHON), TORCH.warning())):
         job_log.warning(f"warning: {warning}")
@@ -310,7 +310,7 @@ def _outcome(error: Exception, arguments: argparse.Namespace, run: LocalRun) -> 
     from torch.distributed.elastic.multiprocessing.api import SignalException
     from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 
-    unstarted = not (run.host or run.memory or arguments.run_path)
+    unstarted = not (run.host or arguments.run_path)
     if isinstance(error, ChildFailedError):
         return exits.FAILED, f"the job failed\n{error}"
     if isinstance(error, SignalException):
@@ -354,17 +354,10 @@ def _start(arguments: argparse.Namespace, run: LocalRun) -> None:
     from torch.distributed import run as torchrun
     from torch.distributed.elastic.multiprocessing.errors import record
 
-    from ..agent.memory_dir.lifecycle import save_to_disk
-
     if run.saving.folder is not None:  # only at a start: a running job already has its own checkpoints there
         check_history(run.saving.folder, run.saving.start, asked=bool(run.saving.asked))
     torch_compat.default_to_free_port(arguments)
-    try:
-        record(torchrun.run)(arguments)
-    finally:
-        if run.memory is not None:  # the job ended between one set of hosts and the next
-            run.saved = save_to_disk(run.memory, run.saving, run.folder) or run.saved
-            run.memory.close()
+    record(torchrun.run)(arguments)
 
 
 def _meet_by_file(arguments: argparse.Namespace, run: LocalRun) -> None:

@@ -23,8 +23,6 @@ from holdfast.proto.messages.bad_steps import BatchFailed, ProductDiffers, StepA
 from holdfast.proto.messages.fingerprint import Compared, Fingerprint
 from holdfast.proto.messages.rank import (
     Address,
-    CannotStay,
-    CanStay,
     Committed,
     Goodbye,
     Join,
@@ -89,8 +87,6 @@ def on_rank_message(  # noqa: C901
         case StepFailed():
             job.recoveries.on_step_failed(now_ns, rank, message)
             return rank_events.redo_if_due(job, now_ns)
-        case CanStay() | CannotStay():
-            return rank_events.on_keep_report(job, now_ns, rank, incarnation, message)
         case ReplayDiffers(generation, step) if job.membership.is_running(generation):
             return start.replace_all(job, now_ns, f"step {step} differs when it is repeated without its loop's body")
         case Ready():
@@ -193,8 +189,6 @@ def on_tick(job: Job, now_ns: int) -> list[Action]:
     actions = [*rank_events.redo_if_due(job, now_ns), *bad_links.readmit_if_needed(job, now_ns)]
     if job.managed or job.quorum.newest:  # Any other script may be training without Holdfast.
         actions += job.waits.on_tick(now_ns, job.recoveries.began_ns)
-    if (rejoin := job.restart.kept.deadline()) is not None and now_ns >= rejoin[0]:
-        actions += start.fall_back(job, now_ns, rejoin[1])
     if reason := job.membership.take_expired_suspicion(now_ns):
         # A Trainer's ranks may have left their loops too, which their Joins will show.
         if not job.membership.policy.owns_step and (why := unfinished(job.ranks, needed=True)):
@@ -220,7 +214,6 @@ def next_tick_ns(job: Job) -> int | None:
     """When `on_tick` is next due, if ever."""
     dues = [job.membership.suspicion_deadline_ns(), host_events.next_tick_ns(job), job.recoveries.redo.due_ns]
     dues.append(job.handover.ask_ns)
-    dues += (job.restart.kept.deadline() or ())[:1]
     dues += [until for _, until in job.assignment.deadlines()]
     return min((due for due in dues if due is not None), default=None)
 

@@ -6,7 +6,7 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class RankMessage(_message.Message):
-    __slots__ = ("hello", "join", "address", "restored", "committed", "suspect", "goodbye", "holds", "ready", "where_are", "pace", "fingerprint", "compared", "replica_sums", "step_redone", "step_audited", "product_differs", "non_finite", "step_failed", "can_stay", "cannot_stay", "replay_differs")
+    __slots__ = ("hello", "join", "address", "restored", "committed", "suspect", "goodbye", "holds", "ready", "where_are", "pace", "fingerprint", "compared", "replica_sums", "step_redone", "step_audited", "product_differs", "non_finite", "step_failed", "replay_differs")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     JOIN_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -26,8 +26,6 @@ class RankMessage(_message.Message):
     PRODUCT_DIFFERS_FIELD_NUMBER: _ClassVar[int]
     NON_FINITE_FIELD_NUMBER: _ClassVar[int]
     STEP_FAILED_FIELD_NUMBER: _ClassVar[int]
-    CAN_STAY_FIELD_NUMBER: _ClassVar[int]
-    CANNOT_STAY_FIELD_NUMBER: _ClassVar[int]
     REPLAY_DIFFERS_FIELD_NUMBER: _ClassVar[int]
     hello: Hello
     join: Join
@@ -48,10 +46,8 @@ class RankMessage(_message.Message):
     product_differs: ProductDiffers
     non_finite: NonFinite
     step_failed: StepFailed
-    can_stay: CanStay
-    cannot_stay: CannotStay
     replay_differs: ReplayDiffers
-    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., join: _Optional[_Union[Join, _Mapping]] = ..., address: _Optional[_Union[Address, _Mapping]] = ..., restored: _Optional[_Union[Restored, _Mapping]] = ..., committed: _Optional[_Union[Committed, _Mapping]] = ..., suspect: _Optional[_Union[Suspect, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., holds: _Optional[_Union[SnapshotReport, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., where_are: _Optional[_Union[WhereAre, _Mapping]] = ..., pace: _Optional[_Union[Pace, _Mapping]] = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ..., compared: _Optional[_Union[Compared, _Mapping]] = ..., replica_sums: _Optional[_Union[ReplicaSums, _Mapping]] = ..., step_redone: _Optional[_Union[StepRedone, _Mapping]] = ..., step_audited: _Optional[_Union[StepAudited, _Mapping]] = ..., product_differs: _Optional[_Union[ProductDiffers, _Mapping]] = ..., non_finite: _Optional[_Union[NonFinite, _Mapping]] = ..., step_failed: _Optional[_Union[StepFailed, _Mapping]] = ..., can_stay: _Optional[_Union[CanStay, _Mapping]] = ..., cannot_stay: _Optional[_Union[CannotStay, _Mapping]] = ..., replay_differs: _Optional[_Union[ReplayDiffers, _Mapping]] = ...) -> None: ...
+    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., join: _Optional[_Union[Join, _Mapping]] = ..., address: _Optional[_Union[Address, _Mapping]] = ..., restored: _Optional[_Union[Restored, _Mapping]] = ..., committed: _Optional[_Union[Committed, _Mapping]] = ..., suspect: _Optional[_Union[Suspect, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., holds: _Optional[_Union[SnapshotReport, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., where_are: _Optional[_Union[WhereAre, _Mapping]] = ..., pace: _Optional[_Union[Pace, _Mapping]] = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ..., compared: _Optional[_Union[Compared, _Mapping]] = ..., replica_sums: _Optional[_Union[ReplicaSums, _Mapping]] = ..., step_redone: _Optional[_Union[StepRedone, _Mapping]] = ..., step_audited: _Optional[_Union[StepAudited, _Mapping]] = ..., product_differs: _Optional[_Union[ProductDiffers, _Mapping]] = ..., non_finite: _Optional[_Union[NonFinite, _Mapping]] = ..., step_failed: _Optional[_Union[StepFailed, _Mapping]] = ..., replay_differs: _Optional[_Union[ReplayDiffers, _Mapping]] = ...) -> None: ...
 
 class HostMessages(_message.Message):
     __slots__ = ("messages",)
@@ -628,26 +624,6 @@ class Suspect(_message.Message):
     what: str
     def __init__(self, generation: _Optional[int] = ..., what: _Optional[str] = ...) -> None: ...
 
-class CanStay(_message.Message):
-    __slots__ = ("generation", "patience_s", "store")
-    GENERATION_FIELD_NUMBER: _ClassVar[int]
-    PATIENCE_S_FIELD_NUMBER: _ClassVar[int]
-    STORE_FIELD_NUMBER: _ClassVar[int]
-    generation: int
-    patience_s: float
-    store: str
-    def __init__(self, generation: _Optional[int] = ..., patience_s: _Optional[float] = ..., store: _Optional[str] = ...) -> None: ...
-
-class CannotStay(_message.Message):
-    __slots__ = ("generation", "reason", "waits")
-    GENERATION_FIELD_NUMBER: _ClassVar[int]
-    REASON_FIELD_NUMBER: _ClassVar[int]
-    WAITS_FIELD_NUMBER: _ClassVar[int]
-    generation: int
-    reason: str
-    waits: bool
-    def __init__(self, generation: _Optional[int] = ..., reason: _Optional[str] = ..., waits: bool = ...) -> None: ...
-
 class Ready(_message.Message):
     __slots__ = ("generation",)
     GENERATION_FIELD_NUMBER: _ClassVar[int]
@@ -779,7 +755,7 @@ class Fence(_message.Message):
     def __init__(self, generation: _Optional[int] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class Form(_message.Message):
-    __slots__ = ("generation", "members", "resume_step", "fresh", "solo", "placement", "inexact", "inexact_since", "overtaken", "partition", "kept", "spans", "addresses", "by_hand", "fallback_step", "superseded_step", "suspect_step", "skipped_steps", "skips", "faulty_ranks", "store", "host_spans", "replays", "last_step", "handover_step", "in_burst", "replicas_differ")
+    __slots__ = ("generation", "members", "resume_step", "fresh", "solo", "placement", "inexact", "inexact_since", "overtaken", "partition", "kept", "spans", "addresses", "by_hand", "fallback_step", "suspect_step", "skipped_steps", "skips", "faulty_ranks", "host_spans", "replays", "last_step", "handover_step", "in_burst", "replicas_differ")
     class AddressesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -809,12 +785,10 @@ class Form(_message.Message):
     ADDRESSES_FIELD_NUMBER: _ClassVar[int]
     BY_HAND_FIELD_NUMBER: _ClassVar[int]
     FALLBACK_STEP_FIELD_NUMBER: _ClassVar[int]
-    SUPERSEDED_STEP_FIELD_NUMBER: _ClassVar[int]
     SUSPECT_STEP_FIELD_NUMBER: _ClassVar[int]
     SKIPPED_STEPS_FIELD_NUMBER: _ClassVar[int]
     SKIPS_FIELD_NUMBER: _ClassVar[int]
     FAULTY_RANKS_FIELD_NUMBER: _ClassVar[int]
-    STORE_FIELD_NUMBER: _ClassVar[int]
     HOST_SPANS_FIELD_NUMBER: _ClassVar[int]
     REPLAYS_FIELD_NUMBER: _ClassVar[int]
     LAST_STEP_FIELD_NUMBER: _ClassVar[int]
@@ -836,19 +810,17 @@ class Form(_message.Message):
     addresses: _containers.ScalarMap[int, bytes]
     by_hand: _containers.RepeatedScalarFieldContainer[str]
     fallback_step: int
-    superseded_step: int
     suspect_step: int
     skipped_steps: _containers.RepeatedScalarFieldContainer[int]
     skips: _containers.RepeatedCompositeFieldContainer[Skip]
     faulty_ranks: _containers.RepeatedScalarFieldContainer[int]
-    store: str
     host_spans: _containers.ScalarMap[int, int]
     replays: bool
     last_step: int
     handover_step: int
     in_burst: bool
     replicas_differ: bool
-    def __init__(self, generation: _Optional[int] = ..., members: _Optional[_Iterable[_Union[Participant, _Mapping]]] = ..., resume_step: _Optional[int] = ..., fresh: bool = ..., solo: bool = ..., placement: _Optional[int] = ..., inexact: _Optional[str] = ..., inexact_since: _Optional[int] = ..., overtaken: bool = ..., partition: _Optional[_Union[Partition, _Mapping]] = ..., kept: _Optional[_Union[Partition, _Mapping]] = ..., spans: _Optional[_Iterable[int]] = ..., addresses: _Optional[_Mapping[int, bytes]] = ..., by_hand: _Optional[_Iterable[str]] = ..., fallback_step: _Optional[int] = ..., superseded_step: _Optional[int] = ..., suspect_step: _Optional[int] = ..., skipped_steps: _Optional[_Iterable[int]] = ..., skips: _Optional[_Iterable[_Union[Skip, _Mapping]]] = ..., faulty_ranks: _Optional[_Iterable[int]] = ..., store: _Optional[str] = ..., host_spans: _Optional[_Mapping[int, int]] = ..., replays: bool = ..., last_step: _Optional[int] = ..., handover_step: _Optional[int] = ..., in_burst: bool = ..., replicas_differ: bool = ...) -> None: ...
+    def __init__(self, generation: _Optional[int] = ..., members: _Optional[_Iterable[_Union[Participant, _Mapping]]] = ..., resume_step: _Optional[int] = ..., fresh: bool = ..., solo: bool = ..., placement: _Optional[int] = ..., inexact: _Optional[str] = ..., inexact_since: _Optional[int] = ..., overtaken: bool = ..., partition: _Optional[_Union[Partition, _Mapping]] = ..., kept: _Optional[_Union[Partition, _Mapping]] = ..., spans: _Optional[_Iterable[int]] = ..., addresses: _Optional[_Mapping[int, bytes]] = ..., by_hand: _Optional[_Iterable[str]] = ..., fallback_step: _Optional[int] = ..., suspect_step: _Optional[int] = ..., skipped_steps: _Optional[_Iterable[int]] = ..., skips: _Optional[_Iterable[_Union[Skip, _Mapping]]] = ..., faulty_ranks: _Optional[_Iterable[int]] = ..., host_spans: _Optional[_Mapping[int, int]] = ..., replays: bool = ..., last_step: _Optional[int] = ..., handover_step: _Optional[int] = ..., in_burst: bool = ..., replicas_differ: bool = ...) -> None: ...
 
 class Participant(_message.Message):
     __slots__ = ("rank", "incarnation", "host", "source")

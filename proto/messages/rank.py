@@ -22,15 +22,13 @@ SourceKind = Literal["live", "peer", "snapshot", "parity", "disk", "ready", "sta
 class RestartPolicy(IntEnum):
     """Which processes start again when a rank is lost.
 
-    A job has the highest policy that any process has reported. KEEP_HEALTHY is chosen for one failure at a time.
+    A job has the highest policy that any process has reported.
     """
 
     REPLACE_ONE = 0
     """`Trainer`: the rank's agent replaces it, and the others rejoin in place."""
     RESTART_ALL = 1
     """`protect()`: ranks cannot leave the script's process groups, so all run the script again."""
-    KEEP_HEALTHY = 2
-    """`--keep-ranks`: the others rebuild their groups, and the replacement runs its setup from a record."""
 
     @property
     def coordinated(self) -> bool:
@@ -406,27 +404,6 @@ class NonFinite:
 
 
 @dataclass(frozen=True, slots=True)
-class CanStay:
-    """This process can keep running when another rank is lost. Sent before each Join."""
-
-    generation: int
-    patience_s: float
-    """How long the coordinator waits for it to rejoin."""
-    store: str = ""
-    """From a process that ran its setup alone: HOST:PORT of the new store, through which all ranks connect."""
-
-
-@dataclass(frozen=True, slots=True)
-class CannotStay:
-    """This process must be restarted if another rank is lost."""
-
-    generation: int
-    reason: str
-    waits: bool = False
-    """Whether it cannot continue at all, and waits to be ended."""
-
-
-@dataclass(frozen=True, slots=True)
 class PlannedEnd:
     """The generation is about to end without a failure, so all ranks must snapshot their last step and each later one.
 
@@ -458,8 +435,6 @@ _Progress = (
     | ProductDiffers
     | NonFinite
     | StepFailed
-    | CanStay
-    | CannotStay
 )
 RankMessage = Hello | Ready | Join | Address | WhereAre | Suspect | Goodbye | ReplayDiffers | _Progress
 
@@ -552,8 +527,6 @@ class Form:
     """A step with parity under an earlier partition, which is retained in the same way while a host leaves."""
     in_burst: bool = False
     """Whether failures have come sooner than the next snapshot, so that automatic snapshots begin early."""
-    superseded_step: int = NO_STEP
-    """Under --keep-ranks, the newest step after the resume step of which a snapshot exists or can be decoded."""
     suspect_step: int = 0
     """The step that has failed or made the state of a `protect()` script non-finite, and is now redone; 0 for none."""
     faulty_ranks: tuple[int, ...] = ()
@@ -562,7 +535,6 @@ class Form:
     """The steps whose update that script must skip."""
     skips: tuple[Skip, ...] = ()
     """The updates that --skip-bad-steps omits, under any API. The restored state may know of earlier ones."""
-    store: str = ""  # CanStay.store, if that script's ranks have kept running
     host_spans: Mapping[int, int] = field(default_factory=dict)
     """If the ranks hold steps: the first rank of each run of members on one host -> that host."""
     replays: bool = False

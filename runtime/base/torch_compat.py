@@ -1,7 +1,6 @@
 """The places where the runtime patches torch, or changes torch's private state.
 
     DistributedDataParallel   fixing its gradient buckets; repeating its initial broadcast
-    an interrupted step       resetting DDP's reducer, FSDP2's iteration state and a GradScaler
     DataLoader                choosing the workers' base seed; replacing its iterator; the dataset that a worker reports
     process groups            creating a group of ours in place of torch's, and torch's own inside it; their timeouts
     the flight recorder       reading it
@@ -183,17 +182,6 @@ def _copy_settings(ddp: Any, parameters: list[torch.Tensor], hook_name: str) -> 
 # ---- an interrupted step ------------------------------------------------------------------------------------
 
 
-def reset_reducer(ddp: Any) -> None:
-    """Make DDP forget a backward pass that did not finish. Its buckets must be fixed again afterwards."""
-    if not has_buckets(ddp):
-        return
-    ddp.reducer._reset_state()
-    if ddp.find_unused_parameters and (used := ddp.reducer._get_local_used_map()) is not None:
-        used.zero_()
-    if ddp.static_graph:  # A new process records the graph again, and the ranks must communicate alike.
-        ddp._static_graph_delay_allreduce_enqueued = False
-
-
 def reshard_fsdp1(wrapper: Any) -> None:
     """Make the parameters of an FSDP1 wrapper its local shards again, if a forward pass has left them unsharded."""
     from torch.distributed.fsdp._runtime_utils import _reshard
@@ -204,72 +192,9 @@ def reshard_fsdp1(wrapper: Any) -> None:
         _reshard(wrapper, handle, handle.uses_sharded_strategy)
 
 
-def reset_fsdp() -> None:
-    """Reshard every FSDP2 module of this process, and drop its pending all-gathers and unreduced gradients."""
-    from torch.distributed import _composable_state
-
-    modules: list[Any] = [one for one in _composable_state._module_state_mapping if hasattr(one, "_get_fsdp_state")]
-    for module in modules:
-        if (is_root := module._get_fsdp_state()._is_root) is None:  # It has not run, but may have been unsharded.
-            module.reshard()
-        elif is_root:
-            _reset_root(module)
-
-
-def _reset_root(module: Any) -> None:
-    root = module._get_fsdp_state()
-    for group in _parameter_groups(root):
-        group._all_gather_result = None  # torch would wait for it, which raises after an abort.
-        for parameter in group.fsdp_params:
-            if "unsharded_accumulated_grad" in vars(parameter):  # From 2.15 on, it only shows the gradient below.
-                parameter.unsharded_accumulated_grad = None
-            if hasattr(parameter, "_unsharded_param"):  # The first all-gather creates it.
-                parameter._unsharded_param.grad = None
-    if hasattr(module, "reset_iter_state"):
-        module.reset_iter_state()
-    else:
-        _end_iteration(root)
-
-
-def _parameter_groups(root: Any) -> list[Any]:
-    states = root._state_ctx.all_states
-    if hasattr(root, "_fsdp_param_groups"):
-        return [group for state in states for group in state._fsdp_param_groups]
-    return [state._fsdp_param_group for state in states if state._fsdp_param_group is not None]
-
-
-def _end_iteration(root: Any) -> None:
-    """Return FSDP2 to its state between two steps, in the releases that have no reset_iter_state()."""
-    root._device_handle.synchronize()  # Its streams may still use the buffers that are freed here.
-    idle, communication, context = type(root._training_state).IDLE, root._comm_ctx, root._state_ctx
-    communication.all_gather_state = None
-    communication.post_forward_order.clear()
-    if hasattr(communication, "reduce_scatter_states"):
-        communication.reduce_scatter_states.clear()
-    else:
-        communication.reduce_scatter_state = None
-    context.iter_forward_root = None
-    context.post_backward_final_callback_queued = False
-    for state in context.all_states:
-        state._training_state = idle
-        state._modules_to_run_forward.clear()
-    for group in _parameter_groups(root):
-        group._training_state = idle
-        group._post_reduce_event = group._reshard_after_forward_event = None
-        group._all_reduce_state = group._partial_reduce_output = None
-        group._post_forward_indices.clear()
-        group._to_sharded()
-
-
 def scale_writes(scaler: Any) -> int | None:
     """A number that changes with each update() of a GradScaler, and is read without waiting for its device."""
     return None if scaler._scale is None else int(scaler._scale._version)
-
-
-def reset_scaler(scaler: Any) -> None:
-    """Make a GradScaler forget that it has unscaled gradients or stepped since its last update()."""
-    if scaler.is_enabled() and scaler._scale is not None:
-        scaler.update(scaler._scale)  # With a given scale, it neither reads the gradients' flags nor waits.
 
 
 # ---- DataLoader ---------------------------------------------------------------------------------------------

@@ -57,7 +57,7 @@ class RepeatableSetup(SetupHook):
     def __init__(self, setup: Setup, folder: Path) -> None:
         self._setup = setup
         self._folder = folder
-        self._alone = os.environ.get(env.SETUP_ALONE) == "1"
+        self._alone = setup.is_standby
         repeats = setup.training_since is not None
         path = folder / f"journal-{os.environ.get('RANK', '0')}"
         self._journal = SetupJournal(path, repeats=repeats, alone=self._alone)
@@ -85,7 +85,7 @@ class RepeatableSetup(SetupHook):
     def _new_guard(self) -> FileGuard | FolderRecorder | None:
         if os.environ.get(env.FILE_GUARD) == "off":
             return None
-        named = [os.environ.get(name) for name in (env.RUN_DIR, env.CHECKPOINTS, env.MEMORY)]
+        named = [os.environ.get(name) for name in (env.RUN_DIR, env.CHECKPOINTS)]
         # A first setup resolves them too, for the later ones.
         folders = [real_path(path, self._folder) for path in (*named, *self._journal.checkpoint_folders) if path]
         if self._setup.training_since is None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import AbstractContextManager
 from datetime import timedelta
 from types import NoneType
 from typing import Any, Literal, SupportsFloat
@@ -16,7 +15,6 @@ from holdfast.proto.recovery.interval import marks_default
 from ..base.state.model_configs import is_tokenizer
 from . import startup
 from .assembly import start_loop
-from .deprecated import DeprecatedMembers
 from .loop import ProtectedLoop
 from .refusal import refuse
 from .snapshot.checkpointing import CheckpointRequest
@@ -25,7 +23,7 @@ from .state.objects import labelled
 from .state.stages import with_pipeline
 
 
-class Protected(DeprecatedMembers):
+class Protected:
     """The handle that protect() returns: the job's progress, and iterators over the remaining steps.
 
     Use it from the main thread only. Steps are numbered from 0. After a failure the script restarts from the top, and
@@ -34,7 +32,8 @@ class Protected(DeprecatedMembers):
     Under `holdfast run`, a ConfigError is printed as one line and the job exits with code 2.
     """
 
-    _implementation: ProtectedLoop
+    def __init__(self, implementation: ProtectedLoop) -> None:
+        self._implementation = implementation
 
     @property
     def step(self) -> int:
@@ -69,10 +68,6 @@ class Protected(DeprecatedMembers):
     def source(self) -> str:
         """Where this process got its state: "fresh", "memory", "parity" (other hosts' memory) or "disk"."""
         return self._implementation.restorer.source
-
-    @source.setter
-    def source(self, value: str) -> None:
-        self._implementation.restorer.source = value
 
     @property
     def memory(self) -> dict[str, Any]:
@@ -131,24 +126,6 @@ class Protected(DeprecatedMembers):
         """
         return self._implementation.steps(until)
 
-    def guard(self) -> AbstractContextManager[None]:
-        """A context for the whole body of the loop, with which this process keeps running when another rank is lost.
-
-        Under `holdfast run --keep-ranks`, the interrupted step raises, and this context catches the exception. The
-        iterator then restores the protected state in place and continues from the restored step. The script's other
-        variables keep their values. Without that option, and outside batches() and steps(), it has no effect.
-
-        Example:
-            ```python
-            for step, (x, y) in run.batches(loader, until=10_000):
-                with run.guard():
-                    loss_fn(model(x), y).backward()
-                    optimizer.step()
-                    optimizer.zero_grad()
-            ```
-        """
-        return self._implementation.keeper.guard()
-
     def commit(self, loss: float = math.nan, *, metrics: Mapping[str, SupportsFloat] | None = None) -> None:
         """Mark the current step as complete, and start its snapshot.
 
@@ -187,13 +164,6 @@ class Protected(DeprecatedMembers):
         not been committed are not snapshotted here. They are saved when the script exits successfully.
         """
         self._implementation.end()
-
-
-def handle_for(loop: ProtectedLoop) -> Protected:
-    """Wrap `loop` in the public handle, bypassing the deprecated constructor."""
-    run = Protected.__new__(Protected)
-    run._implementation = loop
-    return run
 
 
 @marks_default("every")
@@ -280,4 +250,4 @@ def protect(
         accumulation=accumulation,
         tokenizers=tokenizers,
     )
-    return handle_for(loop)
+    return Protected(loop)

@@ -47,7 +47,6 @@ from .own_progress import UpdateCount, count_in_loop
 from .pace import ScriptPace
 from .refusal import refuse, refuse_unless_supported
 from .restart.import_reporter import ImportReporter
-from .restart.keeper import RankKeeper
 from .restart.pipelining import schedules
 from .restorer import Restorer
 from .scope import LoopScope
@@ -163,7 +162,6 @@ class _Assembly:
         self.notify: Callable[[str], None] = partial(notify, session)
         self.objects = [value for name, value in objects.items() if name not in (SEPARATE, UNEVEN)]
         self.modules = [value for value in self.objects if isinstance(value, Module)]
-        self.keeper = RankKeeper(session)
         self.joins = JoinWatch(session)
         self.imports = ImportReporter(session)
         self.release = ExitStack()  # The script's next loop releases everything but the final snapshot.
@@ -309,17 +307,11 @@ class _Assembly:
             snapshotter=self.snapshotter,
             comparison=comparison,
             guard=self.guard,
-            keeper=self.keeper,
             rebuild=self.rebuild,
             observers=self.observers,
             notify=self.notify,
             updates=updates,
         )
-        if state.restarts_because:
-            self.keeper.refuse(state.restarts_because)
-        is_traced = bool(os.environ.get(env.TRACE))
-        self.keeper.attach(state, self.snapshots, self.snapshotter, self.retention, self.objects, traced=is_traced)
-        self.guard.interrupt = self.keeper.check
         session.on_retention(self._on_retention)
         if self.external is not None:
             self.external.on_retention = self.retention.apply
@@ -350,7 +342,6 @@ class _Assembly:
             session=self.session,
             turn=self.turn,
             joins=self.joins,
-            keeper=self.keeper,
             restorer=self.restorer,
             observers=self.observers,
             imports=self.imports,
@@ -375,7 +366,6 @@ class _Assembly:
             scope=self.scope,
             joins=self.joins,
             restorer=self.restorer,
-            keeper=self.keeper,
             observers=self.observers,
         )
         self.hooks.before_update = self.loop.wait_for_copy

@@ -1,4 +1,4 @@
-"""The checks before a script's step is counted. Each may warn, interrupt the step, or end the script."""
+"""The checks before a script's step is counted. Each may warn, or end the script."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from ..base.observer import LoopObserver
 from ..base.rank.session import Session
 from .loop_warnings import LoopWarnings
 from .restart.import_reporter import ImportReporter
-from .restart.keeper import RankKeeper
 from .restorer import Restorer
 from .snapshot.sequence import Turn
 from .uneven_inputs import JoinWatch
@@ -24,7 +23,6 @@ class CommitChecks:
     session: Session
     turn: Turn
     joins: JoinWatch
-    keeper: RankKeeper
     restorer: Restorer
     observers: Sequence[LoopObserver]
     imports: ImportReporter
@@ -51,7 +49,6 @@ class CommitChecks:
         self.turn.may_train(has_memory=self.by_script)
         self.joins.committing(step)
         self.session.injector.at("commit", step)
-        self.keeper.committing()
         if updated:
             self.restorer.check_rates()
         if is_first:

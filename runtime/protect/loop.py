@@ -4,8 +4,8 @@
         the user's step ── optimizer.step() waits until the previous state has been copied
         commit ──▶ check ──▶ count ──▶ copy or defer the new state (base/snapshot/commit_decision.py)
 
-The loop adds no collectives. If one rank is lost, all ranks restart and run the script from the top, unless keeper.py
-lets them stay. Scripts use the facade in api.py; the frameworks use frameworks/driver.py.
+The loop adds no collectives. If one rank is lost, all ranks restart and run the script from the top. Scripts use the
+facade in api.py; the frameworks use frameworks/driver.py.
 """
 
 from __future__ import annotations
@@ -36,7 +36,6 @@ from .data.loop_state import LoopState
 from .data.numbered_batches import NumberedBatches, Steps
 from .guard.guard import Guard
 from .loop_warnings import notify
-from .restart.keeper import RankKeeper
 from .restorer import Restorer
 from .scope import LoopScope
 from .snapshot.left_step import LeftStep
@@ -71,7 +70,6 @@ class ProtectedLoop:
         scope: LoopScope,
         joins: JoinWatch,
         restorer: Restorer,
-        keeper: RankKeeper,
         observers: Sequence[LoopObserver],
     ) -> None:
         """`copy_hooks` call wait_for_copy(). Code that removes them must call it before each update itself."""
@@ -91,7 +89,6 @@ class ProtectedLoop:
         self._scope = scope
         self._joins = joins
         self.restorer = restorer
-        self.keeper = keeper
         self._observers = observers
         self.keeps_batches_because = ""
         """See Parts. A framework sets it before track_position()."""
@@ -205,15 +202,11 @@ class ProtectedLoop:
         batches.is_unwrapped = self._unwraps_loader
         batches.begin(epoch)
         self._resume()
-        while True:
-            self.recover(epoch)
-            while (batch := self._session.guarded(batches.within)) is not END:
-                self._mark_possible_end()
-                for step in self._run_step():
-                    yield step, self.note_batch(batch)
-                self.recover(epoch)
-            if self.keeper.completes(lambda: self._end_epoch(epoch)):
-                return
+        while (batch := self._session.guarded(batches.within)) is not END:
+            self._mark_possible_end()
+            for step in self._run_step():
+                yield step, self.note_batch(batch)
+        self._end_epoch(epoch)
 
     def _current_epoch(self) -> int:
         if self._open_epoch is None:
@@ -301,7 +294,6 @@ class ProtectedLoop:
         self._updated = True
         self._counter.pause()
         self._snapshotter.wait_before_update()
-        self.keeper.check()
         self._guard.updating()
         self._checks.before_update(in_loop=not self._counter.is_first or self.progress.announces_start)
         self._counter.updating()
@@ -328,12 +320,9 @@ class ProtectedLoop:
             return
         self._resume()
         self._counter.ends_at(until)
-        while True:
-            self.recover()
-            if self.step < until and not self._session.solo:
-                yield from self._run_step(on_pass)
-            elif self.keeper.completes(lambda: self.end(why=f"the loop ends at step {until}")):
-                return
+        while self.step < until and not self._session.solo:
+            yield from self._run_step(on_pass)
+        self.end(why=f"the loop ends at step {until}")
 
     def _resume(self) -> None:
         """Resume from the restored state. Later loops of the script continue from this one."""
@@ -343,7 +332,6 @@ class ProtectedLoop:
         self.restore_rng()
         self.progress.announces_start = True
         self.restorer.generators = None
-        self.keeper.loop_begins()
         self.first_step_begins()
 
     def _run_step(self, on_pass: Callable[[], object] = lambda: None) -> Iterator[int]:
@@ -352,7 +340,7 @@ class ProtectedLoop:
         self._counter.step_begins()
         if self._guard.audit:
             self._guard.audit.begin()
-        with self.keeper.step(), self._left:
+        with self._left:
             try:
                 if self._guard.omission.runs_body():
                     yield number
@@ -361,21 +349,8 @@ class ProtectedLoop:
             finally:
                 self._guard.pause_audit()
         if self.step == number:
-            if not self.keeper.lost:
-                self.restorer.check_counts()
-            self.keeper.completes(lambda: self._commit(math.nan, updated=self._updated))
-
-    def recover(self, epoch: int | None = None) -> None:
-        """If another rank's loss has interrupted this one, rejoin and restore in place. The loop is in `epoch`."""
-        if not self.keeper.lost:
-            return
-        with self.keeper.rejoining():
-            self.restorer.rejoin()
-            if epoch is not None and epoch != self.epoch:
-                self.keeper.give_up("would have to go back to an earlier epoch")
-            self.restorer.report_outside(self._state.set_attributes())
-        self._updated = not self.copy_hooks
-        self._counter.start()
+            self.restorer.check_counts()
+            self._commit(math.nan, updated=self._updated)
 
     def _explain_if_idle(self, why: str) -> None:
         if self._counter.is_first and not self._has_explained:
@@ -388,7 +363,6 @@ class ProtectedLoop:
         for observer in self._observers:
             observer.capturing()
         self._complete()
-        self.keeper.check()
         self._leave()
 
     def _complete(self) -> None:
@@ -401,16 +375,14 @@ class ProtectedLoop:
     def _leave(self) -> None:
         for observer in self._observers:
             observer.ended()
-        self.keeper.refuse("has finished its loop")
         self._session.done()
 
     def commit(self, loss: float = math.nan, metrics: dict[str, float] | None = None) -> None:
         """See Protected.commit()."""
         setup.looping(True)
-        if not self.keeper.discards_step:
-            self._checks.before_explicit_commit()
-            self._state.metrics = (self.step + 1, metrics or {})
-            self._commit(loss, updated=True)
+        self._checks.before_explicit_commit()
+        self._state.metrics = (self.step + 1, metrics or {})
+        self._commit(loss, updated=True)
 
     def _commit(self, loss: float, *, updated: bool) -> None:
         """`updated` is false for a step that only accumulates gradients."""

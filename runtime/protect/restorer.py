@@ -12,7 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from holdfast.ckpt.step_evidence import epoch_conflict
-from holdfast.proto.errors import ConfigError, Fenced, PeerLost, SnapshotError
+from holdfast.proto.errors import ConfigError, PeerLost, SnapshotError
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase, Word
 from holdfast.proto.messages.rank import Form, HeldBefore, Join, Participant, Restored, ScriptJoin, Source
@@ -32,13 +32,11 @@ from ..base.repeat import launch, setup
 from ..base.snapshot.writer import Snapshots
 from ..base.state.reserved_memory import release_reserved
 from . import startup
-from .data.epoch_loader import Epochs
 from .data.loader import Batches
 from .data.loop_state import LoopState
 from .guard.guard import Guard
 from .own_progress import OwnProgress, UpdateCount, own_progress
 from .restart.import_reporter import ImportReporter
-from .restart.keeper import RankKeeper
 from .restart.pipelining import hide_shape_inference
 from .resume_check import RateCheck, ResumeCheck
 from .snapshot.comparison import StepComparison
@@ -73,7 +71,6 @@ class Restorer:
         snapshotter: Snapshotter,
         comparison: StepComparison,
         guard: Guard,
-        keeper: RankKeeper,
         rebuild: StageRebuild,
         observers: Sequence[LoopObserver],
         notify: Callable[[str], None],
@@ -95,7 +92,6 @@ class Restorer:
         self._comparison = comparison
         self._snapshots = snapshots
         self._guard = guard
-        self._keeper = keeper
         self._rebuild = rebuild
         self._notify = notify
         self._memory = Memory(state, self._snapshots, session)
@@ -128,13 +124,12 @@ class Restorer:
             if self._session.trainer == 1:  # The setup of a later loop always runs with the other ranks.
                 startup.check_fresh_start()
             for model in self._built:
-                model.initialize([] if self._keeper.reconnected else self._state.replicated)
+                model.initialize(self._state.replicated)
         else:
             self._own = OwnProgress()
             self._state.gather()
         release_reserved()
         self._start_generation()
-        self._keeper.joined()
         if not self._session.identity.incarnation and not is_repeatable(self._device.device):
             self._notify(NOT_DETERMINISTIC)
         if self.step and self._state.rounding:
@@ -172,20 +167,6 @@ class Restorer:
         elif setup.recalled(key) != own.step:
             self._session.inexact(own.step, f"no snapshot was left, so the script's own step {own.step} applies")
 
-    def rejoin(self) -> None:
-        """Discard the step that another rank's loss has interrupted, and restore the state in place."""
-        loop = self._loop
-        rewinds = loop.batches is None or loop.batches.rewinds
-        self._keeper.leave_step("" if rewinds else "has a loader that cannot go back")
-        loop.memory.clear()
-        loop.memory.update(loop.initial_memory)
-        self._session.rejoin(self, Fenced(self._session.generation, "another rank was lost"))
-        self._formed = None
-        self._start_generation()
-        if loop.batches is not None:
-            loop.batches.load_state_dict(loop.position)
-        self.generators = rng.capture(self._device.devices) if isinstance(loop.batches, Epochs) else None
-
     def _join_without_agent(self, others: ExternalLauncher) -> None:
         """Agree on a step and enter it. On SnapshotError the launcher restarts all ranks, which try another step."""
         held = self._snapshots.arenas.held().get(0, {})
@@ -205,8 +186,7 @@ class Restorer:
             self._notify(f"NOT exact: {note}")
 
     def _start_generation(self) -> None:
-        """Run the collectives that follow a join, in new processes and in those that have kept running alike."""
-        self._keeper.start_again()
+        """Run the collectives that follow a join."""
         for wrapper in self._state.replicated:  # After the join, so that no rank waits long in the collective.
             fix_buckets(wrapper)
         self._snapshotter.replicas.begin_generation()
@@ -214,10 +194,9 @@ class Restorer:
 
     def report(self) -> Join:
         """Describe the states that this process can resume from. Its live state counts only when the job starts."""
-        self._keeper.offer()
         identity = self._session.identity
         snapshots = self._snapshots
-        begins = not self._keeper.lost and identity.incarnation == 0 and not self._checkpoints.resumes
+        begins = identity.incarnation == 0 and not self._checkpoints.resumes
         held = snapshots.arenas.held()
         page = self._session.lease.page
         own = OwnProgress() if self._state.overwritten else self._own
@@ -254,7 +233,6 @@ class Restorer:
         """Restore the state that the generation resumes from."""
         for observer in self._observers:
             observer.entering(formed)
-        self._keeper.connect(formed, self._device.device)
         self._snapshots.redundancy.placement = formed.placement
         self._snapshots.redundancy.keep(formed.fallback_step)
         self._snapshots.handover_step = formed.handover_step

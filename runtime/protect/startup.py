@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import gc
 import os
-import sys
 from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Any, TypeVar
@@ -24,7 +23,6 @@ from holdfast.proto import env
 from holdfast.proto.unfinished_line import watch_pipe
 
 from ..base.device.backend import host_memory, uses_gpu
-from ..base.rank.excepthook import excuse_setup
 from ..base.repeat import setup
 from ..base.state.optimizer import reserve_state
 from .restart import deferred_load, precompile
@@ -46,9 +44,7 @@ def before_script(await_promotion: Callable[[], None] | None = None) -> None:
     """
     global _await_promotion
     _await_promotion = await_promotion
-    if await_promotion is None and os.environ.get(env.SETUP_ALONE, env.ALL_ALONE) != env.ALL_ALONE:
-        sys.excepthook = excuse_setup
-    if os.environ.get(env.WARM_STANDBYS) or os.environ.get(env.KEEP_RANKS):
+    if os.environ.get(env.WARM_STANDBYS):
         ProcessGroups.install(_read_record() if os.environ.get(env.SETUP_ALONE) else None)
 
 
@@ -74,7 +70,7 @@ def end_setup(objects: Collection[Any] = (), prepare: Callable[[], Prepared | No
         _write_record(record)
     # This comes first, because it removes the guards of build(), which refuse the uses of the weights below.
     prepared = prepare() if _await_promotion is not None else None
-    models = precompile.compiled_modules(objects) if os.environ.get(env.WARM_STANDBYS) else []
+    models = precompile.compiled_modules(objects)
     calls = {_record_path().with_suffix(f".call-{number}"): model for number, model in enumerate(models)}
     for path, model in calls.items():
         if _await_promotion is not None:
@@ -87,7 +83,7 @@ def end_setup(objects: Collection[Any] = (), prepare: Callable[[], Prepared | No
             gc.collect()
             torch.accelerator.empty_cache()
         _await_promotion()
-    if os.environ.get(env.SETUP_ALONE) == env.ALL_ALONE:
+    if groups.alone:
         groups.connect(_store_of_restart())
     return prepared
 
@@ -104,7 +100,7 @@ def _reserve_memory(objects: Collection[Any]) -> None:
 
 def check_fresh_start() -> None:
     """The job starts from step 0. Raises NotRecorded if this process lacks the initial weights that DDP broadcast."""
-    if os.environ.get(env.SETUP_ALONE) == env.ALL_ALONE:
+    if os.environ.get(env.SETUP_ALONE):
         raise NotRecorded("there is no snapshot to resume from, so all ranks must run the script's setup together")
 
 

@@ -11,7 +11,6 @@ from collections.abc import Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal
 
-from holdfast.ckpt.deprecated import install_aliases
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.recovery.interval import marks_default
 from holdfast.runtime import registry
@@ -19,7 +18,7 @@ from holdfast.runtime.base.compat import features
 from holdfast.runtime.base.compat.framework_tables import ACCELERATE
 from holdfast.runtime.base.data.stream import END
 from holdfast.runtime.base.device import rng
-from holdfast.runtime.protect.api import Protected, handle_for
+from holdfast.runtime.protect.api import Protected
 from holdfast.runtime.protect.assembly import start_loop
 from holdfast.runtime.protect.data.accelerate_loaders import follow, position_in
 from holdfast.runtime.protect.data.epoch_loader import Epochs
@@ -96,7 +95,7 @@ def protect(
     loop.cover(*accelerator._optimizers)
     if hooks() and not registry.has_heuristics() and loop.is_first_process:
         loop.notify("without heuristics, a variable of save_state()'s hooks is protected only if it has a state_dict()")
-    return handle_for(loop)
+    return Protected(loop)
 
 
 class _AcceleratorLoop(ProtectedLoop):
@@ -207,4 +206,3 @@ class _Counter:
 
 
 __all__ = ["follow", "protect"]
-install_aliases(globals())

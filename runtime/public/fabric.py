@@ -8,7 +8,7 @@ from typing import Any, Literal
 
 from holdfast.proto.recovery.interval import marks_default
 from holdfast.runtime.base.compat import features
-from holdfast.runtime.protect.api import Protected, handle_for
+from holdfast.runtime.protect.api import Protected
 from holdfast.runtime.protect.assembly import start_loop
 from holdfast.runtime.protect.data.introspection import is_fabrics
 from holdfast.runtime.protect.data.numbered_batches import NumberedBatches, Steps
@@ -62,7 +62,7 @@ def protect(
     loop_class = partial(_FabricLoop, fabric)
     loop = start_loop(kept, every=every, by_script=True, disk=disk, skip=skip_nonfinite, loop_class=loop_class)
     loop.cover(*given, *named.values())
-    return handle_for(loop)
+    return Protected(loop)
 
 
 def _unwrapped(thing: Any) -> Any:

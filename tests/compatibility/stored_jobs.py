@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from compatibility.surface import clean_environment
+from compatibility.commands import clean_environment
 from support import warm
 
 STORED = Path(__file__).parent / "stored"

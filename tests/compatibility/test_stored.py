@@ -18,8 +18,8 @@ import pytest
 
 from holdfast.ckpt.tensors import load
 
+from compatibility.commands import call
 from compatibility.stored_jobs import PROTECTED, STORED, assert_continues, expected, resume
-from compatibility.surface import call
 from support import warm
 from support.object_store import copy_folder, s3  # noqa: F401
 

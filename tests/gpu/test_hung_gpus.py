@@ -49,11 +49,11 @@ def test_each_gpu_in_turn_hangs_and_fails_its_check(kind, fault, uninterrupted, 
 
 
 @pytest.mark.parametrize("kind", long_except(KINDS, "fsdp"))
-@pytest.mark.parametrize("backend", long_except(("second", "first", "kept"), "second"))
+@pytest.mark.parametrize("backend", long_except(("second", "first", "wrapped"), "second"))
 def test_a_gpu_that_passes_its_check_is_found_because_it_starts_no_collective(kind, backend, uninterrupted, tmp_path):
-    """With either of torch's NCCL backends, if it has both. --keep-ranks puts the second behind groups of its own."""
+    """With either of torch's NCCL backends, if it has both. --warm-standbys wraps the second's groups."""
     require_gpus(3)
-    options = (*LEASE, "--keep-ranks") if backend == "kept" else LEASE
+    options = (*LEASE, "--warm-standbys") if backend == "wrapped" else LEASE
     variables = {"TORCH_DIST_USE_NCCL2": "0" if backend == "first" else "1"}
     ended = run(tmp_path, 2, options, (kind, "--fail", "flaky:1:19"), **variables)
     assert set(events(ended, "rank_lost", "rank")) == {1}, ended.err

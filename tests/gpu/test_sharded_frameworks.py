@@ -59,15 +59,9 @@ def test_a_recovery_broadcasts_no_weights_unless_a_callback_reads_them_and_other
 
 
 @long
-@pytest.mark.parametrize("option", ["--drill", "--warm-standbys", "--keep-ranks"])
-def test_skipped_weights_combine_with_the_other_ways_to_restart(option, tmp_path):
-    ended = recovers_as_under_torchrun(tmp_path, "transformers", "2", options=(option,))
-    if option == "--drill":
-        assert [event["outcome"] for event in ended.events if event["event"] == "drill"] == ["passed"]
-    elif option == "--warm-standbys":
-        assert "warm" in [event["source"] for event in ended.events if event["event"] == "rank_started"], ended.err
-    else:
-        assert next(event["kept_ranks"] for event in ended.events if event["event"] == "recovery") == [0], ended.err
+def test_skipped_weights_combine_with_warm_standbys(tmp_path):
+    ended = recovers_as_under_torchrun(tmp_path, "transformers", "2", options=("--warm-standbys",))
+    assert "warm" in [event["source"] for event in ended.events if event["event"] == "rank_started"], ended.err
 
 
 @long

@@ -7,13 +7,10 @@ from unittest.mock import Mock
 import pytest
 import torch
 
-from holdfast.proto import env
-from holdfast.proto.messages.rank import Form
 from holdfast.runtime.base.device import backend
 from holdfast.runtime.base.snapshot.finite import FiniteCheck
 from holdfast.runtime.base.snapshot.just_in_time import JustInTime
 from holdfast.runtime.base.state.owner import Entry
-from holdfast.runtime.protect.restart import keeper as keeping
 
 
 @pytest.fixture
@@ -23,16 +20,6 @@ def weight(mock):
     torch.cuda.synchronize(1)
     with mock.lag(60_000), torch.cuda.stream(torch.cuda.Stream(1)):
         yield weight.add_(math.inf)
-
-
-@pytest.fixture
-def keeper(monkeypatch):
-    monkeypatch.setenv(env.KEEP_RANKS, "1")
-    monkeypatch.setattr(keeping.ProcessGroups, "installed", keeping.ProcessGroups(None))
-    monkeypatch.setattr(keeping, "TCPStore", lambda *_, **__: torch.distributed.HashStore())
-    keeper = keeping.RankKeeper(Mock(trainer=1, identity=Mock(world_size=2)))
-    keeper.attach(Mock(param_groups=[], replicated=[]), Mock(), Mock(), Mock(), [], traced=False)
-    return keeper
 
 
 @pytest.mark.parametrize("index", [1, 0], ids=["on the state's device", "moved to another"])
@@ -59,16 +46,4 @@ def test_a_recorded_step_is_held_until_the_device_has_reached_the_next_update(we
     held = JustInTime(Mock(), backend.device_of([weight]), Mock())
     held._deferred = held._label = Mock()
     held.release()
-    assert torch.cuda.current_stream().query()
-
-
-def test_a_kept_rank_admits_a_snapshot_only_once_the_device_has_computed_it(weight, keeper):
-    assert keeper._is_clean(Mock(mark=backend.device_of([weight]).mark()))
-    assert torch.cuda.current_stream().query()
-
-
-def test_a_kept_rank_restores_only_once_the_aborted_kernels_have_ended(weight, keeper):
-    keeper.loop_begins()
-    keeper.leave_step("")
-    keeper.connect(Form(2, (), 6, spans=(0, 1), store="localhost:1"), weight.device)
     assert torch.cuda.current_stream().query()

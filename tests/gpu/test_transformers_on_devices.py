@@ -33,11 +33,10 @@ def unprotected(tmp_path_factory):
 
 @pytest.mark.slow("two jobs that import transformers")
 @pytest.mark.long
-@pytest.mark.parametrize(("options", "kept"), [((), []), (("--keep-ranks",), [0])])
-def test_a_trainer_with_tied_weights_survives_a_kill_with_the_same_bits(tmp_path, unprotected, options, kept):
-    broken = job(tmp_path, "--protect", "--faults", "rank=1,step=6,at=commit", *options)
+def test_a_trainer_with_tied_weights_survives_a_kill_with_the_same_bits(tmp_path, unprotected):
+    broken = job(tmp_path, "--protect", "--faults", "rank=1,step=6,at=commit")
     (recovery,) = broken.of("recovery")
-    assert (recovery["exact"], recovery["resume_step"] > 0, recovery["kept_ranks"]) == (True, True, kept), broken.output
+    assert (recovery["exact"], recovery["resume_step"] > 0) == (True, True), broken.output
     assert different(unprotected, broken.states) == []
 
 

@@ -59,10 +59,9 @@ def test_a_kill_and_a_resume_from_disk_end_with_the_originals_bits(name: str, tm
     assert resumed.files == original.files, resumed.output
 
 
-@pytest.mark.parametrize("options", ["--snapshot-every auto", "--keep-ranks"])
-def test_stages_with_replicas_recover_exactly_under_other_policies(options: str, tmp_path: Path) -> None:
+def test_stages_with_replicas_recover_exactly_with_automatic_snapshots(tmp_path: Path) -> None:
     stack = stack_of("stages_ddp")
-    killed = stacks.protected(stack, tmp_path / "killed", *options.split(), *stacks.kills(8))
+    killed = stacks.protected(stack, tmp_path / "killed", "--snapshot-every", "auto", *stacks.kills(8))
     assert [one["exact"] for one in killed.of("recovery")] == [True], killed.output
     assert killed.files == stacks.original(stack, tmp_path / "original").files, killed.output
 

@@ -30,7 +30,6 @@ from holdfast.runtime.protect.frameworks import import_check
 from holdfast.runtime.protect.frameworks.lightning.table import LIGHTNING_PACKAGES
 from holdfast.runtime.protect.frameworks.transformers.table import TRANSFORMERS, TRL
 from holdfast.runtime.protect.restart.groups.rebuildable import OPERATIONS
-from holdfast.runtime.protect.restart.keeper import RankKeeper
 from holdfast.runtime.protect.state.forms.deepspeed.engine import engine_among
 from holdfast.runtime.trainer.comm.backends import backends_of
 
@@ -117,14 +116,6 @@ def start_trainer():
     )
 
 
-def start_keeper():
-    with (
-        mock.patch("holdfast.runtime.protect.restart.keeper.ProcessGroups"),
-        mock.patch.dict(os.environ, {env.KEEP_RANKS: "1"}),
-    ):
-        RankKeeper(SimpleNamespace(managed=True)).attach(None, mock.Mock(), None, None, [], traced=False)
-
-
 def start_transformers():
     from holdfast.transformers import train
 
@@ -160,12 +151,11 @@ def start_megatron():
 LIGHTNING = LIGHTNING_PACKAGES["lightning.pytorch"]
 STARTS = [
     (TORCH, features.RUN, lambda: run_command.parse([__file__])),
-    (TORCH, features.REBUILDABLE_GROUPS, lambda: run_command.parse(["--keep-ranks", __file__])),
+    (TORCH, features.REBUILDABLE_GROUPS, lambda: run_command.parse(["--warm-standbys", __file__])),
     (TORCH, features.REBUILDABLE_GROUPS, lambda: run_command.parse(["--warm-standbys", __file__])),
     (TORCH, features.NUMA_BINDING, lambda: run_command.parse(["--numa-binding", "node", __file__])),
     (TORCH, features.TRAINER, start_trainer),
     (TORCH, features.PROTECT, lambda: holdfast.protect(torch.nn.Linear(1, 1))),
-    (TORCH, features.KEEP_RANKS, start_keeper),
     (TORCH, features.GLOO, lambda: backends_of("gloo", "127.0.0.1")),
     (TORCH, features.NCCL, lambda: backends_of("nccl", "127.0.0.1")),
     (TORCH, features.PLUGIN, lambda: backends_of("other", "127.0.0.1")),

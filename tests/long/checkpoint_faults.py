@@ -40,7 +40,8 @@ from holdfast.ckpt.universal.manifest import commit_bytes
 from holdfast.ckpt.universal.open import open_checkpoint
 from holdfast.ckpt.universal.read import Reader
 from holdfast.ckpt.universal.tools.verify import FileFault, verify
-from holdfast.ckpt.universal.write.writer import WriteOptions, Writer
+from holdfast.ckpt.universal.write.staging import WriteOptions
+from holdfast.ckpt.universal.write.writer import Writer
 
 from support import universal as helpers
 from support.corruption import KINDS, bomb, mutated, small_disk, spoil, zipped

@@ -37,7 +37,6 @@ def test_wrong_products_are_redone_and_a_device_that_repeats_one_is_excluded(tmp
     [
         "ddp --snapshot-every 1",
         "ddp --snapshot-every auto",
-        "ddp --keep-ranks",
         "fsdp2 --snapshot-every 3",
         "accumulating --snapshot-every 1",
         "accumulating --snapshot-every auto",

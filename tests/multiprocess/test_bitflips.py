@@ -12,7 +12,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from holdfast.ckpt.parity.client import PARITY_SLOT
+from holdfast.ckpt.memory.budget import PARITY_SLOT
 from holdfast.proto.errors import SnapshotCorrupt, SnapshotError
 
 from support.protected import Cluster, Host, cluster, image_bytes, wait_for

@@ -24,7 +24,7 @@ from support.variants import LONG, long_except
 from support.waiting import wait_for
 
 APIS = ("trainer", "ddp")
-VARIANTS = (*APIS, "fsdp", "ddp --keep-ranks")
+VARIANTS = (*APIS, "fsdp")
 SAVING = ("--checkpoint-dir", "saved", "--checkpoint-every", "5")
 TRACEBACK = re.compile(r"(?<!:\n\n)Traceback|frame #0")
 """The start of a Python traceback that is not part of a chain, or of a C++ one."""
@@ -136,7 +136,6 @@ SCENARIOS = {
     "trainer": FAULTS,
     "ddp": FAULTS,
     "fsdp": {"late-news": delay_the_news},
-    "ddp --keep-ranks": {"late-news": delay_the_news},
     # These have one loop: without its snapshot manager, a job reads the result of an earlier loop from disk.
     **{f"{api} {' '.join(SAVING)}": {"services": lose_each_service} for api in APIS},
 }

@@ -21,7 +21,7 @@ from support.protect_jobs import SCRIPTS, STEPS, different, left_in, run
 
 HOSTS = 3
 TRAINER_STEPS = 60
-LOOPS = {"protect": "ddpjob.py", "keep-ranks": "guarded.py"}
+LOOP = "ddpjob.py"
 
 pytestmark = [
     pytest.mark.long,
@@ -51,11 +51,10 @@ class Running:
         self.saved = hosts.folder / "saved"
         self.hurry = hosts.folder / "hurry"
         self.steps = TRAINER_STEPS if api == "Trainer" else STEPS
-        script = SCRIPT.with_name("heldjob.py") if api == "Trainer" else SCRIPTS / LOOPS[api]
+        script = SCRIPT.with_name("heldjob.py") if api == "Trainer" else SCRIPTS / LOOP
         pace = ["--step-seconds", "0.2", "--hurry"] if api == "Trainer" else ["--until"]
         options = [*options_of("2+1", "spread", 10.0), "--rdzv-file", str(hosts.folder / "rendezvous")]
         options += ["--checkpoint-dir", str(self.saved), "--checkpoint-every", "5"]
-        options += ["--keep-ranks"] if api == "keep-ranks" else []
         self.job = start_job(hosts, script, ["--steps", str(self.steps), *pace, str(self.hurry)], options=options)
 
     def await_event(self, event: str, times: int = 1) -> None:
@@ -77,11 +76,11 @@ class Running:
         assert read_latest(self.saved).name == f"step-{self.steps:08}"
 
 
-@pytest.fixture(scope="module", params=["Trainer", *LOOPS])
+@pytest.fixture(scope="module", params=["Trainer", "protect"])
 def api(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> tuple[str, Any]:
     folder = tmp_path_factory.mktemp("unbroken")
-    if request.param in LOOPS:
-        return request.param, run(folder, script=LOOPS[request.param])
+    if request.param == "protect":
+        return request.param, run(folder, script=LOOP)
     return request.param, reference(folder, SCRIPT, "--steps", str(TRAINER_STEPS))
 
 

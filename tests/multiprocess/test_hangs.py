@@ -65,9 +65,7 @@ def test_a_mismatched_collective_and_a_stuck_transfer_are_named_and_recovered(ap
 
 @pytest.mark.long
 @pytest.mark.slow("two hangs")
-@pytest.mark.parametrize(
-    ("api", "option"), [("ddp", "--keep-ranks"), ("fsdp2", "--warm-standbys"), ("trainer", "--transport=gloo")]
-)
+@pytest.mark.parametrize(("api", "option"), [("fsdp2", "--warm-standbys"), ("trainer", "--transport=gloo")])
 def test_hangs_are_recovered_together_with_other_options(api, option, tmp_path, uninterrupted):
     with started(
         tmp_path, api, "leave" if api == "trainer" else "mismatch", "stuck", options=(*QUICK, option), hosts=1

@@ -43,7 +43,7 @@ def test_a_protected_loop_needs_only_the_core_to_recover_and_resume(tmp_path):
     fault = ("--faults", "rank=1,step=4,at=commit,kind=kill")
     for path in tmp_path.glob("rank-*.json"):
         path.unlink()
-    processes, imported = run(tmp_path, *saving, *fault, "--keep-ranks", "--resume", "latest", SCRIPT, "protect", 6)
+    processes, imported = run(tmp_path, *saving, *fault, "--warm-standbys", "--resume", "latest", SCRIPT, "protect", 6)
     assert processes["rank-1-1"]["first step"] > 2
     imported = imported.union(*(process["modules"] for process in processes.values()))
     assert "holdfast.launcher.agent.host" in imported

@@ -37,9 +37,7 @@ def unbroken(tmp_path_factory):
     return convolutions(tmp_path_factory.mktemp("unbroken"))
 
 
-@pytest.mark.parametrize(
-    "option", [(), *(pytest.param((one,), marks=pytest.mark.long) for one in ("--keep-ranks", "--warm-standbys"))]
-)
+@pytest.mark.parametrize("option", [(), pytest.param(("--warm-standbys",), marks=pytest.mark.long)])
 def test_a_survivor_saves_the_last_step_unless_there_is_doubt(unbroken, tmp_path, option):
     """The forward pass broadcasts buffers, so a rank in its backward pass knows that the other has committed."""
     faults = "rank=1,step=21,at=backward;rank=0,step=37,at=backward;rank=1,step=45,at=applied"

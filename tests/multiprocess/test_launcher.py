@@ -440,7 +440,6 @@ def test_a_script_in_a_fork_sees_what_a_fresh_process_sees(job: Job) -> None:
 
 
 PER_RUN = {
-    "HOLDFAST_MEMORY",
     "HOLDFAST_PRELOADED",
     "HOLDFAST_SEED",
     "HOLDFAST_COORDINATOR",

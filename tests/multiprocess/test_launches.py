@@ -7,7 +7,6 @@ import pytest
 from support import jobs
 from support.jobs import DEADLINE_S
 from support.loopback import LoopbackJob
-from support.variants import long_except
 from support.waiting import wait_for
 
 pytestmark = pytest.mark.slow("several launches")
@@ -42,22 +41,20 @@ else:
     optimizer = torch.optim.AdamW(model.parameters())
     run = holdfast.protect(model, optimizer)
     for step in run.steps(until=10):
-        with run.guard():
-            before(step)
-            objective.loss(model(x), x).backward()
-            optimizer.step()
-            optimizer.zero_grad()
+        before(step)
+        objective.loss(model(x), x).backward()
+        optimizer.step()
+        optimizer.zero_grad()
 os.write(1, f"power {objective.POWER}\\n".encode())
 """
 OBJECTIVE = "POWER = 2\ndef loss(out, y): return (out - y).pow(POWER).mean()\n"
 
 
-@pytest.mark.parametrize("variant", long_except(("trainer", "ddp", "ddp --keep-ranks"), "trainer", "ddp --keep-ranks"))
-def test_a_recovery_names_an_edited_file_and_all_ranks_run_its_new_version(tmp_path, variant):
-    api, *options = variant.split()
+@pytest.mark.parametrize("api", ["trainer", "ddp"])
+def test_a_recovery_names_an_edited_file_and_all_ranks_run_its_new_version(tmp_path, api):
     (tmp_path / "train.py").write_text(EDITED)
     (tmp_path / "objective.py").write_text(OBJECTIVE)
-    ended = jobs.job(tmp_path, 2, tmp_path / "train.py", api, options=(*options, "--checkpoint-dir", "saved"))
+    ended = jobs.job(tmp_path, 2, tmp_path / "train.py", api, options=("--checkpoint-dir", "saved"))
     assert ended.code == 0, ended.err
     assert ended.out.split("\n")[:2] == ["power 4"] * 2, ended.err
     (recovery,) = [event for event in ended.events if event["event"] == "recovery"]

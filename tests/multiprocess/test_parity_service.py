@@ -22,12 +22,14 @@ import pytest
 
 from holdfast.benchmarks.testing import parity_cluster
 from holdfast.ckpt.ipc.handshake import MAGIC, NONCE_BYTES, PROOF_BYTES, Key, connect
-from holdfast.ckpt.memory.arena import ArenaEntry
+from holdfast.ckpt.memory.budget import PARITY_SLOT
 from holdfast.ckpt.memory.digest import digest_of
+from holdfast.ckpt.memory.table import ArenaEntry
 from holdfast.ckpt.parity import reader
-from holdfast.ckpt.parity.client import NO_DUTY, PARITY_SLOT, ParityServiceClient
+from holdfast.ckpt.parity.client import ParityServiceClient
 from holdfast.ckpt.parity.options import BLOCK_BYTES
 from holdfast.ckpt.parity.placement.place import decodable
+from holdfast.ckpt.parity.shared_page import NO_DUTY
 from holdfast.ckpt.saver.decoded_share import DecodedShare
 from holdfast.proto.errors import ConfigError, HoldfastError, PeerLost, SnapshotError, SnapshotIncomplete
 
@@ -158,7 +160,7 @@ def test_an_empty_replacement_rebuilds_from_what_the_other_hosts_report() -> Non
         made.hosts[2].start()
         made.tell(None, hosts=[2])
         with made.hosts[2].client() as client:
-            rebuilt = client.rebuild(2, 1, halves=[1])
+            rebuilt = client.rebuild(2, 1, buffers=[1])
             assert (rebuilt.index, rebuilt.source) == (1, "parity")
             assert client.rebuild(2, 1).source == "held"
         made.check(made.hosts[2], 2, 1, 1)
@@ -633,9 +635,9 @@ def test_the_control_socket_requires_the_token_the_job_and_a_role(lone: Cluster)
             rank.bye()
     with lone.hosts[0].client("rank") as rank, pytest.raises(PeerLost):
         rank.topology(9, 0, {}, None)
-    for request in ({"slot": -1}, {"halves": [2]}, {"deadline_s": 0}, {"step": "x"}, {"halves": []}):
+    for request in ({"slot": -1}, {"buffers": [2]}, {"deadline_s": 0}, {"step": "x"}, {"buffers": []}):
         with lone.hosts[0].client() as client, pytest.raises(PeerLost):
-            client._call("rebuild", **{"slot": 0, "step": 1, "halves": [0], "deadline_s": 1.0, **request})
+            client._call("rebuild", **{"slot": 0, "step": 1, "buffers": [0], "deadline_s": 1.0, **request})
     assert lone.hosts[0].status()["keep"] == 3
 
 

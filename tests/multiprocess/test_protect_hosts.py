@@ -19,7 +19,6 @@ from support.protect_jobs import (
     SCRIPTS,
     STEPS,
     Ended,
-    assert_only_lost_ranks_were_replaced,
     different,
     left_in,
     run,
@@ -128,20 +127,6 @@ def test_parity_covers_state_of_a_rank_that_grows_or_is_large(hosts: Hosts, tmp_
     (recovery,) = ended.of("recovery")
     assert recovery["resume_step"] > 3, "the hook's state is complete after step 3"
     assert recovery["outcome"] != "differs"
-
-
-@pytest.mark.slow("three hosts start, and an unbroken run")
-@pytest.mark.long
-def test_the_ranks_of_other_hosts_keep_running_while_one_is_replaced(hosts: Hosts, tmp_path: Path) -> None:
-    faults, arguments = "rank=1,step=8,at=backward;rank=0,step=20,at=optimizer", ("--steps", "30")
-    options = [*options_of("2+1", "spread"), "--keep-ranks", "--faults", faults]
-    job = start_job(hosts, SCRIPTS / "guarded.py", list(arguments), options=options)
-    result = job.wait(DEADLINE_S)
-    assert result.code == 0, result.err
-    ended = left_in(job.folder / "out", RANKS, result.err, result.events)
-    assert_only_lost_ranks_were_replaced(ended, 2)
-    assert all(event["exact"] for event in ended.of("recovery"))
-    assert different(ended.states, run(tmp_path, script="guarded.py", arguments=arguments).states) == []
 
 
 @pytest.mark.slow("three hosts start, then all ranks, and two runs on one host")

@@ -1,9 +1,7 @@
-"""Process groups that are reconnected underneath DDP and FSDP2, and setups that run alone from a record."""
+"""Setups that run alone from a record, and whose process groups are connected afterwards underneath DDP and FSDP2."""
 
 import hashlib
-import itertools
 import os
-import threading
 from datetime import timedelta
 from pathlib import Path
 from unittest import mock
@@ -43,7 +41,7 @@ def set_up(rank, kind, prefix):
     return fully_shard(model)
 
 
-def train(rank, model, between=lambda: None):
+def train(rank, model):
     if isinstance(model, nn.parallel.DistributedDataParallel):
         fix_buckets(model)
     optimizer = torch.optim.AdamW(model.parameters())
@@ -52,7 +50,6 @@ def train(rank, model, between=lambda: None):
         nn.utils.clip_grad_norm_(model.parameters(), 0.1)
         optimizer.step()
         optimizer.zero_grad()
-        between()
     tensors = [one.full_tensor() if isinstance(one, DTensor) else one for one in model.parameters()]
     dist.destroy_process_group()
     return hashlib.sha256(b"".join(one.detach().numpy().tobytes() for one in tensors)).hexdigest()
@@ -61,37 +58,20 @@ def train(rank, model, between=lambda: None):
 def three_ways(rank, kind):
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     digests = [train(rank, set_up(rank, kind, "plain"))]
-    groups, stores = ProcessGroups.install(), (dist.PrefixStore(str(number), rank.store) for number in range(9))
-
-    def lose_a_rank():
-        """Ranks 0 and 1 wait in a collective that rank 2 never enters, until each aborts it."""
-        rank.meet(f"stepped {next(meetings)}")  # An abort would also end a slower rank's last collective.
-        if rank.rank < 2:
-            work = dist.all_reduce(torch.ones(3), async_op=True)
-            aborter = threading.Thread(target=groups.abort)
-            aborter.start()
-            with pytest.raises(RuntimeError):
-                work.wait()
-            aborter.join()
-            with pytest.raises(dist.DistBackendError, match="another rank was lost"):
-                dist.barrier()
-        rank.meet(f"aborted {next(meetings)}")
-        groups.connect(next(stores))
-        rank.meet(f"connected {next(meetings)}")  # gloo fails to connect if a faster rank has destroyed its group.
-
-    meetings, model = itertools.count(), set_up(rank, kind, "recorded")
+    groups = ProcessGroups.install()
+    model = set_up(rank, kind, "recorded")
     record = groups.end_setup().encode()
-    digests.append(train(rank, model, lose_a_rank))
+    digests.append(train(rank, model))
     groups.__init__(SetupRecord.decode(record))  # as in a new process
     model = set_up(rank, kind, None)
     dist.distributed_c10d._add_ephemeral_timeout_for_all_pgs(timedelta(seconds=1))  # as after a hit in inductor's cache
     groups.end_setup()
-    groups.connect(next(stores))
+    groups.connect(dist.PrefixStore("restart", rank.store))
     return {"digests": [*digests, train(rank, model)], "record_bytes": len(record)}
 
 
 @pytest.mark.parametrize("kind", ["ddp", pytest.param("fsdp", marks=pytest.mark.long)])
-def test_training_has_the_bits_of_plain_gloo_after_reconnecting_and_after_a_setup_from_the_record(kind):
+def test_training_has_the_bits_of_plain_gloo_while_a_setup_is_recorded_and_after_a_setup_from_the_record(kind):
     results = run_ranks(f"{Path(__file__).resolve()}:three_ways", 3, {"kind": kind}, popen=warm.Popen)
     assert len({digest for result in results for digest in result["digests"]}) == 1
     assert all(result["record_bytes"] < 4 * 2 * 9 * 30 for result in results)  # less than the weights

@@ -9,7 +9,7 @@ import pytest
 from holdfast.benchmarks.testing.ranks import run_ranks
 from holdfast.ckpt.tensors import load
 
-from support import warm
+from support import protect_jobs, warm
 from support.keeping import save
 from support.protected import Host
 from support.scripts.layouts import digest
@@ -93,3 +93,11 @@ def test_replicas_of_a_shard_that_have_drifted_apart_each_get_their_own_back(hos
     arguments = {"layouts": ["2x2"], "manager_socket": host.manager_socket, "folder": str(tmp_path)}
     for before, found in zip(kept, run_ranks(f"{LAYOUTS}:restore", 4, arguments, popen=warm.Popen), strict=True):
         assert [way["local"] for way in found["2x2"]] == [before["local"]] * 2
+
+
+def test_a_rank_that_dies_between_its_zero_update_and_the_exchange_changes_no_bit(tmp_path: Path) -> None:
+    job = {"script": "fault_points.py", "arguments": ("--zero", "--steps", "8")}
+    (tmp_path / "broken").mkdir()
+    broken = protect_jobs.run(tmp_path / "broken", "--faults", "rank=1,step=5,at=exchange", **job)
+    assert [(event["exact"], event["resume_step"] > 0) for event in broken.of("recovery")] == [(True, True)]
+    assert protect_jobs.different(protect_jobs.run(tmp_path, **job).states, broken.states) == []

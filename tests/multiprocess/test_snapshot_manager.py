@@ -26,10 +26,11 @@ import pytest
 
 from holdfast.ckpt.ipc.rpc import Channel
 from holdfast.ckpt.ipc.sockets import readable
-from holdfast.ckpt.memory.arena import ArenaBuffer, ArenaEntry, BufferState, arena_bytes
-from holdfast.ckpt.memory.client import LIMITS, BufferInfo, ManagerClient, MappedBuffer
-from holdfast.ckpt.memory.memfd import create
+from holdfast.ckpt.memory.arena import ArenaBuffer, BufferState
+from holdfast.ckpt.memory.client import LIMITS, BufferInfo, ManagerClient
+from holdfast.ckpt.memory.memfd import MappedBuffer, create
 from holdfast.ckpt.memory.records import PART_BYTES
+from holdfast.ckpt.memory.table import ArenaEntry, arena_bytes
 from holdfast.proto.errors import ConfigError, PeerLost, SnapshotCorrupt, SnapshotError, SnapshotIncomplete
 from holdfast.proto.linux import ProcessHandle, memory_file
 
@@ -153,11 +154,11 @@ entries = [ArenaEntry("w", state, "F32", (1000,), 0, 1000) for state in ("weight
 for number, word in enumerate(steps):
     step, _, torn = word.partition("-")
     mapped = client.arena(int(slot), number % 2, arena_bytes(entries, {"lr": 1}))
-    placed = mapped.half.begin(int(step), bytes(32), 0, entries, {"lr": 1})
+    placed = mapped.buffer.begin(int(step), bytes(32), 0, entries, {"lr": 1})
     for entry in placed[:1] if torn == "torn" else placed:
-        mapped.half.view(entry)[:] = bytes([int(step)]) * entry.nbytes
+        mapped.buffer.view(entry)[:] = bytes([int(step)]) * entry.nbytes
     if torn != "torn":
-        mapped.half.finish()
+        mapped.buffer.finish()
         if torn != "untold":
             client.copied(int(slot), number % 2, int(step))
 print("ready", flush=True)
@@ -233,9 +234,9 @@ mapped = client.arena(0, 0, arena_bytes(entries, None))
 step = 0
 while True:
     step += 1
-    for entry in mapped.half.begin(step, bytes(32), 0, entries, None):
-        mapped.half.view(entry)[:] = bytes([step % 251]) * 100_000
-    mapped.half.finish()
+    for entry in mapped.buffer.begin(step, bytes(32), 0, entries, None):
+        mapped.buffer.view(entry)[:] = bytes([step % 251]) * 100_000
+    mapped.buffer.finish()
     client.copied(0, 0, step)
     if step == 3:
         print("ready", flush=True)
@@ -627,13 +628,13 @@ BAD = [
     frame(b'{"op":"\\ud800"}'),
     frame(b'{"op":["list"]}'),
     frame(b'{"op":"watch","since":0,"wait_ms":60001}'),
-    frame(b'{"op":"arena","slot":0,"half":4,"nbytes":1}'),
-    frame(b'{"op":"arena","slot":0,"half":true,"nbytes":1}'),
-    frame(b'{"op":"arena","slot":0,"half":0,"nbytes":1e99}'),
-    frame(b'{"op":"copied","slot":-1,"half":0,"step":1}'),
-    frame(b'{"op":"adopt","slot":0,"half":0}'),
+    frame(b'{"op":"arena","slot":0,"index":4,"nbytes":1}'),
+    frame(b'{"op":"arena","slot":0,"index":true,"nbytes":1}'),
+    frame(b'{"op":"arena","slot":0,"index":0,"nbytes":1e99}'),
+    frame(b'{"op":"copied","slot":-1,"index":0,"step":1}'),
+    frame(b'{"op":"adopt","slot":0,"index":0}'),
     frame(b'{"op":"hello","role":"agent","token":"secret","job":"job-1","trainer":-2}'),
-    frame(b'{"op":"open","slot":0,"half":0,"x":' + b"9" * 5000 + b"}"),
+    frame(b'{"op":"open","slot":0,"index":0,"x":' + b"9" * 5000 + b"}"),
 ]
 
 
@@ -816,7 +817,7 @@ def test_the_list_is_complete_for_a_host_with_many_ranks(manager: ManagerProcess
                 client.arena(slot, buffer, 8192).close()
         buffers = client.list()
     assert [(h.slot, h.index) for h in buffers] == [(slot, buffer) for slot in range(64) for buffer in (0, 1)]
-    assert buffers[0] == BufferInfo(slot=0, half=0, step=0, state=BufferState.EMPTY.name, nbytes=8192)
+    assert buffers[0] == BufferInfo(slot=0, index=0, step=0, state=BufferState.EMPTY.name, nbytes=8192)
     assert len(json.dumps([[h.slot, h.index] for h in buffers])) < LIMITS.header_bytes
 
 

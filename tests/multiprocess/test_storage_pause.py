@@ -90,7 +90,6 @@ class SharedJob(LoopbackJob):
     [
         pytest.param("ddp", 2, SAVING, 10, id="ddp"),
         pytest.param("trainer", 1, f"{SAVING} --redirects 3", 10, id="trainer"),
-        pytest.param("ddp", 2, f"{SAVING} --keep-ranks --tee 3", 10, id="keep-ranks", marks=pytest.mark.long),
         pytest.param("ddp", 2, f"{SAVING} --warm-standbys", 10, id="warm", marks=pytest.mark.long),
         pytest.param("ddp", 3, RECIPE, 300, id="ddp-recipe", marks=pytest.mark.long),
         pytest.param("trainer", 3, RECIPE, 300, id="trainer-recipe", marks=pytest.mark.long),

@@ -259,10 +259,10 @@ def test_a_bit_that_flipped_in_the_newest_snapshot_of_a_lost_rank_costs_one_step
         live.await_step(11)
         live.await_(lambda: psutil.Process(live.pid_of(1)).status() == psutil.STATUS_STOPPED, "fault")
         with live.connect(live.manager()[1]) as client:
-            half = next(half.half for half in client.list() if (half.slot, half.step) == (1, 11))
+            half = next(held.index for held in client.list() if (held.slot, held.step) == (1, 11))
             client.open(1, half).close()  # the snapshot is sealed after this, whichever process was late
             with client.arena(1, half, 1) as mapped:
-                mapped.half.view(mapped.half.read(11).entries[0])[0] ^= 1
+                mapped.buffer.view(mapped.buffer.read(11).entries[0])[0] ^= 1
         os.kill(live.pid_of(1), signal.SIGKILL)
         live.await_(lambda: live.events("recovery"), "recovery")
         assert live.events("recovery")[-1]["resume_step"] == 10

@@ -14,7 +14,7 @@ from holdfast.ckpt.saver.experiment import stored_in
 from holdfast.ckpt.saver.step_selection import committed_steps, name_of
 from holdfast.ckpt.tensors import load
 
-from compatibility.surface import call, clean_environment
+from compatibility.commands import call, clean_environment
 from support import warm
 from support.jobs import DEADLINE_S
 from support.variants import long_except, sample_size

@@ -45,13 +45,13 @@ def test_fresh_processes_are_prepared_like_forks_and_the_script_sees_no_differen
         "print(__name__, sys.argv[1:], type(dist.group.WORLD).__name__)\n"
         "raise ValueError('mine')\n"
     )
-    ended = jobs.job(tmp_path, 1, script, "-m", "x", options=("--standbys", "0", "--keep-ranks"))
+    ended = jobs.job(tmp_path, 1, script, "-m", "x", options=("--warm-standbys",))
     assert (ended.code, ended.out) == (1, "__main__ ['-m', 'x'] RebuildableGroup\n")
     assert re.findall(r'File "(.*)", line', ended.err) == [str(script)]
 
 
 @pytest.mark.parametrize(
-    "options", ["--protect --no-python", "--keep-ranks --run-path", "--warm-standbys --standbys 0"]
+    "options", ["--protect --no-python", "--warm-standbys --run-path", "--warm-standbys --standbys 0"]
 )
 def test_options_that_cannot_prepare_a_process_are_refused(options: str) -> None:
     with pytest.raises(ConfigError, match=f"^{options.split()[0]} needs .*: remove {options.split()[1]}"):

@@ -26,7 +26,8 @@ from holdfast.ckpt.universal.model import Checkpoint, Slab, Span, TensorState
 from holdfast.ckpt.universal.read import Reader, clip, needed
 from holdfast.ckpt.universal.strided import copy as strided_copy
 from holdfast.ckpt.universal.strided import dense
-from holdfast.ckpt.universal.write.writer import WriteOptions, Writer
+from holdfast.ckpt.universal.write.staging import WriteOptions
+from holdfast.ckpt.universal.write.writer import Writer
 
 SIZES = {"U8": 1, "BF16": 2, "F32": 4, "F64": 8}
 COMMON = settings(max_examples=100, deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))

@@ -1,4 +1,4 @@
-"""`protect()` jobs under simulated failures: restarts, kept ranks, warm standbys and redone steps.
+"""`protect()` jobs under simulated failures: restarts, warm standbys and redone steps.
 
 test_hosts.py has the losses of hosts, for both APIs. Replay a seed with SIM_SEED=N.
 """
@@ -14,7 +14,6 @@ import pytest
 
 from holdfast.launcher.coordinator.script import redo as script_redo
 from holdfast.launcher.coordinator.script import retention
-from holdfast.launcher.coordinator.script.kept_ranks import KeptRanks
 from holdfast.launcher.coordinator.script.redo import ScriptRedo
 from holdfast.launcher.coordinator.script.restart import ScriptRestart
 from holdfast.proto.recovery.durability import decide_retention
@@ -51,21 +50,9 @@ def test_a_script_finishes_whatever_happens_to_its_ranks_and_coordinators() -> N
     seen: Counter[str] = Counter()
     for seed in (chosen := seeds(24, 1000)):
         world = search(seed)
-        seen["kept"] += any(form.store for form, _ in world.forms)
         seen["warm"] += any(event["source"] == "warm" for event in events(world, "rank_started"))
         seen.update(event["action"] for event in events(world, "step_redone"))
-    assert len(chosen) == 1 or all(seen[what] for what in ("kept", "warm", "continued", "skipped", "stopped")), seen
-
-
-def test_with_kept_ranks_each_loss_starts_one_process() -> None:
-    world = finish(0, RANK_DIES, replace(RANK_DIES, nth=80), keep_ranks=True)
-    assert len(world.every) == world.size + 2
-
-
-@pytest.mark.parametrize("kind", ["refuse", "stuck"])
-def test_all_ranks_restart_if_a_survivor_cannot_stay(kind: str) -> None:
-    world = finish(0, Fault(kind, 0, on="commit", hosts=(0,)), replace(RANK_DIES, hosts=(1,)), keep_ranks=True)
-    assert all(member.incarnation for member in world.forms[-1][0].members)
+    assert len(chosen) == 1 or all(seen[what] for what in ("warm", "continued", "skipped", "stopped")), seen
 
 
 @pytest.mark.parametrize("hosts", [1, 3])
@@ -114,9 +101,6 @@ def retaining(rule: Any) -> Any:
 MUTANTS: dict[str, tuple[Any, str, Any]] = {
     "a successor ignores an unfinished restart": (ScriptRestart, "on_connected", lambda *_: []),
     "a restart reuses an incarnation": (ScriptRestart, "_next_incarnation", lambda _: 1),
-    "a survivor may take for ever to rejoin": (KeptRanks, "deadline", lambda _: None),
-    "a replacement outlives a restart of all ranks": (KeptRanks, "forget", lambda _: None),
-    "ranks are kept whatever has happened": (KeptRanks, "why_not", lambda *_, moves: ""),
     "a redo waits for a report from every rank": (script_redo, "GATHER_NS", 1000 * S),
     "the redone step is forgotten": (ScriptRedo, "suspect_step", 0),
     "no snapshot is retained": (retention, "decide_retention", retaining(lambda held: ())),

@@ -11,9 +11,10 @@ from typing import Any
 import numpy as np
 
 from holdfast.ckpt.memory import metadata as blob
-from holdfast.ckpt.memory.arena import ArenaEntry, BufferState, arena_bytes
+from holdfast.ckpt.memory.arena import BufferState
 from holdfast.ckpt.memory.client import BufferInfo
 from holdfast.ckpt.memory.memfd import MappedBuffer, create, read_only
+from holdfast.ckpt.memory.table import ArenaEntry, arena_bytes
 from holdfast.proto.errors import PeerLost
 
 JOB = "job"

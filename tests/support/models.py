@@ -11,7 +11,8 @@ import numpy as np
 from holdfast.ckpt.universal.model import Checkpoint, ParamGroup
 from holdfast.ckpt.universal.read import Reader
 from holdfast.ckpt.universal.write.save import Part, save_universal
-from holdfast.ckpt.universal.write.writer import Details, WriteOptions
+from holdfast.ckpt.universal.write.staging import WriteOptions
+from holdfast.ckpt.universal.write.writer import Details
 
 Array = np.ndarray[Any, Any]
 Tensors = Mapping[tuple[str, str], Array]

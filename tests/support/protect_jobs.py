@@ -98,14 +98,3 @@ def seeded(seed: int, ranks: int, kinds: tuple[str, ...] = KINDS) -> list[str]:
         kind = "kill" if point == "snapshot" else kinds[(seed + POINTS.index(point)) % len(kinds)]
         faults.append(f"rank={chance.randrange(ranks)},step={first + 6 * number},at={point},kind={kind}")
     return faults
-
-
-def assert_only_lost_ranks_were_replaced(ended: Ended, kills: int) -> None:
-    """Each kill was followed by one new process, for the same rank, and the others kept their ids to the end."""
-    ranks, started, lost = len(ended.seen), ended.of("rank_started"), [one["rank"] for one in ended.of("rank_lost")]
-    assert [one["rank"] for one in started[ranks:]] == lost, ended.output
-    assert len(lost) == kills, ended.output
-    assert {one["rank"]: one["pid"] for one in started} == {rank: one["pid"] for rank, one in enumerate(ended.seen)}
-    others = [[other for other in range(ranks) if other != rank] for rank in lost]
-    assert [one["kept_ranks"] for one in ended.of("recovery")] == others
-    assert "Traceback" not in ended.output

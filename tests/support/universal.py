@@ -13,7 +13,8 @@ import numpy as np
 
 from holdfast.ckpt.universal.disk import Disk, Unsynced
 from holdfast.ckpt.universal.model import Checkpoint, ParamGroup, TensorState
-from holdfast.ckpt.universal.write.writer import Details, WriteOptions, Writer
+from holdfast.ckpt.universal.write.staging import WriteOptions
+from holdfast.ckpt.universal.write.writer import Details, Writer
 
 DTYPES = {"F32": np.float32, "BF16": np.uint16, "I64": np.int64, "U8": np.uint8, "BOOL": np.bool_}
 

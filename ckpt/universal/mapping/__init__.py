@@ -11,9 +11,7 @@ cannot execute code.
 
 from __future__ import annotations
 
-from ...deprecated import install_aliases
 from .language import MappingFile, load_layout, parse_layout
 from .mapped import Mapped
 
 __all__ = ["Mapped", "MappingFile", "load_layout", "parse_layout"]
-install_aliases(globals())

@@ -26,7 +26,8 @@ from ..errors import CorruptError, IncompleteError, UsageError
 from ..geometry import Tile, copies, flat_of, flat_tiles, full_box, pieces_of, volume
 from ..model import Checkpoint, Role, TensorState
 from ..strided import copy
-from .writer import Details, WriteOptions, Writer
+from .staging import WriteOptions
+from .writer import Details, Writer
 
 GATHERED_BYTES: Final = 16 << 20
 """Shards that are not flat ranges are rearranged in blocks of this size."""

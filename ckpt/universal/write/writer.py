@@ -35,8 +35,6 @@ from ..retention import remove_hidden
 from .journal import FILE_NAME as JOURNAL
 from .staging import StagedFiles, WriteOptions
 
-__all__ = ["Assembled", "Details", "WriteOptions", "Writer"]
-
 WEIGHT_INDEX: Final = "weights/model.safetensors.index.json"
 
 

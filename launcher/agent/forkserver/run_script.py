@@ -90,7 +90,7 @@ def show_assignment(assignment: Assignment) -> None:
 
 def has_startup(environment: Mapping[str, str]) -> bool:
     """Whether the runtime must prepare a process with this environment as soon as torch is imported."""
-    return any(environment.get(name) for name in (env.PROTECT, env.WARM_STANDBYS, env.KEEP_RANKS))
+    return any(environment.get(name) for name in (env.PROTECT, env.WARM_STANDBYS))
 
 
 def become(assignment: Assignment, await_promotion: Callable[[], None] | None = None) -> Callable[[], object]:

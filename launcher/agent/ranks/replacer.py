@@ -106,7 +106,7 @@ class Replacer:
 
     def _standbys_needed(self) -> int:
         """One for each rank if they all restart in new forks, because the slowest of them delays the others."""
-        forks_all = self.policy.coordinated and not (self.options.keep_ranks or self.options.warm_standbys)
+        forks_all = self.policy.coordinated and not self.options.warm_standbys
         return len(self.watcher.running()) if forks_all and self.can_recover else 1
 
     def on_exception(self, slot: Slot, message: Mapping[str, Any]) -> None:
@@ -147,9 +147,7 @@ class Replacer:
     def on_lost(self, slot: Slot, verdict: Verdict, now_ns: int) -> None:
         """Handle a process that is dead, dying or about to be killed. The coordinator is notified first."""
         self._note_positions()
-        # Under --keep-ranks, the coordinator restarts all ranks if a setup that runs alone exits.
-        replaces = slot.repeats and self.spawner.alone != "1"
-        if verdict.health is Health.FINISHED and replaces and ends_early(slot.position, self._furthest):
+        if verdict.health is Health.FINISHED and slot.repeats and ends_early(slot.position, self._furthest):
             verdict = Verdict(Health.EXITED, EARLY_EXIT)
         in_setup = self.spawner.setup_failure(slot)
         is_free = bool(in_setup) and self._count_setup_failure(slot, verdict)
@@ -407,7 +405,7 @@ class Replacer:
             self._cancel_starts_before(incarnation)
             self.spawner.meet(order.store or self.spawner.open_store(self.session.me.address), order)
             if known is not None:
-                self._rejoining[known.local_rank] = incarnation if order.policy is RestartPolicy.KEEP_HEALTHY else -1
+                self._rejoining[known.local_rank] = -1
                 self._restart(known, incarnation)
                 return
         if known is not None and known.state is SlotState.RUNNING:

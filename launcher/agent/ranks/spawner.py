@@ -24,7 +24,6 @@ from holdfast.proto import env, global_batch
 from holdfast.proto.lease import Word
 from holdfast.proto.log import job_log
 from holdfast.proto.messages.agent import Adopt
-from holdfast.proto.messages.rank import RestartPolicy
 from holdfast.proto.net.address import join, split
 from holdfast.proto.slow_storage import StorageQueue
 from holdfast.runtime import registry
@@ -128,8 +127,8 @@ class Spawner:
     def __init__(self) -> None:
         self.pool: StandbyPool | None = None
         self.warm: WarmStandbys | None = None
-        self.alone = ""
-        """The value of HOLDFAST_SETUP_ALONE for the processes that start from now on."""
+        self.alone = False
+        """Whether the processes that start from now on run the script's setup from its record."""
         self.on_started: Callable[[int], None] = lambda pid: None
         """Called with 0 before a fresh process starts, and then with its pid."""
         self.at_once: Callable[[], int] = lambda: 1
@@ -161,11 +160,11 @@ class Spawner:
         if not has_descriptors():
             return None
         started = self._start(slot)
-        return replace(started, source="warm") if started is not None and self.alone == env.ALL_ALONE else started
+        return replace(started, source="warm") if started is not None and self.alone else started
 
     def _environment(self, slot: Slot, *, is_warm: bool = False) -> dict[str, str]:
         changed = {env.COORDINATOR: self.coordinator, env.INCARNATION: str(slot.incarnation + 1)}
-        changed |= {env.SETUP_ALONE: self.alone} if self.alone else {}
+        changed |= {env.SETUP_ALONE: "1"} if self.alone else {}
         changed |= {env.GLOBAL_BATCHES: self._global_batches} if self._global_batches else {}
         changed |= {"TORCH_NCCL_ENABLE_TIMING": "1"} if self.times_collectives else {}
         if not self.store and not is_warm:
@@ -230,13 +229,13 @@ class Spawner:
         """Make ranks that start from now on meet at `store`, with the sizes that `order` gives."""
         self.store, self._sizes = store, (*order.on_hosts, order.world_size, order.world_size)
         self._global_batches = global_batch.encode(order.global_batches) if order.global_batches else ""
-        self.alone = "1" if order.policy is RestartPolicy.KEEP_HEALTHY else env.ALL_ALONE if order.warm else ""
+        self.alone = order.warm
         if self.warm is not None and not self.alone:
             self.warm.discard()
 
     def has_warm_standby(self, slot: Slot) -> bool:
         """Whether the slot's next process already exists, and has the memory for the script's setup."""
-        return self.warm is not None and bool(self.alone) and self.warm.has(slot.local_rank)
+        return self.warm is not None and self.alone and self.warm.has(slot.local_rank)
 
     def _rendezvous(self, incarnation: int) -> dict[str, str]:
         """The torchrun variables that give `env://` the store's address, and give scripts the layout of the hosts."""

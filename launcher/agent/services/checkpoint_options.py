@@ -40,8 +40,6 @@ from ..rendezvous.bootstrap import Bootstrap
 
 LATEST: Final = "latest"
 NONE: Final = "none"
-OWN: Final = "memory"
-"""Subfolder for checkpoints that scripts wrote to HOLDFAST_MEMORY themselves."""
 END_S: Final = 600.0
 """How long a finished job waits for its final checkpoint. A stopped job has only the scheduler's grace period."""
 EXIT_S: Final = 10.0
@@ -206,8 +204,7 @@ def plan_saving(arguments: argparse.Namespace, hosts: int) -> Saving:
             store_at(folder).prepare()
         there = committed_steps(folder) if folder is not None else {}
         experiment = stored_in(folder) if folder is not None and folder.is_dir() else None
-    own = arguments.resume == LATEST and not there and isinstance(folder, Path) and (folder / OWN).is_dir()
-    resume, start = _start("" if own else arguments.resume, there, arguments.resume_step)
+    resume, start = _start(arguments.resume, there, arguments.resume_step)
     if folder is not None and hosts == 1:
         check_history(folder, start, asked=bool(arguments.resume))
     if folder is not None:

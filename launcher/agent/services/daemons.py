@@ -30,9 +30,9 @@ from holdfast.ckpt.ipc.launch import (
     module_command,
     saver_arguments,
 )
-from holdfast.ckpt.memory.budget import NO_ROOM_ADVICE
+from holdfast.ckpt.memory.budget import NO_ROOM_ADVICE, PARITY_SLOT
 from holdfast.ckpt.memory.client import BufferInfo, ManagerClient
-from holdfast.ckpt.parity.client import PARITY_SLOT, ParityServiceClient
+from holdfast.ckpt.parity.client import ParityServiceClient
 from holdfast.ckpt.parity.placement.redundancy import Placement
 from holdfast.ckpt.saver.interval import NEVER, interval_text
 from holdfast.ckpt.saver.shared_page import SaverPage, published_checkpoints

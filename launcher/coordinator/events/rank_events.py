@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from holdfast.proto.messages.agent import Announce, JobDone, RankExited, StopJob
 from holdfast.proto.messages.bad_steps import ProductDiffers, StepRedone
-from holdfast.proto.messages.rank import CannotStay, CanStay, Fence, Hello, Join, Restored, SnapshotReport
+from holdfast.proto.messages.rank import Fence, Hello, Join, Restored, SnapshotReport
 
 from ..generation import forming, start
 from ..generation.trainer_sequence import catch_up
@@ -48,8 +48,6 @@ def on_rank_exited(job: Job, now_ns: int, exited: RankExited) -> list[Action]:
         return []
     record.alive = record.connected = False
     record.fired |= exited.fired
-    if exited.finished and job.restart.kept.replaced is not None and job.membership.state is State.FORMING:
-        return start.fall_back(job, now_ns, f"rank {rank} exited instead of rejoining")
     if exited.finished:
         record.finished = record.ended = True
         record.in_loop, record.step = exited.in_loop, exited.step or record.step
@@ -76,7 +74,7 @@ def on_rank_exited(job: Job, now_ns: int, exited: RankExited) -> list[Action]:
     elif (
         job.membership.depends_on(rank) or job.membership.policy.coordinated
     ):  # with protect(), others may wait in setup
-        actions += start.begin(job, now_ns, f"rank {rank} lost: {reason}", cause, lost=rank)
+        actions += start.begin(job, now_ns, f"rank {rank} lost: {reason}", cause, is_counted=True)
     return actions
 
 
@@ -171,8 +169,6 @@ def _begin_trainer(job: Job, now_ns: int, trainer: int) -> list[Action]:
 def on_restored(job: Job, rank: int, restored: Restored) -> list[Action]:
     """A member has loaded the state of the resume step."""
     actions = job.recoveries.on_restored(rank, restored)
-    if job.membership.is_running(restored.generation):
-        job.restart.kept.on_restored(rank)
     if restored.generation == job.membership.generation and job.planned.completes_flush(rank):
         actions += start.begin(job, restored.restored_ns, "the last step is snapshotted")
     return actions
@@ -185,7 +181,6 @@ def on_committed(
     actions: list[Action] = []
     if generation == job.membership.generation:
         job.membership.commit(rank, step, loss)
-        job.restart.kept.on_committed()
         actions += _establish_host(job, rank)
         actions += bad_devices.on_progress(job, step) if rank == 0 else []
     if first and job.recoveries.in_progress and job.membership.is_running(generation):
@@ -210,13 +205,6 @@ def on_holds(job: Job, rank: int, holds: SnapshotReport) -> list[Action]:
         return []
     passed = job.recoveries.redo.on_sealed(keep.sealed)
     return [*passed, keep, *job.parity.on_protected(keep.placement, keep.protected)]
-
-
-def on_keep_report(job: Job, now_ns: int, rank: int, incarnation: int, message: CanStay | CannotStay) -> list[Action]:
-    """A rank of a `protect()` script reports whether its process can outlive a generation."""
-    if incarnation < job.ranks[rank].incarnation or job.restart.pending:
-        return []
-    return start.fall_back(job, now_ns) if job.restart.kept.record(rank, message) else []
 
 
 def redo_if_due(job: Job, now_ns: int) -> list[Action]:

@@ -272,7 +272,6 @@ def _form(job: Job, now_ns: int, division: Division, *, solo: bool) -> list[Acti
     decision = division.decision
     assert isinstance(decision, Resume)
     addresses = membership.form(decision.step)
-    job.restart.kept.on_formed(now_ns)
     members = tuple(
         Participant(rank, incarnation, membership.ranks[rank].host, decision.sources.get(rank, LIVE))
         for rank, incarnation in membership.members.items()
@@ -291,8 +290,6 @@ def _form(job: Job, now_ns: int, division: Division, *, solo: bool) -> list[Acti
     handover_step = NO_STEP if job.planned.is_flushing else job.handover.on_formed(joins, division, decision.step)
     if handover_step != NO_STEP:
         job.parity.fallback_step = handover_step
-    left = job.parity.reachable(joins, division.partition.number) if job.restart.kept.wanted else {}
-    later = [step for steps in left.values() for step in steps if step > decision.step]
     form = Form(
         membership.generation,
         members,
@@ -303,7 +300,6 @@ def _form(job: Job, now_ns: int, division: Division, *, solo: bool) -> list[Acti
         fallback_step=job.parity.fallback_step,
         handover_step=handover_step,
         in_burst=job.recoveries.burst.is_on,
-        superseded_step=max(later, default=NO_STEP),
         inexact=formation.description,
         inexact_since=formation.since,
         partition=division.partition,
@@ -315,7 +311,6 @@ def _form(job: Job, now_ns: int, division: Division, *, solo: bool) -> list[Acti
         faulty_ranks=job.recoveries.audits.take_faulty(),
         skipped_steps=job.recoveries.redo.skipped,
         skips=job.recoveries.redo.failed.skips,
-        store=job.restart.kept.store,
         host_spans=host_spans(members) if any(joined.defers_steps for joined in joins.values()) else {},
         last_step=max(joined.of_trainer.left_step for joined in joins.values()),
         replicas_differ=any(joined.of_trainer.replicas_differ for joined in joins.values()),

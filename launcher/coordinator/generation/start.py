@@ -12,32 +12,25 @@ from ..state.membership import State
 
 
 def begin(
-    job: Job, now_ns: int, reason: str, cause: dict[str, object] | None = None, *, lost: int | None = None
+    job: Job, now_ns: int, reason: str, cause: dict[str, object] | None = None, *, is_counted: bool = False
 ) -> list[Action]:
     """Begin the next generation. `cause` describes the failure or planned change for the recovery's record.
 
-    `lost` is a rank whose process has exited, if nothing else has happened.
+    `is_counted` means that a rank's process has exited, which its agent counts against --max-restarts.
     """
-    restart = job.restart
-    why_all, survivors = restart.why_all(lost), sorted(job.membership.members.keys() - {lost})
     job.host_wait.awaits_return = False
     job.handover.ask_ns = None
     job.publisher.withdraw()
     job.planned.on_fence()
     job.assignment.admit_ready()
     restarts = job.membership.policy.coordinated and (cause is not None or bool(job.membership.members))
-    restarts |= restart.kept.replaced is not None
     actions = [*job.recoveries.on_fence(now_ns, cause), *job.membership.fence(now_ns, reason)]
     if not restarts:
         return actions
-    if lost is None and restart.is_exhausted():
+    if not is_counted and job.restart.is_exhausted():
         again = f"all ranks have restarted {IDLE_RESTARTS} times without a new step, most recently because {reason}"
         return [*actions, StopJob(1, again)]
-    if lost is not None and not why_all:
-        job.recoveries.on_restart(survivors, "")
-        return [*actions, *restart.restart_alone(now_ns, lost)]
-    job.recoveries.on_restart([], why_all if restart.kept.wanted else "")
-    return [*actions, *restart.restart_all(now_ns)]
+    return [*actions, *job.restart.restart_all(now_ns)]
 
 
 def learn_policy(job: Job, policy: RestartPolicy) -> str:
@@ -54,15 +47,6 @@ def learn_policy(job: Job, policy: RestartPolicy) -> str:
     if is_news and any(record.pid and not (record.alive or record.ended) for record in job.ranks.values()):
         return "a rank was lost during startup"
     return ""
-
-
-def fall_back(job: Job, now_ns: int, why: str = "") -> list[Action]:
-    """Restart all ranks, because they cannot keep running after all. `why` is needed unless a rank has said it."""
-    job.restart.kept.refuse(why)
-    reason = job.restart.why_all(None)
-    cause: dict[str, object] = {"rank": None, "reason": reason, "detected_ns": now_ns}
-    is_known = job.recoveries.in_progress and job.restart.kept.replaced is not None
-    return begin(job, now_ns, reason, None if is_known else cause)
 
 
 def begin_planned(job: Job, now_ns: int) -> list[Action]:
@@ -100,5 +84,4 @@ def place_waiting(job: Job, now_ns: int) -> list[Action]:
         return actions
     if job.membership.members:  # taken over from the previous coordinator, under which the generation ended
         return [*actions, *begin(job, now_ns, "restarting all ranks")]
-    job.recoveries.on_restart([], "")
     return [*actions, *job.restart.restart_all(now_ns)]

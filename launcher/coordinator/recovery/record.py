@@ -57,10 +57,6 @@ class Recovery:
     noise: Noise | None = None
     differed_at: int = 0
     """The step that differed in an earlier recovery of this script. Equal steps prove nothing after that."""
-    kept_ranks: list[int] | None = None
-    """The ranks of a script whose processes kept running; None for a Trainer."""
-    why_not_kept: str = ""
-    """Why all ranks restarted in spite of --keep-ranks."""
     lost: tuple[str, ...] = ()
     """The values that a new process lacks, as the ranks have seen."""
     named_before: frozenset[str] = frozenset()
@@ -186,13 +182,6 @@ class Recovery:
             self.record(rank, Restored(0, self.resume_step, (), "; ".join(reasons), self.resume_step + 1))
         return subjects
 
-    def _kept(self) -> tuple[dict[str, object], str]:
-        """Whether a script's ranks kept running, as fields of the event and as a part of the line."""
-        if self.why_not_kept:
-            return {"kept_ranks": [], "why_not_kept": self.why_not_kept}, f"; all ranks restarted ({self.why_not_kept})"
-        fields: dict[str, object] = {} if self.kept_ranks is None else {"kept_ranks": self.kept_ranks}
-        return fields, "; the other ranks kept running" if self.kept_ranks else ""
-
     def ended(self, generation: int, step: int | None, committed_ns: int) -> tuple[dict[str, object], str]:
         """Return the event and the operator's line. `step` is the first committed step, or None if none was left."""
         spans = {
@@ -234,9 +223,7 @@ class Recovery:
             event["unrepeatable"] = list(self.noise.parts)
         if self.difference is not None:
             event["differs"] = self.difference.fields()
-        kept_fields, kept_words = self._kept()
-        event |= kept_fields
-        lost = ("; ".join(_descriptions(self.causes)) or "unknown") + kept_words
+        lost = "; ".join(_descriptions(self.causes)) or "unknown"
         event["event"] = "repartition" if self.planned else "recovery"
         steps = ", ".join(f"{name[:-3]} {value:.0f}" for name, value in spans.items())
         line = (

@@ -106,11 +106,6 @@ class RecoveryTracker:
         self._retention = self._keep = None
         return reported
 
-    def on_restart(self, kept_ranks: list[int], why_not: str) -> None:
-        """Record which ranks of a script keep running in this recovery, or why none does under --keep-ranks."""
-        if (recovery := self._recovery) is not None:
-            recovery.kept_ranks, recovery.why_not_kept = kept_ranks, recovery.why_not_kept or why_not
-
     def begin_trainer(self, now_ns: int) -> list[Action]:
         """Move on to the script's next trainer, which loses no state. Call before the membership does."""
         reported = self._report(now_ns)

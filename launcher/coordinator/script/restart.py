@@ -1,4 +1,4 @@
-"""Restarts the ranks of a `protect()` script: all of them, or only the lost one if kept_ranks.py allows it. No I/O.
+"""Restarts all ranks of a `protect()` script. No I/O.
 
 every rank has a host ─▶ rank 0 starts, and its agent opens a store ─▶ the other ranks start with that store
 
@@ -22,7 +22,6 @@ from ..placement.cluster_publisher import ClusterPublisher
 from ..placement.rank_assignment import RankAssignment
 from ..state.actions import Action, Record
 from ..state.membership import Membership, State
-from .kept_ranks import KeptRanks
 
 IDLE_RESTARTS: Final = 32
 """The limit on restarts that no rank's loss has caused, while no new step is committed. Agents count the others."""
@@ -33,7 +32,6 @@ class ScriptRestart:
 
     def __init__(self, membership: Membership, assignment: RankAssignment, publisher: ClusterPublisher) -> None:
         self._membership, self._assignment, self._publisher = membership, assignment, publisher
-        self.kept = KeptRanks(membership)
         self.pending = False
         """Whether a restart is waiting for hosts."""
         self._store = ""  # address of the store through which the restarted ranks find each other
@@ -89,24 +87,10 @@ class ScriptRestart:
         """Whether a pending restart has the hosts that it needs."""
         return self.pending and self._has_hosts()
 
-    def why_all(self, lost: int | None) -> str:
-        """Why all ranks must restart; empty if only `lost` must. Call before the fence."""
-        assignment = self._assignment
-        moves = assignment.leaving or assignment.coming or assignment.waiting.keys() - set(assignment.absent())
-        return self.kept.why_not(lost, moves=bool(moves))
-
-    def restart_alone(self, now_ns: int, rank: int) -> list[Action]:
-        """Start a new process for `rank` while the others keep running. Its agent opens their next store."""
-        ranks, self._store = self._membership.ranks, ""
-        ranks[rank].advance_to(self._next_incarnation())
-        self.kept.begin(now_ns, rank)
-        return [self._publisher.publish(), *self.start_orders([rank])]
-
     def restart_all(self, now_ns: int) -> list[Action]:
         """Start rank 0 of a new incarnation of all ranks, or leave the restart pending if hosts are missing."""
         ranks, assignment = self._membership.ranks, self._assignment
         self._store, self._membership.joins = "", {}
-        self.kept.forget()
         self.out_of_step.clear()
         assignment.unassign_stranded(now_ns)
         actions = [*assignment.retire(now_ns, assignment.leaving), *assignment.assign_waiting(now_ns)]
@@ -129,7 +113,7 @@ class ScriptRestart:
             if self._membership.state is State.FORMING:
                 self.out_of_step |= self._greeted
             return []
-        if self._store or self.pending or self.out_of_step or self.kept.replaced is not None:
+        if self._store or self.pending or self.out_of_step:
             return []
         self._store, self._warm = store, warm
         absent, ranks = self._assignment.absent(), self._membership.ranks
@@ -143,22 +127,20 @@ class ScriptRestart:
 
     def start_orders(self, ranks: Collection[int]) -> list[Action]:
         """Orders to start `ranks` as part of the restart. Until the store is open, only the first can start."""
-        first = self.kept.replaced or 0
-        records = {rank: self._membership.ranks[rank] for rank in ranks if self._store or rank == first}
+        records = {rank: self._membership.ranks[rank] for rank in ranks if self._store or rank == 0}
         if not records:
             return []
         absent = self._assignment.absent()
         load = Counter(record.host for rank, record in self._membership.ranks.items() if rank not in absent)
         on_hosts = {host: (load[host], place, len(load)) for place, host in enumerate(sorted(load))}
-        size, alone = load.total(), self.kept.replaced is not None
-        warm = not alone and (self._warm if self._store else self._all_have_standbys(absent, size))
-        policy = RestartPolicy.KEEP_HEALTHY if alone else RestartPolicy.RESTART_ALL
+        size = load.total()
+        warm = self._warm if self._store else self._all_have_standbys(absent, size)
         return [
             Adopt(
                 one.host,
                 rank,
                 one.incarnation,
-                policy,
+                RestartPolicy.RESTART_ALL,
                 self._store,
                 on_hosts[one.host],
                 size,

@@ -34,7 +34,7 @@ def other_release(book: HostBook, host: Host) -> str:
     releases = {other.release for other in book.all.values() if other is not host and not other.is_new}
     if not releases or host.release in releases:
         return ""
-    return f"it has Holdfast {host.release or 'of an earlier release'}, and the job has {max(releases)}"
+    return f"it has Holdfast {host.release}, and the job has {max(releases)}"
 
 
 def differing(joins: Mapping[int, Join], host_of: Mapping[int, int]) -> dict[int, str]:
@@ -91,7 +91,6 @@ def turn_away(host: Host, reason: str, exit_code: int = exit_codes.USAGE) -> lis
     if host.unfit:
         return []
     host.unfit = reason
-    host.is_new = True  # Earlier releases do not say so.
     event = Record({"event": "host_turned_away", "host": host.index, "name": host.name, "reason": reason})
     return [event, Announce(f"host {host.name} is turned away: {reason}"), order_to_exit(host, exit_code)]
 

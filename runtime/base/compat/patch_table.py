@@ -95,12 +95,6 @@ _PYTHON: Final = (
         "unit/runtime/base/rank/test_excepthook.py",
     ),
     Patch(
-        "runtime/protect/startup.py",
-        "sys.excepthook",
-        "Restart all ranks if a replacement cannot run its setup alone.",
-        "multiprocess/test_keep_ranks.py",
-    ),
-    Patch(
         "proto/unfinished_line.py",
         "FileIO.write",
         "Know whether a progress bar has left a line unfinished, if stderr is a pipe.",
@@ -207,7 +201,7 @@ _TORCH: Final = (
         "runtime/base/torch_compat.py",
         "distributed_c10d._new_process_group_helper distributed_c10d.rendezvous "
         "distributed_c10d._add_ephemeral_timeout_for_all_pgs distributed_c10d.batch_isend_irecv",
-        "Create process groups that can be connected again, for --keep-ranks and --warm-standbys.",
+        "Create process groups that can be connected later, for --warm-standbys.",
         "multiprocess/test_rebuildable_groups.py",
     ),
     Patch(

@@ -11,7 +11,6 @@ from .features import (
     CUDA,
     GLOO,
     JOIN,
-    KEEP_RANKS,
     NCCL,
     NUMA_BINDING,
     NVIDIA_GPUS,
@@ -156,28 +155,7 @@ _DATA_PARALLEL: Final = (
     ),
 )
 
-_INTERRUPTED_STEP: Final = (
-    Use((KEEP_RANKS,), "torch.distributed:Reducer", "_reset_state _get_local_used_map", if_used=_REPLICATED),
-    Use((PROTECT,), "torch.amp:GradScaler", "self._scale", if_used="GradScaler"),
-    Use((KEEP_RANKS,), "torch.distributed._composable_state", "_module_state_mapping"),
-    *(
-        Use((KEEP_RANKS,), f"{_FSDP2}.{owner}", names, if_used="FSDPModule")
-        for owner, names in {
-            "_fully_shard:FSDPModule": "_get_fsdp_state reset_iter_state>=2.13",
-            "_fsdp_param:FSDPParam": "self._unsharded_param self.unsharded_accumulated_grad<2.15",
-            "_fsdp_state:FSDPState": (
-                "self._is_root self._state_ctx self._fsdp_param_groups>=2.12 self._fsdp_param_group<2.12 "
-                "self._comm_ctx<2.13 self._device_handle<2.13 self._modules_to_run_forward<2.13 "
-                "self._training_state<2.13"
-            ),
-            "_fsdp_param_group:FSDPParamGroup": (
-                "self._all_gather_result _to_sharded<2.13 self._post_reduce_event<2.13 self._all_reduce_state<2.13 "
-                "self._reshard_after_forward_event<2.13 self._partial_reduce_output<2.13 "
-                "self._post_forward_indices<2.13"
-            ),
-        }.items()
-    ),
-)
+_SCALER: Final = (Use((PROTECT,), "torch.amp:GradScaler", "self._scale", if_used="GradScaler"),)
 
 _PROCESS_GROUPS: Final = (
     Use(
@@ -218,7 +196,7 @@ TORCH: Final = Library(
     "torch",
     "2.6",
     "2.16",
-    (*_LAUNCHER, *_TENSORS_AND_MODULES, *_DATA, *_DATA_PARALLEL, *_INTERRUPTED_STEP, *_PROCESS_GROUPS),
+    (*_LAUNCHER, *_TENSORS_AND_MODULES, *_DATA, *_DATA_PARALLEL, *_SCALER, *_PROCESS_GROUPS),
     tuple((feature, "2.9") for feature in (REBUILDABLE_GROUPS, TRAINER_WITH_GROUP, NCCL, GLOO, PLUGIN, AUDIT)),
 )
 PYTHON: Final = ("3.11", "3.14")

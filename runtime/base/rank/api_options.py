@@ -15,7 +15,6 @@ from .config import Identity
 
 _OF_TRAINER: Final = {env.RECOVERY: "--recovery", env.ZERO: "--zero", env.TRANSPORT: "--transport"}
 _OF_PROTECT: Final = {
-    env.KEEP_RANKS: "--keep-ranks",
     env.WARM_STANDBYS: "--warm-standbys",
     env.KEEP_GLOBAL_BATCH: "--keep-global-batch",
 }

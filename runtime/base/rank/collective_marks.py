@@ -50,7 +50,7 @@ class CollectiveMarks:
     def follow_groups(self) -> None:
         """Mark the collectives of all current process groups from now on. Releases without these hooks need none."""
         for outer in torch_compat.process_groups():
-            group = getattr(outer, "inner", outer)  # Under --keep-ranks, the inner group runs the collectives.
+            group = getattr(outer, "inner", outer)  # Under --warm-standbys, the inner group runs the collectives.
             if hasattr(group, "register_pre_hook") and group not in self._groups:
                 self._groups.add(group)
                 group.register_pre_hook(HOOK_ID, self._before)

@@ -18,7 +18,7 @@ from types import TracebackType
 from typing import Any, Final
 
 from holdfast.proto.errors import DeviceFault, is_device_error, with_causes
-from holdfast.proto.log import terminal, without_secrets
+from holdfast.proto.log import without_secrets
 from holdfast.proto.lost_peer import news_patience_s
 from holdfast.proto.messages.bad_device import error_kind
 
@@ -95,11 +95,6 @@ def _may_be_communication(error: BaseException) -> bool:
     return isinstance(error, dist.DistError) or (type(error) is RuntimeError and (inside or "peer" in str(error)))
 
 
-def excuse_setup(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
-    """The hook of a replacement until it has joined. If the script is at fault, the restart shows the traceback."""
-    terminal.warning(f"the setup cannot run alone, so all ranks restart: {describe_error(error)['what']}")
-
-
 def install(
     send: Callable[[dict[str, Any]], None],
     is_consequence: Callable[[BaseException], bool] = lambda error: False,
@@ -112,9 +107,7 @@ def install(
     """
     previous = sys.excepthook
     # The hook that a torch process group installs only prefixes each line with the rank, so it can be replaced.
-    replaces = previous in (sys.__excepthook__, excuse_setup) or getattr(previous, "__module__", "").startswith(
-        "torch."
-    )
+    replaces = previous is sys.__excepthook__ or getattr(previous, "__module__", "").startswith("torch.")
 
     def hook(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
         on_error(error)

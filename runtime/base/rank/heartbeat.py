@@ -124,7 +124,7 @@ class Lease:
         """Record that a new generation has formed."""
         self._step_began_ns = time.monotonic_ns()
         self.locator.since_ns = time.time_ns()
-        self._read_groups()  # A replacement under --keep-ranks has only now connected its groups.
+        self._read_groups()  # A warm standby has only now connected its groups.
         self.page.set(Word.GENERATION, generation)
         self.page.set(Word.STEP, step + 1 if step != NO_STEP else 0)
 

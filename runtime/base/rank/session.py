@@ -184,7 +184,7 @@ class Seat:
         self.lease = Lease(link.page, self.injector.ordered)
         self.member = Member(identity, link, self.lease)
         self.stopping = Stopping(link.page)
-        self.trackers = TrackerFlush(link.page, closes=not (identity.own_loop and os.environ.get(env.KEEP_RANKS)))
+        self.trackers = TrackerFlush(link.page)
         if identity.own_loop:
             self.member.on_replaced = self.trackers.begin
         self.stopping.before_parking = self.trackers.run
@@ -195,7 +195,6 @@ class Seat:
         self.lease.batch_watch.is_fenced = lambda: self.member.fenced
         is_consequence = self._is_consequence if identity.own_loop else lambda error: False
         excepthook.install(link.send, is_consequence, self.lease.batch_watch.failed)
-        self.on_uncaught: Callable[[BaseException], None] = lambda error: None
         self.made = 0
         """Number of trainers created so far."""
         self.late = identity.incarnation > 0
@@ -204,7 +203,6 @@ class Seat:
 
     def _is_consequence(self, error: BaseException) -> bool:
         """Whether a rank of a protected script raised for a reason that ends its generation anyway."""
-        self.on_uncaught(error)
         if self.trackers.has_closed or excepthook.follows_loss(error, self.member.fenced_soon):
             return True
         return self.training is not None and self.training.explains_error(error)
@@ -294,11 +292,6 @@ class Session:
     def on_retention(self, call: Callable[[RetentionDecision], None]) -> None:
         """Set the callback that receives snapshot retention decisions. It is called from another thread."""
         self._on_retention = call
-
-    def on_uncaught(self, call: Callable[[BaseException], None]) -> None:
-        """Set the callback that sees a protected script's uncaught exception before the agent does."""
-        if self._seat is not None:
-            self._seat.on_uncaught = call
 
     @property
     def fenced(self) -> bool:

@@ -17,13 +17,12 @@ log = logging.getLogger(__name__)
 
 
 class TrackerFlush:
-    """`closes` is false if the process may outlive its generation, and therefore still needs its runs."""
+    """Flushing also closes the trackers' runs, because the process does not outlive it."""
 
-    def __init__(self, page: LeasePage, *, closes: bool) -> None:
+    def __init__(self, page: LeasePage) -> None:
         self.has_closed = False
         """Whether the runs have been closed, so that the script may fail when it logs to them."""
         self._page = page
-        self._closes = closes
         self._is_armed = False
         self._flush_trackers: Flush | None = None
         setup.when_tracking(self._on_tracker)
@@ -52,8 +51,8 @@ class TrackerFlush:
     def _flush(self) -> None:
         try:
             if self._flush_trackers is not None:
-                self.has_closed = self._closes
-                self._flush_trackers(self._closes)
+                self.has_closed = True
+                self._flush_trackers()
         except Exception as error:  # A tracker may raise anything, which must not delay the recovery.
             log.info("cannot flush the trackers: %r", error)
         finally:

@@ -25,12 +25,12 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
+from holdfast.ckpt.memory.budget import PARITY_SLOT
 from holdfast.ckpt.memory.client import BufferInfo, ManagerClient
 from holdfast.ckpt.memory.digest import RunningDigest, digest_of
 from holdfast.ckpt.memory.memfd import MappedBuffer
 from holdfast.ckpt.memory.table import HEADER_BYTES, ArenaEntry
 from holdfast.ckpt.model_parts import StagePlace, different_parts, differing_weight, other_layout, same_part
-from holdfast.ckpt.parity.client import PARITY_SLOT
 from holdfast.ckpt.pieces import Piece
 from holdfast.ckpt.snapshot_metadata import SnapshotMetadata
 from holdfast.proto.errors import ConfigError, PeerLost, SnapshotCorrupt, SnapshotError, SnapshotIncomplete

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from .choices import Choices
 
-Flush = Callable[[bool], None]
+Flush = Callable[[], None]
 """Writes what the experiment trackers have buffered (any thread). Its argument says whether it may close their runs."""
 
 

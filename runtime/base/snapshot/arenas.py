@@ -13,9 +13,8 @@ import time
 from collections.abc import Iterator
 from functools import partial
 
-from holdfast.ckpt.memory.budget import NO_ROOM_ADVICE
+from holdfast.ckpt.memory.budget import NO_ROOM_ADVICE, PARITY_SLOT
 from holdfast.ckpt.memory.client import ManagerClient
-from holdfast.ckpt.parity.client import PARITY_SLOT
 from holdfast.proto.errors import ConfigError, HoldfastError, PeerLost, SnapshotError
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase

@@ -16,9 +16,10 @@ from typing import Any, Final
 
 import torch
 
-from holdfast.ckpt.memory.arena import HEADER_BYTES, ArenaEntry, BufferState
+from holdfast.ckpt.memory.arena import BufferState
 from holdfast.ckpt.memory.digest import DIGEST_BLOCK_BYTES, NO_PREFIX, Prefix, block_sum, digest_from
 from holdfast.ckpt.memory.memfd import MappedBuffer
+from holdfast.ckpt.memory.table import HEADER_BYTES, ArenaEntry
 from holdfast.ckpt.util.madvise import populate
 from holdfast.proto.errors import SnapshotError
 from holdfast.proto.ids import NO_STEP

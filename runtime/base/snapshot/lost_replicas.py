@@ -17,8 +17,9 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
 from typing import Final
 
-from holdfast.ckpt.memory.arena import BUFFERS, arena_bytes
+from holdfast.ckpt.memory.arena import BUFFERS
 from holdfast.ckpt.memory.records import Label
+from holdfast.ckpt.memory.table import arena_bytes
 from holdfast.proto import linux
 from holdfast.proto.errors import SnapshotError
 from holdfast.proto.ids import NO_STEP

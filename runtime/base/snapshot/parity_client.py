@@ -15,10 +15,12 @@ import logging
 import time
 from typing import Final
 
+from holdfast.ckpt.memory.budget import PARITY_SLOT
 from holdfast.ckpt.memory.client import ManagerClient
 from holdfast.ckpt.memory.deadlines import allowance_s
-from holdfast.ckpt.parity.client import NO_DUTY, PARITY_SLOT, ParityServiceClient, ProtectedPage, Rebuilt
+from holdfast.ckpt.parity.client import ParityServiceClient, Rebuilt
 from holdfast.ckpt.parity.seal_record import SealRecord
+from holdfast.ckpt.parity.shared_page import NO_DUTY, ProtectedPage
 from holdfast.proto.errors import HoldfastError, PeerLost, SnapshotError
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages.rank import HeldParity

@@ -13,8 +13,8 @@ from typing import Any, Final
 import torch
 
 from holdfast.ckpt.memory import metadata as blob
-from holdfast.ckpt.memory.arena import ArenaBuffer, ArenaEntry
-from holdfast.ckpt.memory.table import ALIGN_BYTES
+from holdfast.ckpt.memory.arena import ArenaBuffer
+from holdfast.ckpt.memory.table import ALIGN_BYTES, ArenaEntry
 from holdfast.ckpt.pieces import assign_owners
 from holdfast.proto.errors import ConfigError
 

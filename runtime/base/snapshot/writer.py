@@ -30,7 +30,8 @@ from typing import Final
 
 import torch
 
-from holdfast.ckpt.memory.arena import BUFFERS, SPARES, arena_bytes
+from holdfast.ckpt.memory.arena import BUFFERS, SPARES
+from holdfast.ckpt.memory.table import arena_bytes
 from holdfast.proto.errors import ConfigError, PeerLost, SnapshotError
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import JUST_IN_TIME_S, MAY_EXIT, MUST_WAIT, Word

@@ -8,8 +8,7 @@ from typing import Any, Final
 import torch
 
 from holdfast.ckpt.dtypes import TORCH_NAMES
-from holdfast.ckpt.memory.arena import HEADER_BYTES, ArenaEntry, arena_bytes, layout
-from holdfast.ckpt.memory.table import aligned, entry_of
+from holdfast.ckpt.memory.table import HEADER_BYTES, ArenaEntry, aligned, arena_bytes, entry_of, layout
 from holdfast.ckpt.universal.read import Reader
 
 from .owner import Entry

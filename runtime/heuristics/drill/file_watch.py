@@ -123,7 +123,7 @@ class FileWatch:
                 seen.add(stream.fileno())
         opened = dict(written_by("self"))
         known = {path for descriptor, path in opened.items() if descriptor in seen}
-        named = [os.environ.get(name) for name in (env.RUN_DIR, env.MEMORY, env.SETUP_RECORDS)]
+        named = [os.environ.get(name) for name in (env.RUN_DIR, env.SETUP_RECORDS)]
         own = ["/dev", *map(os.path.realpath, filter(None, named))]
         paths = [path for path in set(opened.values()) - known if os.path.isfile(path) and not is_below(path, own)]
         return sorted(path for path in paths if self._has_changed(path))

@@ -56,13 +56,13 @@ class Trackers:
         if self._has_started:
             call()
 
-    def flush(self, closes: bool) -> None:
+    def flush(self) -> None:
         """Write what the trackers have buffered (any thread). wandb can do that only by closing its run."""
         for writer in list(self._writers):
             writer.flush()
         if flush_mlflow := module_variables("mlflow").get("flush_async_logging"):
             flush_mlflow()
-        if closes and (run := module_variables("wandb").get("run")) is not None:
+        if (run := module_variables("wandb").get("run")) is not None:
             run.finish(exit_code=1)  # The script has not ended. A process that continues the run reopens it.
 
     def _starting(self, tracker: str) -> launch.Run | None:

@@ -38,7 +38,6 @@ from .introspection import (
     dataset_objects,
     epoch_receivers,
     has_fixed_order,
-    has_history,
     has_indices,
     is_accelerates,
     is_deepspeeds_own,
@@ -236,14 +235,6 @@ class Batches:
     def exact(self) -> str:
         """The reason for `doubt`; empty if the batches cannot differ."""
         return self.doubt.reason
-
-    @property
-    def rewinds(self) -> bool:
-        """Whether load_state_dict() can also take a loader that has been read back to an earlier position."""
-        inner = layers(self._original)[-1]
-        if self._source.doubt.reason or self._dataset_state.loses_samplers:
-            return False
-        return not (has_indices(inner) and has_history(inner))
 
     def why_no_substitutes(self) -> str:
         """Why a batch that fails cannot be replaced; empty if it can."""

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from typing import Any
@@ -82,8 +82,8 @@ class Driver:
         startup.end_setup()  # A warm standby must neither join the job nor run the code after the training.
         Session.pass_over()
 
-    def begin(self, *, restarts_because: str = "") -> None:
-        """Protect and restore the state. `restarts_because` is why --keep-ranks cannot apply to this training."""
+    def begin(self) -> None:
+        """Protect and restore the state."""
         self.has_begun = True
         integration = self._integration
         self._parts = parts = integration.parts()
@@ -111,8 +111,6 @@ class Driver:
         )
         run.cover(*self._readers)
         run.configure(parts.loader, parts.settings)
-        if restarts_because:
-            run.keeper.refuse(restarts_because)
         if self._settings.announces and run.is_first_process:
             run.notify(_announcement(self._trainer, parts), logging.INFO)
         if parts.follow is not None:
@@ -206,16 +204,6 @@ class Driver:
         An uninterrupted run would not call them now, so the next launch continues without their random draws.
         """
         self.generators_at_stop = {"ranks": _world_size(), "generators": rng.capture(self._run.devices)}
-
-    def repeat(self, steps: Callable[[], None], epoch: int, on_recovered: Callable[[], None]) -> None:
-        """Call `steps`. Under --keep-ranks, repeat that from the restored step after another rank's loss."""
-
-        def recover() -> None:
-            self._run.recover(epoch)
-            self._committed = self._integration.completed_steps()
-            on_recovered()
-
-        self._run.keeper.repeat(steps, recover)
 
     def end(self) -> None:
         """Call when the loop has ended, after resume(). Only the first call has an effect."""

@@ -93,8 +93,7 @@ class OwnCheckpoint:
 def _known_to_any_rank(own: list[str] | None) -> list[str] | None:
     """A rank on a new host may know nothing of earlier processes, and loading a sharded checkpoint is a collective."""
     groups = ProcessGroups.installed
-    others_have_stayed = bool(os.environ.get(env.KEEP_RANKS)) and setup.has_joined()
-    if not dist.is_initialized() or others_have_stayed or (groups is not None and groups.alone):
+    if not dist.is_initialized() or (groups is not None and groups.alone):
         return own
     records = [own] * dist.get_world_size()
     with contextlib.nullcontext() if groups is None else groups.unrecorded():

@@ -1,4 +1,4 @@
-"""The launcher's entry into a rank of a job with --protect, --warm-standbys or --keep-ranks.
+"""The launcher's entry into a rank of a job with --protect or --warm-standbys.
 
 It imports this module by name: before the script runs in a fork, and when the script has imported torch otherwise.
 """

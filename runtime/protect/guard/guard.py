@@ -22,7 +22,7 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
 from itertools import filterfalse
@@ -99,8 +99,6 @@ class Guard:
         skip: bool,
     ) -> None:
         """Begin to guard the state of these objects. `skip` is the script's `skip_nonfinite`. Raises ConfigError."""
-        self.interrupt: Callable[[], None] = lambda: None
-        """Raises if this rank must rejoin the job instead of waiting to be ended."""
         self._session = session
         self._state = state
         self._snapshots = snapshots
@@ -304,7 +302,6 @@ class Guard:
         while self._session.managed and time.monotonic() < until:
             self._session.lease.renew(Phase.WAITING)
             self._session.stopping.border()
-            self.interrupt()
             threading.Event().wait(POLL_S)
         kept = "; no snapshot or checkpoint contains that state" if self._snapshots.enabled else ""
         raise JobFailed(finding + kept)

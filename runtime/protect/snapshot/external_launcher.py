@@ -35,9 +35,9 @@ import torch.distributed as dist
 from torch.distributed import PrefixStore
 
 from holdfast.ckpt.ipc.launch import SNAPSHOT_MANAGER, NewsPipe, manager_arguments, module_command, start_daemon
-from holdfast.ckpt.memory.arena import HEADER_BYTES
 from holdfast.ckpt.memory.budget import PARITY_SLOT
 from holdfast.ckpt.memory.client import ManagerClient
+from holdfast.ckpt.memory.table import HEADER_BYTES
 from holdfast.proto.errors import ConfigError, PeerLost
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import PAGE_BYTES, LeasePage

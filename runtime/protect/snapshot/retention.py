@@ -21,7 +21,7 @@ from typing import Final
 from holdfast.ckpt.memory.deadlines import allowance_s
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages.rank import RetentionDecision, SnapshotReport
-from holdfast.proto.recovery.durability import Durability, Holdings
+from holdfast.proto.recovery.durability import Holdings
 
 from ...base.rank.session import Session
 from ...base.snapshot.buffer import CopyJob
@@ -64,7 +64,6 @@ class ScriptRetention:
         self.decision = RetentionDecision()
         """The newest one. Another thread may replace it at any time."""
         self.proposes_count_only = False
-        self.interrupted: Callable[[], bool] = lambda: False
         """Whether the generation is over, so that no decision will come. Call wake() when that becomes true."""
         self._session = session
         self._snapshots = snapshots
@@ -142,19 +141,6 @@ class ScriptRetention:
                     self._reporter.send(report)
             self._decisions.notify_all()
 
-    def wake(self) -> None:
-        """Make the waits for a decision look at `interrupted` (any thread)."""
-        with self._decisions:
-            self._decisions.notify_all()
-
-    def reset(self) -> None:
-        """Forget this generation's decisions."""
-        self.forget_withheld()
-        with self._decisions:
-            self._mixed = NO_STEP
-            self._late = False
-            self._snapshots.set_durability(Durability())
-
     def _note_outcome(self, *, started: bool) -> None:
         """Note that the waiting copy has `started`, or cancel it if it holds a share of replicas that differ."""
         if started:
@@ -180,7 +166,7 @@ class ScriptRetention:
         """Wait until all ranks have a snapshot of the last step. It is copied again if the replicas differ."""
         until = time.monotonic() + FINISH_S + allowance_s(self._snapshots.arenas.host_bytes)
         saver_until = time.monotonic() + SAVER_S
-        while self.decision.decided < step and not self.interrupted():
+        while self.decision.decided < step:
             with self._decisions:
                 before = self.decision
                 waiting = self._snapshots.waiting
@@ -194,9 +180,9 @@ class ScriptRetention:
             self._snapshots.saver.is_waived = time.monotonic() > saver_until
             self._reporter.send(self._report(step if waiting is None else waiting.step - 1, last=True))
             with self._decisions:
-                while self.decision is before and not self.interrupted() and (left_s := until - time.monotonic()) > 0:
+                while self.decision is before and (left_s := until - time.monotonic()) > 0:
                     self._decisions.wait(left_s)
-                if self.decision is before and not self.interrupted():
+                if self.decision is before:
                     log.warning("the final state has no complete snapshot: other ranks have not reached the last step")
                     break
                 if self._snapshots.waiting is not None:  # it waits for parity or for the saver
@@ -212,7 +198,7 @@ class ScriptRetention:
             snapshots.discard(NO_STEP, among=self._superseded)
             self._superseded = []
         # No decision can come before this rank's report, which follows the step on the device. The host may be ahead.
-        while snapshots.waiting and not (self._late or self.interrupted() or self._reporter.has_sent(PAUSE_S)):
+        while snapshots.waiting and not (self._late or self._reporter.has_sent(PAUSE_S)):
             pass
         until = time.monotonic() + (REDO_S if precedes_redo else SOON_S)
         with snapshots.charged(), self._decisions:
@@ -220,7 +206,7 @@ class ScriptRetention:
                 if not worth_waiting(job.step, self.decision, snapshots.holdings()):
                     break
                 self._decisions.wait(POLL_S)  # parity and the saver report through shared pages, which must be polled
-                self._late = snapshots.waiting is not None and (time.monotonic() > until or self.interrupted())
+                self._late = snapshots.waiting is not None and (time.monotonic() > until)
         if snapshots.cancel() and not snapshots.has_spare:
             snapshots.count_skipped()
         snapshots.wait_before_update()

@@ -276,15 +276,6 @@ class Snapshotter:
         else:  # Without the lost rank's shard, this one's would only delay the restart.
             self._just_in_time.give_up()
 
-    def abandon(self) -> None:
-        """Finish the copy in progress and forget this generation's decisions, before the state is restored in place."""
-        self._snapshots.save_just_in_time(wait=True)
-        self._snapshots.cancel()
-        self.wait_before_update()
-        self._reporter.forget()
-        self._retention.reset()
-        self._session.lease.set_snapshot_pending(False)
-
     def resumed(self, step: int, *, partition: int, suspect_step: int) -> None:
         """Prepare to resume after `step`, which was snapshotted under `partition`. Newer steps will be recomputed."""
         self._snapshots.resumed(step)

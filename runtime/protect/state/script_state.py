@@ -93,8 +93,6 @@ class ScriptState:
 
     has_plain_weights = True
     """Whether no master copy or gathered copy would have to follow a change to the weights."""
-    restarts_because = ""
-    """Why --keep-ranks cannot apply to this form of state; empty if it can."""
 
     def __init__(
         self,

@@ -9,8 +9,8 @@ from __future__ import annotations
 import logging
 from contextlib import ExitStack, closing, suppress
 
-from holdfast.ckpt.memory.arena import arena_bytes
 from holdfast.ckpt.memory.store import ANNEX
+from holdfast.ckpt.memory.table import arena_bytes
 from holdfast.proto.errors import PeerLost, SnapshotError
 from holdfast.proto.messages.rank import Form
 

@@ -64,25 +64,24 @@ def main():
         if step in kills and len(times) > 2 and first_time(out / f"killed{step}"):
             step_s = statistics.median(after - before for before, after in itertools.pairwise(times))
             threading.Timer(kills[step] * step_s, os.kill, (os.getpid(), signal.SIGKILL)).start()
-        with run.guard():
-            comes_to("forward", step)
-            loss = nn.functional.cross_entropy(wrapped(x), y)
-            comes_to("backward", step)
-            if step == arguments.all_die and first_time(out / f"died{rank}"):
-                pids = [None] * dist.get_world_size()
-                dist.all_gather_object(pids, os.getpid())
-                for number in (signal.SIGSTOP, signal.SIGKILL) if rank == 0 else ():
-                    for pid in pids[1:]:
-                        os.kill(pid, number)
-                os.kill(os.getpid(), signal.SIGKILL if rank == 0 else signal.SIGSTOP)
-            loss.backward()
-            optimizer.step()
-            comes_to("applied", step)
-            scheduler.step()
-            optimizer.zero_grad()
-            run.memory["sum"] = run.memory.get("sum", 0.0) + loss.item()
-            if step == arguments.poison and rank == 1 and first_time(out / "poisoned"):
-                model[1].running_var[0] = torch.nan
+        comes_to("forward", step)
+        loss = nn.functional.cross_entropy(wrapped(x), y)
+        comes_to("backward", step)
+        if step == arguments.all_die and first_time(out / f"died{rank}"):
+            pids = [None] * dist.get_world_size()
+            dist.all_gather_object(pids, os.getpid())
+            for number in (signal.SIGSTOP, signal.SIGKILL) if rank == 0 else ():
+                for pid in pids[1:]:
+                    os.kill(pid, number)
+            os.kill(os.getpid(), signal.SIGKILL if rank == 0 else signal.SIGSTOP)
+        loss.backward()
+        optimizer.step()
+        comes_to("applied", step)
+        scheduler.step()
+        optimizer.zero_grad()
+        run.memory["sum"] = run.memory.get("sum", 0.0) + loss.item()
+        if step == arguments.poison and rank == 1 and first_time(out / "poisoned"):
+            model[1].running_var[0] = torch.nan
     states = {"model": model.state_dict(), "optimizer": optimizer.state_dict(), "generator": torch.get_rng_state()}
     torch.save(states, out / f"state{rank}.pt")
     (out / f"seen{rank}.json").write_text(json.dumps({"sum": run.memory["sum"], "place": []}))

@@ -131,11 +131,10 @@ def train_with_protect():
     optimizer = torch.optim.AdamW(model.parameters())
     run = holdfast.protect(model, optimizer)
     for step in run.steps(until=STEPS):
-        with run.guard():
-            misbehave(step)
-            model(torch.randn(4, 12)).square().mean().backward()
-            optimizer.step()
-            optimizer.zero_grad()
+        misbehave(step)
+        model(torch.randn(4, 12)).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
     dist.barrier()
     return {name: one.to_local() if arguments.api == "fsdp2" else one for name, one in model.state_dict().items()}
 

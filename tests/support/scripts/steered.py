@@ -141,11 +141,10 @@ else:
     optimizer = torch.optim.AdamW(model.parameters())
     run = holdfast.protect(model, optimizer)
     for step, (x, y) in run.batches(loader, until=STEPS):
-        with run.guard():
-            before_step(step)
-            nn.functional.mse_loss(model(x + rank), y).backward()
-            optimizer.step()
-            optimizer.zero_grad()
+        before_step(step)
+        nn.functional.mse_loss(model(x + rank), y).backward()
+        optimizer.step()
+        optimizer.zero_grad()
         if is_last(step):
             break
     state = {name: one.to_local() if api == "fsdp" else one for name, one in model.state_dict().items()}

@@ -128,9 +128,9 @@ def deadlocking(seed: int) -> Scenario:
 
 
 def as_script(scenario: Scenario, seed: int) -> Scenario:
-    """The same job under protect(). The seed selects --keep-ranks, warm standbys, and DDP or sharded state."""
+    """The same job under protect(). The seed selects warm standbys, and DDP or sharded state."""
     replicas = scenario.size if seed // 4 % 2 else 1
-    return replace(scenario, protect=True, keep_ranks=bool(seed & 1), warm=bool(seed & 2), replicas=replicas)
+    return replace(scenario, protect=True, warm=bool(seed & 2), replicas=replicas)
 
 
 def restarting(seed: int) -> Scenario:
@@ -139,7 +139,7 @@ def restarting(seed: int) -> Scenario:
     hosts, per_host = chance.choice(((1, 2), (1, 4), (2, 2), (3, 1), (3, 2), (4, 1)))
     faults = [Fault("rank", chance.randrange(30 * MS), "commit", chance.randrange(1, 30 * hosts * per_host))]
     for _ in range(chance.choice((0, 1, 2, 3, 5))):
-        kind = chance.choice(("rank", "rank", "rank", "coordinator", "coordinator", "refuse", "stuck", "cut", "freeze"))
+        kind = chance.choice(("rank", "rank", "rank", "coordinator", "coordinator", "cut", "freeze"))
         ns, on, nth = when(chance, (*PHASES, "nonfinite", "adopt", "fence"))
         faults.append(Fault(kind, ns, on, nth, 1, chance.randrange(50 * MS, 2 * S), chance.random() < 0.6))
     steps = chance.sample((1, 2, 7, 8, 9, 20, UNTIL - 1, UNTIL), chance.choice((0, 0, 1, 2)))
@@ -192,7 +192,7 @@ def checkpointed(seed: int) -> Scenario:
         stop_at=chance.randrange(25, 35),
         faults=tuple(faults),
     )
-    script = replace(as_script(scenario, seed), keep_ranks=False, passive=chance.random() < 0.7)
+    script = replace(as_script(scenario, seed), passive=chance.random() < 0.7)
     return script if chance.random() < 0.6 else scenario
 
 

@@ -18,8 +18,6 @@ class Fault:
     After "preempt", a host saves its last step with the others, and then leaves. It needs `checkpoint_every`.
 
     After a "deadlock", no collective of the current generation completes.
-
-    With kept ranks, "refuse" makes a rank report that it cannot stay, and "stuck" makes one fail to rejoin.
     """
 
     kind: str  # kill, power, cut, preempt, coordinator, frozen coordinator, rank; elastic: gone, drain, back, notice
@@ -71,7 +69,6 @@ class Scenario:
     wait_ns: int = 0  # if set, the coordinator's --host-wait
     blame: str = ""  # how agents report a lost device: "excluded", "suspected", or by default as an unusable place
     protect: bool = False  # the script uses protect() instead of a Trainer; the next five fields need that
-    keep_ranks: bool = False
     warm: bool = False
     passive: bool = False  # a recovery repeats no finished step in order to verify it
     skip_nonfinite: bool = False

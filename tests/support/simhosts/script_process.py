@@ -1,8 +1,8 @@
-"""A simulated rank of a `protect()` script, after runtime/protect/{loop,snapshots,keeper,guard}.py.
+"""A simulated rank of a `protect()` script, after runtime/protect/{loop,snapshots,guard}.py.
 
     setup ─▶ meet in a store ─▶ join ─▶ restore ─▶ steps: all-reduce, wait for the copy, commit ─▶ last snapshot ─▶ exit
 
-Unlike a Trainer's rank, it ignores a fence once it trains, unless the job keeps its ranks. It has no timeouts in stores
+Unlike a Trainer's rank, it ignores a fence once it trains. It has no timeouts in stores
 and collectives, so a job that would need one of torch's counts as hung.
 """
 
@@ -16,14 +16,11 @@ from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lost_peer import NEWS_LEASES
 from holdfast.proto.messages.fingerprint import WEIGHTS, Fingerprint
 from holdfast.proto.messages.rank import (
-    CannotStay,
-    CanStay,
     Committed,
     Fence,
     Form,
     Join,
     NonFinite,
-    RestartPolicy,
     Restored,
     RetentionDecision,
     ScriptJoin,
@@ -45,19 +42,14 @@ from .process import Process
 if TYPE_CHECKING:
     from .script_agent import ScriptAgent
 
-REJOIN_S = 8.0
-
 
 class ScriptProcess(Process):
     """One incarnation of a rank."""
 
     def __init__(self, agent: ScriptAgent, rank: int, incarnation: int) -> None:
-        self.order = agent.order  # determines its store, and whether it runs its setup alone
+        self.order = agent.order  # determines its store
         self.group: list[ScriptProcess] = []  # the processes that its process group connects
-        self.stays = agent.world.scenario.keep_ranks
-        self.aborted = False
         self.training = False
-        self.stuck = False  # it will not get out of an aborted step
         self.keep = RetentionDecision()
         self.spared = False
         self.late = False
@@ -78,17 +70,14 @@ class ScriptProcess(Process):
     def hello(self) -> None:
         reach_protect = super().hello
         setup_ms = 150.0 if self.incarnation and not self.order.warm else 5.0  # both APIs begin to train at once
-        if self.order.policy is RestartPolicy.KEEP_HEALTHY:
-            self.soon(reach_protect, setup_ms)
-        else:
-            self.soon(lambda: self.world.stores.meet(self, self.order.store, 0, reach_protect), setup_ms)
+        self.soon(lambda: self.world.stores.meet(self, self.order.store, 0, reach_protect), setup_ms)
 
     def peer_exited(self) -> None:
-        """A collective raises. The error ends the process, unless a fence lets it rejoin."""
+        """A collective raises. The error ends the process."""
         group = self.group
 
         def exit_with_error() -> None:
-            if self.alive and self.group is group and not self.aborted:
+            if self.alive and self.group is group:
                 self.end()
                 self.agent.soon(lambda: self.agent.rank_died(self), 15.0)
 
@@ -99,10 +88,8 @@ class ScriptProcess(Process):
     def act_on(self, order: Any) -> None:
         match order:
             case Fence():
-                if self.stays and self.protocol.current:
-                    self.aborted = True
                 rebuilds = self.form and not self.training and self.form.sources[self.rank].kind == "parity"
-                self.broken = bool(self.broken or self.aborted or rebuilds)
+                self.broken = bool(self.broken or rebuilds)
                 self.soon(self.join, 5.0)
             case RetentionDecision():
                 self.keep = order
@@ -113,43 +100,23 @@ class ScriptProcess(Process):
                     self.on_retention = None
 
     def join(self) -> None:
-        if not self.in_group() and not (self.stuck and self.aborted):
+        if not self.in_group():
             self.waiting = False
             self.training = False
             self.on_retention = None
             super().join()
 
     def report(self, generation: int) -> Join:
-        if self.world.scenario.keep_ranks:
-            alone = self.order.policy is RestartPolicy.KEEP_HEALTHY and not self.group
-            self.say(CanStay(generation, REJOIN_S, self.order.store if alone else ""))
-        if self.aborted or self.incarnation:
+        if self.incarnation:
             self.live = NO_STEP
         return replace(super().report(generation), until=0, of_script=ScriptJoin(snapshot_every=1))
 
-    def refuse(self, reason: str) -> None:
-        if self.stays and not self.aborted:
-            self.stays = False
-            self.say(CannotStay(self.joined, reason))
-
     def restore(self) -> None:
-        form = self.form
-        if form is None or not self.in_group():
+        if self.form is None or not self.in_group():
             return
-        if form.store:
-            self.world.stores.meet(self, form.store, form.generation, lambda: self.load(form))
-        elif self.aborted or not self.group:
-            self.leaving = True
-            self.say(CannotStay(self.joined, "was not told where the other ranks meet", waits=True))
-        else:
-            self.load(form)
-
-    def load(self, form: Form) -> None:
-        if self.form is form and self.in_group():
-            self.aborted = False
-            if form.fresh:
-                self.live = 0
-            super().restore()
+        if self.form.fresh:
+            self.live = 0
+        super().restore()
 
     def restored(self, form: Form) -> None:
         self.training = True
@@ -244,7 +211,6 @@ class ScriptProcess(Process):
             self.say(self.holds(self.until - self.waiting, last=True))
 
     def goodbye(self) -> None:
-        self.refuse("has finished its loop")
         self.leave(self.world.chance.choice((5 * MS, 500 * MS)))  # some ranks save the model
 
     def reset_connections(self) -> None:

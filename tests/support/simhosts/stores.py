@@ -51,7 +51,7 @@ class Stores:
     def all_reduce(self, process: ScriptProcess, tag: str, then: Call) -> None:
         group = process.group
         form = process.form
-        key = (*group, process.joined if form is not None and form.store else 0)
+        key = tuple(group)
         arrived = self.arrived.setdefault(key, {})
         arrived[process.rank] = process, lambda: then() if process.in_group() and process.form is form else None
         self.reducing[process] = tag, process.live, process.joined

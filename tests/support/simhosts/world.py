@@ -298,21 +298,12 @@ class World(Oracle):
                 self.restart_coordinator(machine, 0 if kind == "coordinator" else 3 * S)
             elif kind.startswith("freeze"):
                 self.freeze(machine, kind, fault.lasts_ns)
-            elif kind in ("refuse", "stuck"):
-                self.hinder(machine, kind)
             elif kind in ("rank", "gone"):
                 self.kill_rank(machine, gone=kind == "gone")
 
     def preempted(self, victims: list[Machine], lasts_ns: int) -> None:
         numbers = tuple(machine.number for machine in victims)
         self.strike(Fault("kill", 0, lasts_ns=lasts_ns, hosts=numbers))
-
-    def hinder(self, machine: Machine, kind: str) -> None:
-        for process in [one for one in self.processes() if one.machine is machine and one.in_group()][:1]:
-            if kind == "stuck":
-                process.stuck = True
-            else:
-                process.run(lambda p=process: p.refuse("has created a process group"))
 
     def spoils(self, process: Process, step: int) -> bool:
         """Whether this step makes that rank's state non-finite."""

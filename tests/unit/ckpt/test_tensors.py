@@ -21,7 +21,8 @@ from holdfast.ckpt.universal.geometry import share
 from holdfast.ckpt.universal.model import ParamGroup, TensorState
 from holdfast.ckpt.universal.read import Reader
 from holdfast.ckpt.universal.retention import write_latest
-from holdfast.ckpt.universal.write.writer import Details, WriteOptions, Writer
+from holdfast.ckpt.universal.write.staging import WriteOptions
+from holdfast.ckpt.universal.write.writer import Details, Writer
 
 from support import universal as helpers
 

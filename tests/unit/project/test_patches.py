@@ -28,7 +28,6 @@ NOT_PATCHES = {
     "runtime/heuristics/attributes/modules.py": {ANY},
     "runtime/heuristics/file_guard/interceptor.py": {"suspended"},
     "runtime/base/state/subclasses.py": {ANY},
-    "runtime/protect/deprecated.py": {ANY},
     "runtime/protect/frameworks/held_objects.py": {ANY},
     "runtime/protect/frameworks/lightning/checkpoint_hooks.py": {ANY},
     "runtime/protect/frameworks/transformers/integration.py": {"should_training_stop"},

@@ -202,7 +202,7 @@ class _Integration(Integration):
         self._models = self._declared_models()
         self.driver.end_setup([*engine.model_parts, *engine.optim.optimizers])
         is_loaded = not may_restore() and self._load()
-        self.driver.begin(restarts_because="trains with torchtitan")
+        self.driver.begin()
         if engine.optim.config.enable_cuda_graph:
             self.driver.updates_inside_step()  # A hook would also wait for the device during the capture.
             self._update = replace_until(self._undo, engine.optim, "step", self._update_by_graph)

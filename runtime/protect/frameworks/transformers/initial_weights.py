@@ -29,7 +29,6 @@ from ....base.compat.framework_tables import ACCELERATE
 from ....base.compat.torch_table import TORCH
 from ....base.objects.replacement import replace_until
 from ....base.rank.session import Session
-from ....base.repeat import setup
 from ....base.requirements import warn_at_start
 from ....base.state.dtensor import local_of, stored
 from ...restart import deferred_load
@@ -160,8 +159,6 @@ def _is_sharded_by_fsdp2(trainer: Any) -> bool:
     """Whether FSDP2 is about to replace all parameters. It is the same on all ranks."""
     accelerator = trainer.accelerator
     if not uses_fsdp2(trainer) or not dist.is_initialized() or env.AGENT not in os.environ:
-        return False
-    if os.environ.get(env.KEEP_RANKS) and setup.has_joined():  # Kept ranks would not take part in a vote.
         return False
     if any(isinstance(part, FSDPModule) for part in trainer.model.modules()):  # evaluate() has sharded it.
         return False

@@ -28,8 +28,6 @@ from .table import LOOP_VARIABLES, TRANSFORMERS
 class InlineLoop:
     """See Loop."""
 
-    restarts_because = "uses transformers before 5.3, whose Trainer cannot repeat an interrupted step"
-
     def __init__(self, trainer: Any, events: LoopEvents, driver: Driver, undo: ExitStack) -> None:
         self._trainer = trainer
         self._events = events

@@ -414,8 +414,7 @@ class _Integration(Integration, TrainerCallback, RestoresHistories):  # type: ig
         if self._driver.has_begun:
             refuse("auto_find_batch_size cannot change the batch size of a protected training: set a smaller one")
         self.weights.pause()
-        if not os.environ.get(env.KEEP_RANKS):  # Ranks that keep running would not repeat the callbacks' collectives.
-            self._driver.end_setup([self._trainer.model_wrapped, self._trainer.optimizer.optimizer])
+        self._driver.end_setup([self._trainer.model_wrapped, self._trainer.optimizer.optimizer])
         self.weights.watch()
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
@@ -428,10 +427,7 @@ class _Integration(Integration, TrainerCallback, RestoresHistories):  # type: ig
         if driver.has_begun:
             return
         self.weights.pause()
-        if self._trainer.is_deepspeed_enabled:
-            driver.begin(restarts_because="uses DeepSpeed, which cannot discard an interrupted step")
-        else:
-            driver.begin(restarts_because=self._loop.restarts_because)
+        driver.begin()
         self._own.began_with(self._own_path, is_restored=driver.step > 0)
         driver.caches_loaders()
         if warning := self._kept.warning():

@@ -24,8 +24,6 @@ class Loop(Protocol):
 
     skipped_batches: int
     """The batches of this epoch that the Trainer does not count, because its own checkpoint had used them."""
-    restarts_because: str
-    """Why --keep-ranks cannot apply; empty if it can."""
 
 
 class LoopEvents(Protocol):

@@ -19,7 +19,6 @@ class SplitLoop:
     """See Loop."""
 
     skipped_batches = 0
-    restarts_because = ""
 
     def __init__(self, trainer: Any, events: LoopEvents, driver: Driver, undo: ExitStack) -> None:
         self._trainer = trainer
@@ -47,12 +46,6 @@ class SplitLoop:
 
     def _run_epoch(self, *, epoch: int, **named: Any) -> None:
         self._events.begin()  # Its callback may have been skipped in on_train_begin.
-        self._driver.repeat(lambda: self._rest_of_epoch(epoch, dict(named)), epoch, self._on_recovered)
-
-    def _on_recovered(self) -> None:
-        self._trainer.control.should_epoch_stop = False
-
-    def _rest_of_epoch(self, epoch: int, named: dict[str, Any]) -> None:
         epochs = self._driver.epochs
         if self._events.has_finished(epoch, first_epoch=self._first_epoch, batches=named["steps_in_epoch"]):
             self._events.pass_over(epoch)

@@ -74,19 +74,20 @@ class RebuildableGroup(dist.ProcessGroup):
         """Empty while torch creates the group, which then attaches its flight recorder only to the inner one."""
         return [torch.device(kind) for kind in self.backends] if torch_compat.is_registered(self) else []
 
-    def _connected(self) -> Any:
+    def connected(self) -> Any:
+        """The inner group. Raises RuntimeError if there is none."""
         if self.inner is None:
             raise RuntimeError("the process group is not connected")
         return self.inner
 
     def _start_coalescing(self, device: torch.device) -> None:
-        self._connected()._start_coalescing(device)
+        self.connected()._start_coalescing(device)
 
     def _end_coalescing(self, device: torch.device) -> Any:
-        return self._connected()._end_coalescing(device)
+        return self.connected()._end_coalescing(device)
 
     def _get_backend(self, device: torch.device) -> Any:
-        return self._connected()._get_backend(device)
+        return self.connected()._get_backend(device)
 
     get_backend = _get_backend  # its public name in newer releases of torch
 

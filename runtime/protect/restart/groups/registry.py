@@ -2,32 +2,24 @@
 
     first process   install()         the setup runs with the other ranks, and is recorded ──▶ end_setup()
     later process   install(record)   the setup runs alone, and is answered ──▶ end_setup() ──▶ connect(store)
-    survivor        abort() ──▶ every operation raises ──▶ connect(store)
 
 Every rank creates its groups in the same order, so connecting them in that order cannot deadlock.
 """
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-import torch
 import torch.distributed as dist
 from torch.distributed import Store
 
 from ....base import torch_compat
-from ....base.rank.abort import abort_all, abort_gloo
 from .rebuildable import RebuildableGroup
 from .setup_record import SetupRecord, outputs_of
-
-
-class GroupAborted(dist.DistBackendError):
-    """An operation was started after a rank was lost, and before the groups were connected again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,7 +30,7 @@ class _Member:
 
 
 class ProcessGroups:
-    """The registry. Any thread may call abort(); the other methods are for the main thread."""
+    """The registry. Main thread only."""
 
     installed: ProcessGroups | None = None
     """This process's registry, if its groups are rebuildable."""
@@ -46,18 +38,8 @@ class ProcessGroups:
     def __init__(self, record: SetupRecord | None) -> None:
         self.alone = record is not None
         """Whether the setup is answered from a record, and no group has been connected yet."""
-        self.aborted = False
-        self.catching_up = False
-        """Whether this process runs code that the others will not repeat: barriers return, other operations raise."""
-        self.operations = 0
-        """The number of operations so far, without barriers."""
-        self.grown = False
-        """Whether a group was created after the setup."""
-        self.unusable = ""
-        """Why the setup cannot be answered from its record; empty if it can."""
         self._record: SetupRecord | None = record or SetupRecord()
         self._members: list[_Member] = []
-        self._lock = threading.Lock()
 
     @staticmethod
     def install(record: SetupRecord | None = None) -> ProcessGroups:
@@ -77,7 +59,6 @@ class ProcessGroups:
         """Stop recording or answering, and return the record. Raises NotRecorded if it was not used up."""
         record, self._record = self._record, None
         assert record is not None, "the setup has already ended"
-        self.unusable = record.unusable
         if self.alone:
             record.check_answered()
         return record
@@ -109,39 +90,18 @@ class ProcessGroups:
             self._record = record
 
     def connect(self, store: Store) -> None:
-        """Give every group new connections through a store that is new to all ranks. Collective."""
+        """Connect every group through a store that is new to all ranks. Collective."""
         self._members = [one for one in self._members if torch_compat.is_registered(one.group)]
-        with self._lock:
-            self.alone = self.aborted = False
+        self.alone = False
         for member in self._members:
-            self._attach(member.group, member.create(store))
+            member.group.inner = member.create(store)
             torch_compat.replace_store(member.group, store)
-
-    def abort(self) -> None:
-        """End the operations in progress, which then raise, and refuse new ones until connect()."""
-        with self._lock:
-            self.aborted = True
-            connected = [(one.group, one.group.inner) for one in self._members if one.group.inner is not None]
-        abort_all(_abort, connected)
-
-    def _attach(self, group: RebuildableGroup, inner: Any) -> None:
-        with self._lock:
-            group.inner = inner
-            aborted = self.aborted
-        if aborted:
-            abort_all(_abort, [(group, inner)])
 
     def _create(self, request: torch_compat.GroupRequest) -> RebuildableGroup:
         group = RebuildableGroup(request.rank, request.size, request.name, request.backends, self._dispatch)
-        if self.catching_up:
-            raise GroupAborted("a group cannot be created while the other ranks are in their loop")
-        self.grown |= not self.in_setup
-        if self.aborted:  # It would wait for the lost rank.
-            raise GroupAborted("a group cannot be created because another rank was lost")
-        with self._lock:
-            self._members.append(_Member(group, request.create))
+        self._members.append(_Member(group, request.create))
         if not self.alone:
-            self._attach(group, request.create(request.store))
+            group.inner = request.create(request.store)
         return group
 
     def _dispatch(self, group: RebuildableGroup, operation: str, arguments: tuple[Any, ...], named: Any) -> Any:
@@ -150,21 +110,7 @@ class ProcessGroups:
             outputs = outputs_of(operation, arguments)
             record.answer(group.label, operation, outputs)
             return torch_compat.completed_work(outputs)
-        is_barrier = operation.endswith("barrier")
-        if self.catching_up and is_barrier:
-            return torch_compat.completed_work([])
-        self.operations += not is_barrier
-        if self.aborted or self.catching_up or group.inner is None:
-            raise GroupAborted(f"{operation} failed because another rank was lost")
-        start = partial(getattr(group.inner, operation), *arguments, **named)
+        start = partial(getattr(group.connected(), operation), *arguments, **named)
         if record is None:
             return start()
         return record.run(group.label, operation, outputs_of(operation, arguments), start)
-
-
-def _abort(connected: tuple[RebuildableGroup, Any]) -> None:
-    group, inner = connected
-    if group.backends.get("cpu") == "gloo":
-        abort_gloo(inner._get_backend(torch.device("cpu")))
-    if set(group.backends.values()) != {"gloo"}:
-        inner.abort()

@@ -26,7 +26,8 @@ from holdfast.ckpt.cli.arguments import make_parser
 from holdfast.ckpt.universal import layout
 from holdfast.ckpt.universal.model import ParamGroup, TensorState
 from holdfast.ckpt.universal.read import Reader
-from holdfast.ckpt.universal.write.writer import Details, WriteOptions, Writer
+from holdfast.ckpt.universal.write.staging import WriteOptions
+from holdfast.ckpt.universal.write.writer import Details, Writer
 
 A, B, C = (f"run/step-{step}" for step in (1, 2, 3))
 MERGE = f"{A} {B} {C} --out out --int-policy max"

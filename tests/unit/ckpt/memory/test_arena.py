@@ -13,10 +13,10 @@ from typing import Any
 
 import pytest
 
-from holdfast.ckpt.memory.arena import ArenaBuffer, ArenaEntry, BufferState, arena_bytes, layout
+from holdfast.ckpt.memory.arena import ArenaBuffer, BufferState
 from holdfast.ckpt.memory.digest import Prefix, digest_while
 from holdfast.ckpt.memory.memfd import RESERVE_BYTES, MappedBuffer, Room, create, read_only, room
-from holdfast.ckpt.memory.table import Table
+from holdfast.ckpt.memory.table import ArenaEntry, Table, arena_bytes, layout
 from holdfast.proto.errors import ConfigError, SnapshotCorrupt, SnapshotError, SnapshotIncomplete
 from holdfast.proto.linux import lacks_seal
 

@@ -13,11 +13,11 @@ import xxhash
 from holdfast.ckpt.ipc.handshake import Key
 from holdfast.ckpt.ipc.rpc import WIDE, Call, Server
 from holdfast.ckpt.ipc.sockets import listen
-from holdfast.ckpt.memory.arena import ArenaBuffer, ArenaEntry, HeaderWord, arena_bytes
+from holdfast.ckpt.memory.arena import ArenaBuffer, HeaderWord
 from holdfast.ckpt.memory.client import BufferInfo
 from holdfast.ckpt.memory.digest import digest_of
+from holdfast.ckpt.memory.table import ArenaEntry, arena_bytes
 from holdfast.ckpt.parity.change_signal import ChangeCounter
-from holdfast.ckpt.parity.client import NO_DUTY, ProtectedPage
 from holdfast.ckpt.parity.encode import Duty, _Pusher
 from holdfast.ckpt.parity.options import BLOCK_BYTES, ParityOptions
 from holdfast.ckpt.parity.peers import Peers, parse_inventory
@@ -33,7 +33,7 @@ from holdfast.ckpt.parity.seal_record import (
     image_end_of,
     measure,
 )
-from holdfast.ckpt.parity.shared_page import ProtectedPageWriter
+from holdfast.ckpt.parity.shared_page import NO_DUTY, ProtectedPage, ProtectedPageWriter
 from holdfast.ckpt.parity.store import CompleteParity, choose_buffer
 from holdfast.ckpt.parity.stripe_reader import Sources
 from holdfast.proto.errors import ProtocolViolation, SnapshotError, SnapshotIncomplete

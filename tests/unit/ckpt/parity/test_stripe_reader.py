@@ -13,7 +13,8 @@ import pytest
 
 from holdfast.ckpt.ipc.handshake import Key
 from holdfast.ckpt.ipc.rpc import WIDE, Server
-from holdfast.ckpt.memory.arena import ArenaBuffer, ArenaEntry, BufferState, HeaderWord, arena_bytes
+from holdfast.ckpt.memory.arena import ArenaBuffer, BufferState, HeaderWord
+from holdfast.ckpt.memory.table import ArenaEntry, arena_bytes
 from holdfast.ckpt.parity.change_signal import ChangeCounter
 from holdfast.ckpt.parity.local_snapshots import Local, LocalBuffer
 from holdfast.ckpt.parity.options import BLOCK_BYTES, ParityOptions

@@ -13,7 +13,7 @@ import pytest
 from holdfast.ckpt.formats import open_any
 from holdfast.ckpt.universal.errors import CheckpointError, UnsafeError
 from holdfast.ckpt.universal.tools.verify import verify
-from holdfast.ckpt.universal.write.writer import WriteOptions
+from holdfast.ckpt.universal.write.staging import WriteOptions
 
 from support import universal as helpers
 from support.corruption import KINDS, bomb, spoil, zipped

@@ -18,7 +18,8 @@ from holdfast.ckpt.universal.read import Reader
 from holdfast.ckpt.universal.tools.verify import verify
 from holdfast.ckpt.universal.write import direct
 from holdfast.ckpt.universal.write.direct import BLOCK_BYTES, DIRECT_BYTES_MIN, PAGE_BYTES, DirectFile
-from holdfast.ckpt.universal.write.writer import WriteOptions, Writer
+from holdfast.ckpt.universal.write.staging import WriteOptions
+from holdfast.ckpt.universal.write.writer import Writer
 
 from support import universal as helpers
 

@@ -24,7 +24,8 @@ from holdfast.ckpt.universal.retention import committed, prune, remove_hidden
 from holdfast.ckpt.universal.safetensors_header import build_header
 from holdfast.ckpt.universal.tools.verify import verify
 from holdfast.ckpt.universal.write.output import Folder
-from holdfast.ckpt.universal.write.writer import Details, WriteOptions, Writer
+from holdfast.ckpt.universal.write.staging import WriteOptions
+from holdfast.ckpt.universal.write.writer import Details, Writer
 from holdfast.proto.errors import ConfigError
 
 from support.seccomp import without

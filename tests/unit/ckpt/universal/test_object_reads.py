@@ -13,7 +13,8 @@ from holdfast.ckpt.universal.model import TensorState
 from holdfast.ckpt.universal.objects import JOIN_GAP_BYTES, REQUEST_BYTES_MAX, RangeRead, requests_for
 from holdfast.ckpt.universal.open import open_checkpoint
 from holdfast.ckpt.universal.read import Reader
-from holdfast.ckpt.universal.write.writer import Details, WriteOptions, Writer
+from holdfast.ckpt.universal.write.staging import WriteOptions
+from holdfast.ckpt.universal.write.writer import Details, Writer
 
 from support import object_store
 

@@ -23,7 +23,7 @@ from holdfast.ckpt.universal.read import Reader
 from holdfast.ckpt.universal.retention import Candidate, leftovers, plan_prune, prune, read_latest, write_latest
 from holdfast.ckpt.universal.safetensors_header import build_header, parse_header, read_header
 from holdfast.ckpt.universal.tools.verify import verify
-from holdfast.ckpt.universal.write.writer import WriteOptions
+from holdfast.ckpt.universal.write.staging import WriteOptions
 
 from support import universal as helpers
 

@@ -20,7 +20,7 @@ from holdfast.ckpt.universal.read import Reader
 from holdfast.ckpt.universal.tools import scan
 from holdfast.ckpt.universal.tools.adopt import adopt
 from holdfast.ckpt.universal.tools.verify import digested, verify
-from holdfast.ckpt.universal.write.writer import WriteOptions
+from holdfast.ckpt.universal.write.staging import WriteOptions
 
 from support import universal as helpers
 

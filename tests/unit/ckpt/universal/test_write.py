@@ -23,7 +23,8 @@ from holdfast.ckpt.universal.open import open_checkpoint
 from holdfast.ckpt.universal.read import Reader
 from holdfast.ckpt.universal.tools.verify import verify
 from holdfast.ckpt.universal.write.save import Part, save_universal
-from holdfast.ckpt.universal.write.writer import Details, WriteOptions, Writer
+from holdfast.ckpt.universal.write.staging import WriteOptions
+from holdfast.ckpt.universal.write.writer import Details, Writer
 
 from support import universal as helpers
 from support.variants import LONG

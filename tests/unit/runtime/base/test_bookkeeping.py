@@ -30,7 +30,7 @@ def test_a_deleted_wandb_run_is_replaced_and_an_interrupted_one_is_no_success(mo
     init.assert_called_with(project="p")
     assert "cannot continue wandb's run old" in capsys.readouterr().err
     assert list(launch.LaunchRecord.of(launch.origin()).runs.values()) == [{"id": "new", "name": "second"}]
-    trackers.flush(closes=True)
+    trackers.flush()
     run.finish.assert_called_once_with(exit_code=1)
 
 
@@ -62,7 +62,7 @@ def test_only_the_projects_sources_are_compared(monkeypatch):
 
 @pytest.mark.parametrize("asked", [Recovering(mode="neighbours", snapshots=False), Recovering(mode="stale", every=50)])
 def test_an_inexact_mode_takes_no_snapshot_from_a_protected_script(monkeypatch, asked):
-    variables = asked.environment() | {env.KEEP_RANKS: "1"}
+    variables = asked.environment() | {env.WARM_STANDBYS: "1"}
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
     script = identity_from_environment(own_loop=True)
@@ -71,4 +71,4 @@ def test_an_inexact_mode_takes_no_snapshot_from_a_protected_script(monkeypatch, 
     assert ignored_options(script, Recovering().environment()) == ""
     trainer = identity_from_environment()
     assert (trainer.recovery, trainer.snapshots, trainer.snapshot_every) == (asked.mode, asked.snapshots, asked.every)
-    assert ignored_options(trainer, variables).startswith("ignoring --keep-ranks, ")
+    assert ignored_options(trainer, variables).startswith("ignoring --warm-standbys, ")

@@ -9,19 +9,11 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
-from torch.distributed.fsdp import fully_shard
-from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 from torch.overrides import TorchFunctionMode, _get_current_function_mode_stack
 from torch.utils.data import DataLoader, dataloader, get_worker_info
 
 from holdfast.runtime.base import torch_compat
-from holdfast.runtime.base.compat.features import REBUILDABLE_GROUPS
-from holdfast.runtime.base.compat.torch_table import TORCH
-from holdfast.runtime.base.state.dtensor import local_of
-from holdfast.runtime.base.state.inspection import living
-from holdfast.runtime.protect.restart.interrupted_step import discard_step, overlooked_wrapper
-from holdfast.runtime.protect.state.ddp_buckets import fix_buckets
 
 pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create")
 
@@ -203,69 +195,3 @@ def test_a_module_can_hold_plain_tensors_as_parameters():
     tensors = [torch.zeros(1, requires_grad=True), nn.Parameter(torch.zeros(1))]
     named = [(name, id(one)) for name, one in torch_compat.module_of(tensors).named_parameters()]
     assert named == [("0", id(tensors[0])), ("1", id(tensors[1]))]
-
-
-def interrupt_backward(model, layer):
-    """Raise in a backward pass, once the layers after `layer` have their gradients."""
-
-    def fail(gradient):
-        raise InterruptedError
-
-    hook = layer.register_forward_hook(lambda module, inputs, output: output.register_hook(fail) and None)
-    with pytest.raises(InterruptedError):
-        model(torch.full((1, 64), 7.0)).sum().backward()
-    hook.remove()
-
-
-@pytest.mark.parametrize("options", [{}, {"find_unused_parameters": True}, {"static_graph": True}, None], ids=str)
-@pytest.mark.skipif(not TORCH.offers(REBUILDABLE_GROUPS), reason="this torch cannot keep ranks")
-def test_a_step_after_an_interrupted_one_has_the_usual_gradients(wrap, options):
-    """`options` are DDP's, or None for FSDP2."""
-    model = wrap(**options or {})
-    layers = model.module
-    if options is None:
-        model = layers = nn.Sequential(*(nn.Linear(64, 64, bias=False) for _ in range(3)))
-        fully_shard(layers[0])
-        fully_shard(model)
-
-    def gradients():
-        discard_step([model])
-        if options is not None:
-            fix_buckets(model)
-        train(model, steps=1)
-        return [local_of(one.grad).clone() for one in model.parameters()]
-
-    usual = gradients()
-    interrupt_backward(model, layers[1])
-    assert all(map(torch.equal, usual, gradients()))
-
-
-@pytest.mark.usefixtures("wrap")
-@pytest.mark.skipif(not TORCH.offers(REBUILDABLE_GROUPS), reason="this torch cannot keep ranks")
-def test_discarding_a_step_covers_a_bare_parameter_and_sharded_modules_that_are_not_protected():
-    ran, unsharded = (fully_shard(nn.Linear(64, 64)) for _ in range(2))
-    ran(torch.ones(1, 64))
-    unsharded.unshard()
-    (gain := nn.Parameter(torch.ones(1))).backward()
-    assert [type(one.weight) for one in (ran, unsharded)] == [nn.Parameter] * 2
-    discard_step([gain])
-    assert [type(one.weight) for one in (ran, unsharded)] == [DTensor] * 2
-    assert gain.grad is None
-
-
-def test_a_wrapper_around_a_protected_module_is_found(wrap):
-    ddp = wrap()
-    others = [one for one in living(DistributedDataParallel) if one is not ddp]  # left by other tests
-    assert overlooked_wrapper([nn.Sequential(ddp), *others]) == ""
-    assert "DistributedDataParallel that is not protected" in overlooked_wrapper([ddp.module, *others])
-
-
-def test_a_scaler_can_unscale_again_after_an_interrupted_step():
-    scaler, optimizer = torch.amp.GradScaler("cpu"), torch.optim.SGD([weight := nn.Parameter(torch.ones(1))])
-    for _ in range(2):
-        weight.grad = None
-        scaler.scale(weight.sum()).backward()
-        scaler.unscale_(optimizer)
-        torch_compat.reset_scaler(scaler)
-    assert weight.grad.item() == 1
-    assert scaler.get_scale() == 65536

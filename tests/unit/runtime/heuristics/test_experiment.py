@@ -170,5 +170,5 @@ def test_describing_a_process_runs_no_code_of_its_objects_and_modules(monkeypatc
     assert objects.batch_settings(Proxy()) == {}
     assert code.libraries()["torch"] == torch.__version__
     patches.replace_everywhere({})
-    Trackers(None, None, waits=False).flush(closes=True)
+    Trackers(None, None, waits=False).flush()
     assert calls == []

@@ -1,19 +1,17 @@
-"""`Protected` shows only what users call, and the internals that earlier releases exposed still work with a warning."""
+"""`Protected` shows only what users call."""
 
 from __future__ import annotations
 
 import inspect
-import pydoc
 import sys
 import textwrap
-from operator import attrgetter
 from unittest import mock
 
 import pytest
 import torch
 
 import holdfast
-from holdfast.runtime.protect import api, deprecated
+from holdfast.runtime.protect import api
 from holdfast.runtime.protect.data.loader import Batches
 from holdfast.runtime.protect.loop import ProtectedLoop
 
@@ -23,7 +21,6 @@ pytestmark = pytest.mark.job
 
 PUBLIC = {
     "accumulation",
-    "guard",
     "batch",
     "batches",
     "commit",
@@ -38,8 +35,7 @@ PUBLIC = {
     "wait_for_copy",
 }
 SETUP = """
-import warnings, torch, holdfast
-warnings.filterwarnings("error", "holdfast", DeprecationWarning)
+import torch, holdfast
 model, data = torch.nn.Linear(1, 1), ["a", "b"]
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 """
@@ -57,28 +53,12 @@ def public(names):
 
 
 def test_only_the_documented_members_are_listed():
-    run = api.handle_for(mock.create_autospec(ProtectedLoop, instance=True))
+    run = api.Protected(mock.create_autospec(ProtectedLoop, instance=True))
     assert public(dir(holdfast.Protected)) == public(dir(run)) == PUBLIC
     assert all(inspect.getdoc(getattr(holdfast.Protected, name)) for name in PUBLIC)
-    text = pydoc.render_doc(holdfast.Protected, renderer=pydoc.plaintext)
-    assert "commit(self" in text
-    assert [name for name in deprecated.METHODS if f"{name}(self" in text] == []
 
 
-@pytest.mark.parametrize(("name", "target"), deprecated.METHODS.items())
-def test_a_deprecated_method_warns_at_its_caller_and_forwards(name, target):
-    loop = mock.create_autospec(ProtectedLoop, instance=True)
-    for part in filter(None, deprecated.PARTS):
-        setattr(loop, part, mock.create_autospec(deprecated.PARTS[part], instance=True))
-    method = getattr(api.handle_for(loop), name)
-    arguments = list(inspect.signature(method).parameters)
-    with pytest.warns(DeprecationWarning, match=rf"Protected\.{name}\(\) is deprecated") as caught:
-        assert method(*arguments) is attrgetter(target)(loop).return_value
-    attrgetter(target)(loop).assert_called_once_with(*arguments)
-    assert caught[0].filename == __file__
-
-
-def test_the_public_members_work_without_a_warning(tmp_path):
+def test_the_public_members_work(tmp_path):
     script = """
         run = holdfast.protect(model, optimizer)
         run.memory = {"seen": []}
@@ -92,21 +72,6 @@ def test_the_public_members_work_without_a_warning(tmp_path):
         run.end()
         assert (type(run), run.step, run.source, run.safe_step) == (holdfast.Protected, 6, "fresh", -1)
         assert not hasattr(run, "no_such_member")
-    """
-    run_alone(tmp_path, script)
-
-
-def test_the_deprecated_constructor_and_attributes_work_with_a_warning(tmp_path):
-    script = """
-        with warnings.catch_warnings(record=True, action="always") as caught:
-            run = holdfast.Protected({"model": model, "optimizer": optimizer}, every=1)
-            run.memory["best"] = 3
-            assert run.state_dict()["memory"] == {"best": 3}
-            assert len(run.fences) == 1
-        assert [str(one.message).split()[0] for one in caught if one.filename == __file__] == [
-            "holdfast.Protected()", "holdfast.Protected.state_dict()", "holdfast.Protected.fences"
-        ]
-        assert list(run.steps(until=2)) == [0, 1]
     """
     run_alone(tmp_path, script)
 

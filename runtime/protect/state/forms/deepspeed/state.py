@@ -32,7 +32,6 @@ class DeepSpeedState(MasteredState):
     """A ScriptState whose `objects` include `engine`. They may also include the engine's module and optimizer."""
 
     framework = "DeepSpeed"
-    restarts_because = "trains with DeepSpeed"
 
     def __init__(self, engine: Any, objects: Mapping[str, Any], **options: Any) -> None:
         self._engine, self._progress = engine, EngineProgress(engine)

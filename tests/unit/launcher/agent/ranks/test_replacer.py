@@ -50,17 +50,15 @@ class Agent:
         slot.state, slot.incarnation = SlotState.RUNNING, slot.incarnation + 1
         self.started.append((slot.rank, slot.incarnation, self.spawner.store))
 
-    def order(self, rank, incarnation, store, alone=False):
-        policy = RestartPolicy.KEEP_HEALTHY if alone else RestartPolicy.RESTART_ALL
-        self.replacer.adopt(Adopt(0, rank, incarnation, policy, store, (2, 0, 1), 2, 0))
+    def order(self, rank, incarnation, store):
+        self.replacer.adopt(Adopt(0, rank, incarnation, RestartPolicy.RESTART_ALL, store, (2, 0, 1), 2, 0))
 
 
-@pytest.mark.parametrize("alone", [True, False])
-def test_a_start_that_is_still_pending_does_not_use_the_store_of_the_next_restart(alone):
+def test_a_start_that_is_still_pending_does_not_use_the_store_of_the_next_restart():
     """The process would publish its address there and be killed, and the other ranks would connect to that address."""
     agent = Agent()
     exited, agent.slots[1].proc = agent.slots[1].proc, SimpleNamespace(poll=lambda: None)
-    agent.order(1, 1, "here:1", alone)
+    agent.order(1, 1, "here:1")
     agent.order(0, 2, "here:2")
     agent.slots[1].proc = exited
     agent.replacer.retry_pending()

@@ -189,7 +189,6 @@ def test_ranks_that_arrive_together_wait_for_forks_while_forks_keep_arriving(mon
     ("policy", "options", "standbys"),
     [
         (RestartPolicy.RESTART_ALL, JobOptions(budget=3), 3),
-        (RestartPolicy.RESTART_ALL, JobOptions(budget=3, keep_ranks=True), 1),
         (RestartPolicy.RESTART_ALL, JobOptions(budget=3, warm_standbys=True), 1),
         (RestartPolicy.REPLACE_ONE, JobOptions(budget=3), 1),
     ],

@@ -17,7 +17,8 @@ from holdfast.ckpt.saver import damaged
 from holdfast.ckpt.saver.damage_mark import mark_damaged
 from holdfast.ckpt.saver.shared_page import SaverPage, newest_checkpoint
 from holdfast.ckpt.universal.write.save import Part, save_universal
-from holdfast.ckpt.universal.write.writer import Details, WriteOptions
+from holdfast.ckpt.universal.write.staging import WriteOptions
+from holdfast.ckpt.universal.write.writer import Details
 from holdfast.launcher.agent.rendezvous.bootstrap import Bootstrap
 from holdfast.launcher.agent.services.checkpoint_options import check_history, mark, plan_saving, refusal
 from holdfast.launcher.agent.services.daemons import SaverProcess

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 import torch
 
-from holdfast.ckpt.memory.arena import ArenaBuffer, HeaderWord, arena_bytes
+from holdfast.ckpt.memory.arena import ArenaBuffer, HeaderWord
 from holdfast.ckpt.memory.metadata import unmarked
-from holdfast.ckpt.memory.table import HEADER_BYTES
+from holdfast.ckpt.memory.table import HEADER_BYTES, arena_bytes
 from holdfast.ckpt.parity.seal_record import image_end_of
 from holdfast.runtime.base.snapshot.replica_shards import clear_gaps, marked, shares
 from holdfast.runtime.base.state.owner import Entry

@@ -1,14 +1,10 @@
-"""A DDP or FSDP2 script whose steps are inside run.guard(), with fault points throughout a step."""
+"""A DDP or FSDP2 script with fault points throughout a step."""
 
 from __future__ import annotations
 
 import argparse
-import contextlib
-import ctypes
-import itertools
 import json
 import os
-import threading
 import time
 from pathlib import Path
 from typing import Any
@@ -17,6 +13,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.fsdp import fully_shard
+from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils._pytree import tree_map
@@ -25,7 +22,6 @@ from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 import holdfast
 
 WIDTH = 24
-FLAWS = ("no-guard", "outside", "stuck", "before-loop", "other-setup", "unprotected")
 
 
 def parse() -> argparse.Namespace:
@@ -34,15 +30,12 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--out", type=Path, required=True)
     parser.add_argument("--until", type=Path, help="steps take 0.3 s until that file is there")
     parser.add_argument("--sharded", action="store_true", help="FSDP2")
+    parser.add_argument("--zero", action="store_true", help="ZeRO-1, with the point `exchange` after the local update")
     parser.add_argument("--device", default="cpu")
     parser.add_argument("--backend", default="gloo")
-    parser.add_argument("--workers", type=int, default=0)
-    parser.add_argument("--epochs", type=int, help="loop over epochs instead of steps")
-    parser.add_argument("--every", type=int, default=1)
     parser.add_argument("--await-standbys", action="store_true", help="wait for them in the fourth step")
     parser.add_argument("--hold", type=int, default=0, help="the setup keeps this many bytes, and frees as many")
     parser.add_argument("--meet", type=int, help="this step begins once all ranks have recorded the one before")
-    parser.add_argument("--flaw", choices=FLAWS, help="a reason to restart all ranks, or to be inexact")
     return parser.parse_args()
 
 
@@ -65,29 +58,14 @@ def make_model(arguments: argparse.Namespace, device: torch.device) -> nn.Module
 
 
 class FaultPoints:
-    """Adds the points `forward` and `backward` between two blocks, and `exchange:N` in a step's collective N."""
+    """Adds the points `forward` and `backward` between two blocks."""
 
     def __init__(self, run: holdfast.Protected, model: nn.Module) -> None:
         self._run = run
-        self._collectives = ctypes.c_int()  # A plain counter would be named as lost, although each step resets it.
         list(getattr(model, "module", model).children())[1].register_forward_hook(self._after_block)
-        group: Any = dist.group.WORLD
-        if dispatch := getattr(group, "dispatch", None):
-
-            def then_fail(*arguments: Any) -> Any:
-                work = dispatch(*arguments)
-                self._collectives.value += 1
-                self.at("exchange", self._collectives.value - 1)
-                return work
-
-            group.dispatch = then_fail
 
     def at(self, point: str, number: int = -1) -> None:
         self._run._implementation._session.injector.at(point, self._run.step + 1, number)
-
-    def step_begins(self) -> None:
-        self._collectives.value = 0
-        self.at("loading")
 
     def _after_block(self, block: nn.Module, inputs: Any, output: torch.Tensor) -> None:
         if output.requires_grad:
@@ -111,62 +89,54 @@ def save(out: Path, states: dict[str, Any]) -> None:
 
 def main() -> None:
     arguments = parse()
-    flaw, is_replacement = arguments.flaw, "HOLDFAST_SETUP_ALONE" in os.environ
     device = torch.device("cpu" if arguments.device == "cpu" else f"{arguments.device}:{os.environ['LOCAL_RANK']}")
     if device.type != "cpu":
         torch.accelerator.set_device_index(device.index)
         torch.use_deterministic_algorithms(True)
     dist.init_process_group(arguments.backend)
-    rank = dist.get_rank()
-    if flaw == "other-setup" and is_replacement:
-        dist.barrier()
     _held = [torch.empty(arguments.hold, dtype=torch.uint8, device=device) for _ in range(2)].pop()
     model = make_model(arguments, device)
-    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
+    if arguments.zero:
+        optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.AdamW, lr=1e-2)
+        optimizer.optim.register_step_post_hook(lambda *_: points.at("exchange"))
+    else:
+        optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 2, 0.97)
     data = TensorDataset(torch.randn(224, WIDTH, generator=torch.Generator().manual_seed(5)), torch.arange(224))
-    loader = DataLoader(data, 8, sampler=DistributedSampler(data, seed=3), num_workers=arguments.workers)
-    run = holdfast.protect(model, optimizer, scheduler, every=arguments.every)
-    points, seen, calls = FaultPoints(run, model), run.memory.setdefault("seen", []), itertools.count(1)
-    dist.all_reduce(torch.ones(1)) if flaw == "before-loop" else dist.barrier()
-    for _ in run.epochs(arguments.epochs) if arguments.epochs else [0]:
-        for step, (x, indices) in run.batches(loader, until=None if arguments.epochs else arguments.steps):
-            with contextlib.nullcontext() if flaw == "no-guard" else run.guard():
-                if not step:
-                    dist.barrier()  # A rank that is still inside protect() cannot stay.
-                if step == 3 and arguments.await_standbys:
-                    await_standbys(arguments.out.parent / "events.jsonl")
-                    torch.empty(arguments.hold * 3 // 2, dtype=torch.uint8, device=device)
-                if arguments.until is not None and not arguments.until.exists():
-                    time.sleep(0.3)
-                if step + 1 == arguments.meet and not run._implementation._session.identity.incarnation:
-                    run._implementation._snapshots.just_in_time._label()
-                    dist.all_reduce(met := torch.ones(1, device=device))
-                    met.item()
-                points.step_begins()
-                x = x.to(device) * (next(calls) if flaw == "unprotected" else 1)
-                loss = (model(x) - x.sin()).square().mean()
-                loss.backward()
-                nn.utils.clip_grad_norm_(model.parameters(), 0.1)
-                points.at("optimizer")
-                optimizer.step()
-                points.at("applied")
-                scheduler.step()
-                optimizer.zero_grad()
-                dist.all_reduce(total := loss.detach().clone())
-                seen.append([step, *indices.tolist()])
-                run.memory[f"loss {step % 5}"] = total  # Not read here, so that the host runs ahead of a device.
-                if step % 2:
-                    model.eval()
-                    with torch.no_grad():
-                        run.memory["score"] = model(x).sum()
-                    model.train()
-                points.at("evaluation")
-            if flaw == "outside":
-                dist.barrier()
-            if flaw == "stuck" and rank == 0 and run._implementation.keeper.lost:
-                threading.Event().wait()
-    states = {"model": model.state_dict(), "optimizer": optimizer.state_dict(), "scheduler": scheduler.state_dict()}
+    loader = DataLoader(data, 8, sampler=DistributedSampler(data, seed=3))
+    run = holdfast.protect(model, optimizer, scheduler)
+    points = FaultPoints(run, model)
+    seen = run.memory.setdefault("seen", [])
+    for step, (x, indices) in run.batches(loader, until=arguments.steps):
+        if step == 3 and arguments.await_standbys:
+            await_standbys(arguments.out.parent / "events.jsonl")
+            torch.empty(arguments.hold * 3 // 2, dtype=torch.uint8, device=device)
+        if arguments.until is not None and not arguments.until.exists():
+            time.sleep(0.3)
+        if step + 1 == arguments.meet and not run._implementation._session.identity.incarnation:
+            run._implementation._snapshots.just_in_time._label()
+            dist.all_reduce(met := torch.ones(1, device=device))
+            met.item()
+        x = x.to(device)
+        loss = (model(x) - x.sin()).square().mean()
+        loss.backward()
+        nn.utils.clip_grad_norm_(model.parameters(), 0.1)
+        points.at("optimizer")
+        optimizer.step()
+        points.at("applied")
+        scheduler.step()
+        optimizer.zero_grad()
+        dist.all_reduce(total := loss.detach().clone())
+        seen.append([step, *indices.tolist()])
+        run.memory[f"loss {step % 5}"] = total  # Not read here, so that the host runs ahead of a device.
+        if step % 2:
+            model.eval()
+            with torch.no_grad():
+                run.memory["score"] = model(x).sum()
+            model.train()
+        points.at("evaluation")
+    local = optimizer.optim if arguments.zero else optimizer
+    states = {"model": model.state_dict(), "optimizer": local.state_dict(), "scheduler": scheduler.state_dict()}
     save(arguments.out, states | run.memory)
     dist.destroy_process_group()
 

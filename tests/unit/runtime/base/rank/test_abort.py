@@ -1,4 +1,4 @@
-"""A script's process groups are aborted as a Trainer's communicators are: together, and with a deadline."""
+"""Communicators are aborted together, and with a deadline."""
 
 import threading
 from types import SimpleNamespace
@@ -6,7 +6,6 @@ from types import SimpleNamespace
 import pytest
 
 from holdfast.runtime.base.rank import abort as aborting
-from holdfast.runtime.protect.restart.groups.registry import ProcessGroups
 
 
 @pytest.fixture
@@ -17,11 +16,7 @@ def exits(monkeypatch):
 
 
 def abort_groups(*aborts):
-    groups = ProcessGroups(None)
-    for abort in aborts:
-        group = SimpleNamespace(backends={"cuda": "nccl"}, inner=SimpleNamespace(abort=abort))
-        groups._members.append(SimpleNamespace(group=group))
-    groups.abort()
+    aborting.abort_all(lambda abort: abort(), aborts)
 
 
 def test_aborts_that_wait_for_each_other_complete(exits):

@@ -1,1 +1,0 @@
-"""Deprecated: the parity service is in `holdfast.ckpt.parity`."""

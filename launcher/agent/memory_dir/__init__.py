@@ -1,1 +1,0 @@
-"""The `HOLDFAST_MEMORY` folder, for checkpoints that a script writes itself."""

@@ -1,1 +1,0 @@
-"""Deprecated: the implementation of `protect()` is in `holdfast.runtime.protect`."""
