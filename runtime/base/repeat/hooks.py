@@ -12,7 +12,7 @@ from pathlib import Path
 from .choices import Choices
 
 Flush = Callable[[], None]
-"""Writes what the experiment trackers have buffered (any thread). Its argument says whether it may close their runs."""
+"""Writes what the experiment trackers have buffered, and closes their runs (any thread)."""
 
 
 @dataclass(frozen=True, kw_only=True)
