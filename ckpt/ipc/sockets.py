@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
-import fcntl
 import select
 import socket
 import struct
@@ -12,7 +10,6 @@ from typing import IO, Any, Final
 from holdfast.proto.net.address import bare_host, join
 
 _CREDENTIALS: Final = struct.Struct("3i")
-_SIOCGIFADDR: Final = 0x8915  # man 7 netdevice; Python does not name it
 
 
 def readable(what: int | socket.socket | IO[Any], timeout_s: float = 0.0) -> bool:
@@ -50,28 +47,3 @@ def user_of(sock: socket.socket) -> int:
     """Return the user ID of a unix socket's peer, as reported by the kernel."""
     _, uid, _ = _CREDENTIALS.unpack(sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size))
     return int(uid)
-
-
-def interface_of(address: str) -> str:
-    """Return the local network interface with that IPv4 address, or "" if none is found."""
-    return next((name for name, found in _ipv4_addresses().items() if found == address), "")
-
-
-def interface_addresses() -> dict[str, str]:
-    """Return an address of each local network interface that has one: IPv4, or else global IPv6."""
-    found = _ipv4_addresses()
-    with contextlib.suppress(FileNotFoundError), open("/proc/net/if_inet6") as table:  # absent without IPv6
-        for address, _, _, scope, _, name in map(str.split, table):
-            if scope == "00":
-                found.setdefault(name, socket.inet_ntop(socket.AF_INET6, bytes.fromhex(address)))
-    return found
-
-
-def _ipv4_addresses() -> dict[str, str]:
-    found = {}
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asked:
-        for _, name in socket.if_nameindex():
-            with contextlib.suppress(OSError):  # it has no address
-                reply = fcntl.ioctl(asked, _SIOCGIFADDR, struct.pack("256s", name.encode()))
-                found[name] = socket.inet_ntoa(reply[20:24])
-    return found

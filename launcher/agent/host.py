@@ -16,7 +16,6 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
-from holdfast.ckpt.ipc.sockets import interface_of
 from holdfast.ckpt.saver.shared_page import newest_checkpoint
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError, HoldfastError, PeerLost
@@ -43,6 +42,7 @@ from .forkserver.warm_standbys import WarmStandbys
 from .gpus import gpu_names, nccl_variables
 from .host_daemons import HostDaemons
 from .host_spec import Site, own_release
+from .interfaces import interface_of
 from .preemption import Preemption, TimeLimit
 from .ranks.devices import HostDevices
 from .ranks.supervisor import Supervisor

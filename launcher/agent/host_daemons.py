@@ -13,7 +13,6 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from holdfast.ckpt.ipc.sockets import interface_addresses
 from holdfast.ckpt.saver.interval import NEVER
 from holdfast.ckpt.saver.ownership import CLAIMING_HOSTS
 from holdfast.ckpt.saver.shared_page import SaverPage
@@ -26,6 +25,7 @@ from ..event_log import add_late_events
 from ..options import JobOptions
 from .event_loop import Loop
 from .host_spec import Site
+from .interfaces import interface_addresses
 from .mounts import local_temporary_folder
 from .services.checkpoint_options import Saving, mark
 from .services.daemons import Coordinator, Protection, SaverProcess, SnapshotManager
