@@ -242,7 +242,7 @@ def versions(session: nox.Session) -> None:
         *(f"tests/unit/runtime/base/{name}.py" for name in ("rank/test_hang_probe", "state/test_dtensor")),
         "tests/unit/runtime/base/test_torch_compat.py",
         "tests/unit/launcher/agent/test_torch_compat.py",
-        "tests/unit/launcher/check",
+        *(f"tests/unit/launcher/trial/test_{name}.py" for name in ("leftovers", "traces")),
     )
     pytest(session, end, "-n", "2", *BY_FILE, *files, **INTEROP)
     if end != "middle":

@@ -22,8 +22,8 @@ import tempfile
 from pathlib import Path
 
 from holdfast.examples.curve import Line, svg
-from holdfast.launcher.check.command import RUN_COMMAND
 from holdfast.launcher.cli.demo import SCRIPT
+from holdfast.launcher.trial.runner import RUN_COMMAND
 
 RANKS = 4
 

@@ -37,7 +37,6 @@ HANDED_OVER: Final = "HOLDFAST_HANDED_OVER"  # "1": an outer `holdfast run` has 
 WARM_STANDBYS: Final = "HOLDFAST_WARM_STANDBYS"  # "1": --warm-standbys
 KEEP_GLOBAL_BATCH: Final = "HOLDFAST_KEEP_GLOBAL_BATCH"  # "1": --keep-global-batch
 GLOBAL_BATCHES: Final = "HOLDFAST_GLOBAL_BATCHES"  # after a restart: the batches that it keeps, see global_batch.py
-PROBE: Final = "HOLDFAST_PROBE"  # set by `holdfast chaos` and `holdfast bench script`, see probe.py
 SKIP_BAD_STEPS: Final = "HOLDFAST_SKIP_BAD_STEPS"  # --skip-bad-steps
 SKIP_STEPS: Final = "HOLDFAST_SKIP_STEPS"  # --skip-steps
 AUDIT_EVERY: Final = "HOLDFAST_AUDIT_EVERY"  # --audit-every
@@ -57,7 +56,7 @@ HEURISTICS: Final = "HOLDFAST_HEURISTICS"  # --heuristics, or set by the user; "
 HEURISTICS_MODES: Final = ("on", "off", "drop")
 SKIP_LOADING: Final = "HOLDFAST_SKIP_LOADING"  # set by the user; "off": every process loads its pretrained weights
 SNAPSHOTS: Final = "HOLDFAST_SNAPSHOTS"  # "off": no snapshots in memory
-TRACE: Final = "HOLDFAST_TRACE"  # STEPS:FOLDER, set by `holdfast check`: ranks trace to FOLDER and exit after STEPS
+TRACE: Final = "HOLDFAST_TRACE"  # set by a trial such as `holdfast check`, see trace.py
 REPLAY: Final = "HOLDFAST_REPLAY"  # set by `holdfast replay`: file of the request, see proto/replay.py
 TOKEN_FILE: Final = "HOLDFAST_TOKEN_FILE"  # set by the user; file with the secret that admits a host to a job
 CHECK_DEVICE: Final = "HOLDFAST_CHECK_DEVICE"  # for --health-check: a GPU's UUID or index, or place:N in a CPU job
@@ -74,7 +73,7 @@ OF_RANK: Final = (
     *(JOB, TOKEN, AGENT, SNAPSHOT_MANAGER, PARITY_SERVICE, SAVER, COORDINATOR, RUN_DIR, ADDRESS, HOST, HOST_LEASE),
     *(INCARNATION, FAULTS, PRELOADED, MIN_RANKS, MAX_RANKS, CHECKPOINTS, RESUME, TRANSPORT, ZERO, RECOVERY),
     *(SNAPSHOT_EVERY, SNAPSHOTS, PROTECT, HANDOVER, WARM_STANDBYS, SETUP_RECORDS, SETUP_ALONE),
-    *(SEED, TRAINING_SINCE, OWNER, TRACE, PROBE, MTBF, RESUME_NAMED, RESUME_STEP, RESUME_MAP),
+    *(SEED, TRAINING_SINCE, OWNER, TRACE, MTBF, RESUME_NAMED, RESUME_STEP, RESUME_MAP),
     *(KEEP_GLOBAL_BATCH, GLOBAL_BATCHES, EXPERIMENT, IMPLIED),
     *(SKIP_BAD_STEPS, SKIP_STEPS, AUDIT_EVERY, EXPORT_DIR),
 )

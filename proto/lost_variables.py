@@ -52,11 +52,6 @@ class VariableHistory:
         """Whether the steps before the restart have changed it."""
         return digest_of(self.initial) not in (self.base.digest, UNREAD)
 
-    @property
-    def is_rebuilt(self) -> bool:
-        """Whether the new process has built it differently, although training had not changed it."""
-        return digest_of(self.initial) == self.base.digest != digest_of(self.resumed)
-
     def is_lost(self, *, repeatable: bool = False) -> bool:
         """Unless it is known to be `repeatable` in uninterrupted runs, it may be a time or an unseeded generator."""
         resumed = digest_of(self.resumed)

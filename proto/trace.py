@@ -1,13 +1,15 @@
-"""The trace that ranks write and `holdfast check` and `--drill` compare: one JSON line per record.
+"""The trace that ranks write for a trial (launcher/trial/), and the digests of a script's variables. No I/O.
 
-The format is private to one version of Holdfast, and traces are not kept.
+    HOLDFAST_TRACE ──▶ each process appends JSON lines to FOLDER/trace/RANK.PID.jsonl
+
+The format is private to one version of Holdfast.
 """
 
 from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from typing import Final, Literal, NamedTuple
 
 VariableKind = Literal[
@@ -31,6 +33,12 @@ KIND_NAMES: Final = {
     "scheduler": "a scheduler",
     "stateful": "an object with a state_dict()",
 }
+TRACE_FOLDER: Final = "trace"
+HELD: Final = "held"
+RELEASED: Final = "released"
+"""Files in the run's folder. If a request `holds`, a rank creates the first at its end, and waits for the second."""
+BATCH_NAME: Final = "batch"
+"""The name in `TraceRecord.logged` of the batches that a step has read."""
 MEMORY_NAME: Final = "memory"
 """The prefix of names in `TraceRecord.state` that are in run.memory or trainer.memory."""
 GENERATORS_NAME: Final = "rng"
@@ -71,31 +79,64 @@ class Variable(NamedTuple):
     tensors: int = 0
     magnitude: float = 0.0
     """The number of its tensors, and the sum of the absolute values of their sampled elements."""
-    is_module: bool = False
-    in_library: bool = False
-    """Whether an installed package assigns it, even one that defines the program's trainer or model."""
+    last_epoch: int | None = None
+    """For a scheduler that counts its steps: that count."""
     is_unrelated: bool = False
-    has_run: bool = False
-    """For a scheduler: whether its optimizer trains nothing that is protected, and whether it has made steps."""
+    """For a scheduler: whether its optimizer trains nothing that is protected."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TraceRequest:
+    """The value of HOLDFAST_TRACE."""
+
+    folder: str = ""
+    steps: int = 0
+    """The step after which the script is ended, and its changes to files are undone. 0 lets it run."""
+    holds: bool = False
+    has_digests: bool = False
+    """Whether each step records digests of all state and variables. That is too slow for a run that is timed."""
+
+    def encode(self) -> str:
+        """The text of the variable."""
+        return json.dumps(asdict(self))
+
+    @staticmethod
+    def decode(text: str) -> TraceRequest:
+        """Inverse of encode()."""
+        return TraceRequest(**json.loads(text))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TraceRecord:
-    """Digests by name of what one process holds after a committed step, or when its loop resumes."""
+    """What one process holds after a committed step, or at the end of a training.
 
-    event: Literal["commit", "resume"]
+    With digests, it also records the moment at which its loop resumes, and the start of each step's backward pass.
+    """
+
+    event: Literal["resume", "backward", "commit", "end"]
     rank: int
-    incarnation: int
     step: int
     trainer: int = 1
-    """Which of the script's Trainers the step belongs to."""
+    """Which of the script's trainings the step belongs to."""
+    incarnation: int = 0
+    generation: int = 0
+    time_s: float = 0.0
+    """The machine's monotonic clock."""
+    world_size: int = 0
+    """Of a script. It is 0 for a Trainer, whose ranks have one loss and whose results do not depend on their number."""
+    by_script: bool = False
+    """Whether the script chooses what to protect. Otherwise a framework's integration or a Trainer does."""
+    is_unmodified: bool = False
+    """Whether --protect has found the loop, so that the script alone would record nothing."""
     snapshot_every: int = 1
+    loss: float | None = None
+    updated: bool = True
     epoch: int | None = None
     """None unless the script's loop has epochs."""
     has_saved: bool = False
     """Whether the steps of this process have written a binary file, such as a checkpoint."""
-    tensors: dict[str, str] = field(default_factory=dict)
-    """Weights, buffers and optimizer state."""
+    tensors: dict[str, int] = field(default_factory=dict)
+    """Checksums of all bits of the weights, buffers and optimizer state; at the end, also of other objects' tensors."""
     state: dict[str, str] = field(default_factory=dict)
     """All other protected state."""
     logged: dict[str, str] = field(default_factory=dict)
@@ -106,10 +147,6 @@ class TraceRecord:
     def position(self) -> tuple[int, int]:
         """Orders the steps of a script."""
         return self.trainer, self.step
-
-    def unrestored_in(self, restored: TraceRecord) -> list[str]:
-        """The tensors that a process lacks after restoring this step. No nondeterministic kernel explains those."""
-        return [name for name, digest in self.tensors.items() if restored.tensors.get(name) != digest]
 
     def encode(self) -> str:
         """One line of a trace."""

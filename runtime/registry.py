@@ -6,6 +6,7 @@ The imports are inside the functions, so such a job loads none of that code.
 
 from __future__ import annotations
 
+import functools
 import os
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
     from .protect.frameworks.interface import Owners, Training
     from .protect.state.adapters import Implicit
     from .protect.state.module_flags import ModuleAttributes
+    from .recorder import Files
 
 _IS_INSTALLED: Final = Path(__file__).with_name("heuristics").joinpath("__init__.py").exists()
 
@@ -66,35 +68,43 @@ def agent_hooks(environment: Mapping[str, str]) -> list[AgentHook]:
 
 
 def loop_observers(loop: ObservedLoop) -> list[LoopObserver]:
-    """The heuristics' observers, and the probe of a tool, which infers nothing."""
-    if env.PROBE not in os.environ:
-        return _inferring_observers(loop)
-    from .probe import Probe
-
-    return [*_inferring_observers(loop), Probe(loop)]
-
-
-def _inferring_observers(loop: ObservedLoop) -> list[LoopObserver]:
-    """The search for state, the experiment's check, and the trace of `holdfast check`."""
-    if not has_heuristics():
-        return []
-    from .heuristics.drill.trace import Tracer
-    from .heuristics.experiment.observer import ExperimentObserver
-    from .heuristics.search.observer import StateSearch
-
-    observers: list[LoopObserver] = [StateSearch(loop), ExperimentObserver(loop)]
-    if request := os.environ.get(env.TRACE):
-        observers.append(Tracer(loop, request))
+    """The heuristics' observers, and the recorder of a trial."""
+    observers = _inferring_observers(loop)
+    if env.TRACE in os.environ:
+        observers.append(_recorder(loop))
     return observers
 
 
-def watch_files(folder: str) -> None:
-    """Record in `folder` which files the script changes from now on, for a tool that undoes that in any mode."""
-    from .heuristics.drill import trace
+def _inferring_observers(loop: ObservedLoop) -> list[LoopObserver]:
+    """The search for state, and the experiment's check."""
+    if not has_heuristics():
+        return []
+    from .heuristics.experiment.observer import ExperimentObserver
+    from .heuristics.search.observer import StateSearch
+
+    return [StateSearch(loop), ExperimentObserver(loop)]
+
+
+def _recorder(loop: ObservedLoop) -> LoopObserver:
+    from .recorder import DigestRecorder, Recorder, TraceFile
+
+    file = TraceFile(watch_files)
+    if not file.request.has_digests:
+        return Recorder(loop, file)
+    from .heuristics.search.step_digests import StepDigests
+
+    return DigestRecorder(loop, file, StepDigests(loop.protection))
+
+
+@functools.cache
+def watch_files(folder: Path) -> Files:
+    """Record in `folder` which files the script changes from now on, for a trial that undoes that in any mode."""
+    from .heuristics.file_guard.step_watch import FileWatch
+    from .heuristics.file_guard.undo_log import UndoLog
     from .heuristics.hooks import make_saves_atomic
 
-    make_saves_atomic(Path(folder))
-    trace.watch_files(folder)
+    make_saves_atomic(folder)
+    return FileWatch(UndoLog(folder))
 
 
 def search(modules: Mapping[int, torch.nn.Module] | Mapping[str, torch.nn.Module]) -> Findings | None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from holdfast.benchmarks.harness.launch import rendezvous_options
-from holdfast.launcher.chaos.namespaces import EmulatedHost, EmulatedHosts
+from holdfast.launcher.trial.faults.namespaces import EmulatedHost, EmulatedHosts
 
 PORT = 29400
 """Every port is free in a new network namespace."""

@@ -13,8 +13,8 @@ from holdfast.benchmarks.harness.logged import LoggedJob
 from holdfast.benchmarks.harness.rows import Line, option, row
 from holdfast.benchmarks.recovery.faults import Fault, Figures, Side, in_turns
 from holdfast.benchmarks.recovery.lost_rank import RECORDED_RUN
-from holdfast.launcher.chaos.namespaces import EmulatedHosts
 from holdfast.launcher.cli.values import at_least
+from holdfast.launcher.trial.faults.namespaces import EmulatedHosts
 
 HOSTS = 3
 HEALTHY_STEPS = 5

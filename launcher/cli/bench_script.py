@@ -9,12 +9,15 @@ import argparse
 import json
 import os
 import shlex
+import sys
 import tempfile
 import time
 from collections.abc import Collection, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+from holdfast.proto import env
 from holdfast.proto import exit_codes as exits
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.faults import CORRUPTIONS, FaultKind, ScriptedFault
@@ -22,16 +25,23 @@ from holdfast.proto.inputs.terminal import printable
 from holdfast.proto.inputs.values import duration_argument, path_argument
 from holdfast.proto.log import job_log, without_secrets
 from holdfast.proto.recovery.fallback import MODES
+from holdfast.proto.trace import TraceRequest
 
-from ..check.leftovers import Leftovers
-from ..pricing.figures import STEPS_MIN, Failure, Healthy, Run, forecast, has_same_weights
-from ..pricing.result import Result
-from ..pricing.runs import PricedJob
-from .check import INTERRUPTED, interruptible, new_folder, quoted, split_command
+from ..trial.bench.figures import STEPS_MIN, Failure, Healthy, checkpoint_step, forecast, has_same_weights
+from ..trial.bench.result import Result
+from ..trial.first_steps import CHECKPOINTS, FirstSteps, quoted
+from ..trial.leftovers import Leftovers
+from ..trial.record import Run
+from ..trial.runner import Deadlines, interruptible
+from .check import INTERRUPTED, new_folder, split_command
 from .values import OneLineParser, at_least, refuse_overwriting
 
 KINDS: Final = ("kill", "lose", "hang", "stop", "exit", "raise", "segv", "loop", "oom", "nan")
 RUNS: Final = Path("holdfast-runs")
+RESTARTS: Final = 3
+"""Also without a fault, because a job that cannot restart prepares no replacements."""
+TORCHRUN: Final = (sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1")
+PLAIN_SCRIPT: Final = "holdfast.launcher.trial.bench.plain_script"
 EXAMPLES: Final = """examples:
   holdfast bench script --steps 100 --kinds kill,hang -- --experiment runs/a --nproc-per-node 2 finetune.py
   holdfast bench script --steps 200 --recovery exact,neighbours --mtbf 6h -- --nproc-per-node 4 stages.py
@@ -80,20 +90,15 @@ def _chosen(option: str, text: str, choices: Collection[str]) -> list[str]:
     return chosen
 
 
-def _run_healthy(job: PricedJob, mode: str) -> Run:
-    job_log.info(f"running {job.steps} steps under --recovery {mode}, without a fault")
-    run = job.under_holdfast(mode, mode)
-    if run.exit_code is None:
-        raise ConfigError(f"the job made no step within {job.deadline_s:g} s (see --deadline){quoted(run.log_tail)}")
-    if run.exit_code:
-        raise ConfigError(f"the job fails without any fault (exit code {run.exit_code}){quoted(run.log_tail)}")
-    if any(event["event"] == "recovery" for event in run.events):
-        raise ConfigError(f"the job needs a recovery without any fault{quoted(run.log_tail)}")
-    if not run.steps:
-        advice = "it must use holdfast.protect() or holdfast.Trainer, or be started with --experiment or --protect"
-        raise ConfigError(f"the script committed no step: {advice}{quoted(run.log_tail)}")
+def _protected(job: FirstSteps, name: str, mode: str) -> list[str]:
+    return [f"--recovery={mode}", f"--checkpoint-dir={job.folder / name / CHECKPOINTS}", f"--max-restarts={RESTARTS}"]
+
+
+def _run_healthy(job: FirstSteps, mode: str) -> Run:
+    job_log.info(f"running {job.request.steps} steps under --recovery {mode}, without a fault")
+    run = job.run_unbroken(mode, *_protected(job, mode, mode), deadline_option="--deadline")
     if (updates := _updates(run)) < STEPS_MIN:
-        advice = "raise --steps" if run.steps[-1].step == job.steps else "let the script train longer"
+        advice = "raise --steps" if run.steps[-1].step == job.request.steps else "let the script train longer"
         raise ConfigError(f"the job made {updates} updates, and a measurement needs {STEPS_MIN}: {advice}")
     return run
 
@@ -102,37 +107,61 @@ def _updates(run: Run) -> int:
     return sum(record.updated for record in run.steps)
 
 
-def _run_fault(job: PricedJob, mode: str, kind: str, rank: int, unbroken: Run) -> Failure:
+def _run_fault(job: FirstSteps, mode: str, kind: str, rank: int, unbroken: Run) -> Failure:
     step = unbroken.steps[-1].step // 3 + 2
     job_log.info(f"running them under --recovery {mode}, with the fault {kind} in step {step}")
     injected = FaultKind[kind.upper()]
     fault = ScriptedFault(rank=rank, kind=injected, at="backward" if injected in CORRUPTIONS else "commit", step=step)
-    run = job.under_holdfast(f"{mode}-{kind}", mode, fault)
+    name = f"{mode}-{kind}"
+    options = _protected(job, name, mode)
+    if injected is FaultKind.LOSE:  # An exact recovery has no other source then.
+        options.append(f"--checkpoint-every={checkpoint_step(step)}")
+    run = job.run(name, job.holdfast_command(name, *options, faults=[fault]))
     if run.exit_code != 0:
-        job_log.warning(f"that run has failed{quoted(run.log_tail)}")
+        job_log.warning(f"that run has failed{quoted(run)}")
     return Failure.of(run, unbroken, recovery=mode, kind=kind, step=step)
 
 
-def _run_baseline(job: PricedJob, protected: Run) -> tuple[str, Run | None]:
-    is_trainer = not protected.steps[0].world_size
-    job_log.info(f"running them {'without protection' if is_trainer else 'under torchrun'}")
-    updates = _updates(protected) if protected.steps[0].is_unmodified else 0
-    run = job.unprotected() if is_trainer else job.under_torchrun(updates)
+def _run_baseline(job: FirstSteps, given: argparse.Namespace, protected: Run) -> tuple[str, Run | None]:
+    """Run the job without protection. A Trainer needs `holdfast run` even then, for its ranks to meet."""
+    options = [f"--nproc-per-node={given.nproc_per_node}", *(["--no-python"] if given.no_python else [])]
+    module = ["-m"] if given.module else []
+    if protected.steps[0].world_size:
+        name = "torchrun"
+        job_log.info("running them under torchrun")
+        if protected.steps[0].is_unmodified:
+            options += ["-m", PLAIN_SCRIPT]
+            job = replace(job, request=replace(job.request, steps=_updates(protected)))
+        command = [*TORCHRUN, *options, *module, *job.program]
+    else:
+        name = "unprotected"
+        job_log.info("running them without protection")
+        options += [f"--transport={given.transport}", *([f"--zero={given.zero}"] if given.zero else []), *module]
+        command = replace(job, options=options).holdfast_command(name, "--snapshots=off", "--standbys=0")
+    run = job.run(name, command, {env.HEURISTICS: "off"})
     if run.exit_code == 0 and _updates(run) >= STEPS_MIN:
-        return "unprotected" if is_trainer else "torchrun", run
-    job_log.warning(f"that run has failed, which leaves no baseline{quoted(run.log_tail)}")
+        return name, run
+    job_log.warning(f"that run has failed, which leaves no baseline{quoted(run)}")
     return "", None
 
 
-def measure(job: PricedJob, modes: Sequence[str], kinds: Sequence[str], rank: int | None, mtbf_s: float) -> Result:
-    """Execute all runs. Raises ConfigError if the job cannot be measured."""
+def measure(
+    job: FirstSteps,
+    given: argparse.Namespace,
+    *,
+    modes: Sequence[str],
+    kinds: Sequence[str],
+    rank: int | None,
+    mtbf_s: float,
+) -> Result:
+    """Execute all runs of a job with the `given` options. Raises ConfigError if it cannot be measured."""
     unbroken = {mode: _run_healthy(job, mode) for mode in modes}
     first = unbroken[modes[0]]
-    ranks = len({record.rank for record in first.records})
+    ranks = first.ranks
     rank = ranks // 2 if rank is None else rank
     if rank >= ranks:
         raise ConfigError(f"--rank {rank} does not exist: the job has {ranks} ranks")
-    name, plain = _run_baseline(job, first)
+    name, plain = _run_baseline(job, given, first)
     failures = {mode: [_run_fault(job, mode, kind, rank, unbroken[mode]) for kind in kinds] for mode in modes}
     baseline = Healthy.of(name, plain) if plain else None
     healthy = [Healthy.of(mode, run) for mode, run in unbroken.items()]
@@ -143,7 +172,7 @@ def measure(job: PricedJob, modes: Sequence[str], kinds: Sequence[str], rank: in
         command=shlex.join([*job.options, *job.program]),
         steps=first.steps[-1].step,
         rank=rank,
-        is_automatic=job.is_automatic,
+        is_automatic=given.snapshot_every == "auto",
         baseline=baseline,
         healthy=healthy,
         has_baseline_bits={mode: has_same_weights(plain, run) for mode, run in unbroken.items()} if plain else {},
@@ -172,21 +201,18 @@ def main(argv: Sequence[str]) -> int:
         raise ConfigError(f"--json {json_file}: expected a file in a writable folder")
     refuse_overwriting({"--json": json_file}, [Path(word) for word in program if os.path.isfile(word)])
     folder = new_folder("--out", arguments.out or _default_folder())
-    job = PricedJob(
+    job = FirstSteps(
         options=options,
         program=program,
-        torchrun_options=[f"--nproc-per-node={given.nproc_per_node}", *(["--no-python"] if given.no_python else [])],
-        layout_options=[f"--transport={given.transport}", *([f"--zero={given.zero}"] if given.zero else [])],
-        is_module=given.module,
-        is_automatic=given.snapshot_every == "auto",
-        steps=arguments.steps,
-        deadline_s=arguments.deadline,
+        request=TraceRequest(steps=arguments.steps, holds=True),
+        deadlines=Deadlines(first_step_s=arguments.deadline, next_step_s=arguments.deadline),
         folder=folder,
         leftovers=Leftovers(program, folder),
     )
+    mtbf_s = arguments.mtbf or given.mtbf
     try:
         with interruptible():
-            result = measure(job, modes, kinds, arguments.rank, arguments.mtbf or given.mtbf)
+            result = measure(job, given, modes=modes, kinds=kinds, rank=arguments.rank, mtbf_s=mtbf_s)
     except KeyboardInterrupt:
         job_log.warning("interrupted: no result")
         return INTERRUPTED

@@ -30,13 +30,11 @@ from holdfast.proto.inputs.values import parse_path, path_argument
 from holdfast.proto.log import without_secrets
 
 from ..agent.forkserver.standby_pool import early_arguments
-from ..chaos.history import History, other_end, position_of, restores_nothing
-from ..chaos.inject import FaultOutcome, aimed, inject, is_healthy
-from ..chaos.invariants import span_percentiles
-from ..chaos.job import END_S, JobUnderTest, options_at, with_options
-from ..chaos.namespaces import EmulatedHosts
-from ..chaos.preload import build_library
-from ..chaos.schedule import (
+from ..records.files import RUNS
+from ..trial.faults.inject import FaultOutcome, aimed, inject, is_healthy
+from ..trial.faults.namespaces import EmulatedHosts
+from ..trial.faults.preload import build_library
+from ..trial.faults.schedule import (
     DIAGNOSED,
     HOST_LOSSES,
     INSTANT,
@@ -51,7 +49,9 @@ from ..chaos.schedule import (
     plan_faults,
     read_trace,
 )
-from ..records.files import RUNS
+from ..trial.invariants import span_percentiles
+from ..trial.live_job import END_S, JobUnderTest, options_at, with_options
+from ..trial.record import History, position_of
 from .inner_command import UserCommand, split_options
 from .values import (
     OneLineParser,
@@ -216,7 +216,7 @@ class Campaign:
                 stack.enter_context(hosts.attached())
             name = f"chaos-{arguments.seed}-{os.getpid()}"
             command = with_own_experiment(self._command, arguments.storage or RUNS)
-            job = JobUnderTest(name, command, hosts, library, arguments.rack_size, arguments.storage, probes=scratch)
+            job = JobUnderTest(name, command, hosts, library, arguments.rack_size, arguments.storage, folder=scratch)
             stack.callback(job.close)
             # Emulated hosts run in their own sessions, so signals from the terminal do not reach them.
             for number in (signal.SIGTERM, *((signal.SIGINT, signal.SIGHUP) if hosts else ())):
@@ -282,11 +282,11 @@ class Campaign:
         fired = [outcome.step for outcome in self._outcomes if outcome.fired]
         if self._arguments.count and not fired:
             return "the job ended before any fault, so no recovery was compared: train longer, or lower --every"
-        if restores_nothing(job.events()):
+        if job.run.restores_nothing:
             return "every recovery started from step 0, so no state was restored: inject later, or snapshot more often"
-        if job.inexact_from is None and (ends := other_end(job.history, self._reference)):
-            return ends
-        if not job.comparison.covers(max(fired, default=0) if job.inexact_from is None else 0):
+        if job.run.inexact_from is None and job.comparison.other_end:
+            return job.comparison.other_end
+        if not job.comparison.covers(max(fired, default=0) if job.run.inexact_from is None else 0):
             return (
                 "nothing could be compared with the reference: it must be the report of the same command, whose script "
                 "uses protect(), --protect or holdfast.Trainer"
@@ -294,6 +294,7 @@ class Campaign:
         return ""
 
     def _report(self, job: JobUnderTest, code: int | None) -> dict[str, Any]:
+        history = job.run.history
         return {
             "seed": self._arguments.seed,
             "exit_code": code,
@@ -302,10 +303,10 @@ class Campaign:
             "spans_ms": span_percentiles(job.events()),
             "under_faults": self._window,
             "steps_compared": len(job.comparison.steps),
-            "tensors_compared": job.comparison.tensors,
-            "inexact_from": job.inexact_from and job.inexact_from[1],
+            "tensors_compared": job.comparison.final_tensors,
+            "inexact_from": job.run.inexact_from and job.run.inexact_from[1],
             "faults": [asdict(outcome) for outcome in self._outcomes],
-            "history": asdict(job.history),
+            "history": {"losses": history.losses, "ledgers": history.ledgers, "final": history.final},
         }
 
 

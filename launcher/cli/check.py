@@ -1,8 +1,6 @@
 """`holdfast check`: uses a short job to test that a script is deterministic and that recovery reproduces it.
 
-    two uninterrupted runs ──▶ deterministic? ──▶ run with kills ──▶ equal at every step? ──▶ verdict
-
-If only its arithmetic is not repeatable, a fourth run with --drill repeats steps from the same weights.
+two uninterrupted runs ──▶ deterministic? ──▶ run with kills ──▶ equal at every step? ──▶ verdict
 """
 
 from __future__ import annotations
@@ -12,11 +10,8 @@ import contextlib
 import io
 import json
 import os
-import signal
-import sys
 import tempfile
 from collections.abc import Iterator, Sequence
-from dataclasses import fields, replace
 from pathlib import Path
 from typing import Final
 
@@ -25,12 +20,16 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.inputs.terminal import printable
 from holdfast.proto.inputs.values import duration_argument, path_argument
 from holdfast.proto.log import job_log, without_secrets
+from holdfast.proto.trace import TraceRequest
 
-from ..check.compare import commits, compare_recovered, compare_unbroken, step_count
-from ..check.kills import KILLS_MAX, kills_after_events, plan_kills, steps_needed, unfired
-from ..check.leftovers import Leftovers
-from ..check.runs import ISOLATED, TracedJob, TracedRun
-from ..check.verdict import CheckVerdict, DrillResult
+from ..options import MANAGED_BUDGET
+from ..trial.check.diagnosis import judge_determinism, judge_recovery
+from ..trial.check.verdict import CheckVerdict
+from ..trial.faults.scripted import KILLS_MAX, kills_after_events, plan_kills, steps_needed, unfired
+from ..trial.first_steps import ISOLATED, FirstSteps, quoted
+from ..trial.leftovers import Leftovers
+from ..trial.record import Run
+from ..trial.runner import Deadlines, interruptible
 from . import run
 from .arguments import heuristics_mode, parse_on_cluster
 from .inner_command import check_conflicts
@@ -41,8 +40,8 @@ EXAMPLES: Final = """examples:
   holdfast check -- --nproc-per-node 2 train.py --config small.toml
   holdfast check --steps 120 --kills 8 --json -- --nproc-per-node 8 train.py
 
-The script runs three times, or four with nondeterministic kernels. What its steps save is undone each time, and
-the check ends with a list of the files that remain. Holdfast's checkpoints are neither read nor written.
+The script runs three times. What its steps save is undone each time, and the check ends with
+a list of the files that remain. Holdfast's checkpoints are neither read nor written.
 
 exit codes:
   0   recovery reproduces the script; with nondeterministic kernels, all that is repeatable
@@ -108,8 +107,6 @@ def split_command(words: Sequence[str], tool: str = "check") -> tuple[list[str],
         raise ConfigError(f"holdfast {tool} chooses the faults itself: remove --faults and use {instead}")
     if tool == "check" and heuristics_mode(arguments) != "on":
         raise ConfigError("holdfast check needs the heuristics to find what differs: pass --heuristics on")
-    if arguments.drill:
-        raise ConfigError(f"holdfast {tool} rehearses recoveries itself: remove --drill")
     at = len(words) - len(arguments.training_script_args) - 1
     at -= words[at] == "--"  # torchrun's parser drops a "--" that follows the script
     at -= words[at - 1 : at] == ["--"]
@@ -120,79 +117,46 @@ def split_command(words: Sequence[str], tool: str = "check") -> tuple[list[str],
     return options, words[at:], arguments
 
 
-def check(job: TracedJob, kill_count: int, folder: Path) -> CheckVerdict:
-    """Execute the runs in `folder` and compare them. Raises ConfigError if they are inconclusive."""
-    job_log.info(f"run 1 of 3: uninterrupted, up to {job.steps} steps")
-    reference = _run_uninterrupted(job, folder / "unbroken-1")
-    records = commits(reference.trace)
-    steps, ranks = max(record.step for record in records), len({record.rank for record in records})
-    every = records[0].snapshot_every
+def check(job: FirstSteps, kill_count: int) -> CheckVerdict:
+    """Execute the runs and compare them. Raises ConfigError if they are inconclusive."""
+    job_log.info(f"run 1 of 3: uninterrupted, up to {job.request.steps} steps")
+    reference = _run_uninterrupted(job, "unbroken-1")
+    steps = max(record.step for record in reference.commits)
+    every = reference.commits[0].snapshot_every
     if steps < (needed := steps_needed(every)):
-        advice = f"pass --steps {needed} or more" if steps == job.steps else f"let it run at least {needed}"
+        advice = f"pass --steps {needed} or more" if steps == job.request.steps else f"let it run at least {needed}"
         interval = f" with a snapshot every {every} steps" if every > 1 else ""
         raise ConfigError(f"the job ends after {steps} steps, too few to kill and recover it{interval}: {advice}")
     job_log.info("run 2 of 3: uninterrupted again")
-    determinism = compare_unbroken(reference.trace, _run_uninterrupted(job, folder / "unbroken-2").trace)
+    determinism = judge_determinism(reference, _run_uninterrupted(job, "unbroken-2"))
     if not (determinism.is_equal or determinism.is_noisy):
-        return CheckVerdict(ranks=ranks, determinism=determinism)
-    events = kills_after_events(records)
-    kills = plan_kills(steps, kill_count, ranks, every, also=set(filter(None, events.values())))
+        return CheckVerdict(ranks=reference.ranks, determinism=determinism)
+    events = kills_after_events(reference.commits)
+    kills = plan_kills(steps, kill_count, reference.ranks, every, also=set(filter(None, events.values())))
     job_log.info(f"run 3 of 3: with kills in steps {', '.join(str(kill.step) for kill in kills)}")
-    killed = job.run(folder / "killed", kills)
+    killed = job.run("killed", job.holdfast_command("killed", f"--max-restarts={MANAGED_BUDGET}", faults=kills))
     missing = unfired(kills, killed.events)
-    reproduction = compare_recovered(reference.trace, killed.trace, determinism)
+    reproduction = judge_recovery(reference, killed, determinism)
     if len(missing) == len(kills) and killed.exit_code != 0:
-        raise ConfigError(f"the third run failed before its first kill{quoted(killed.log_tail)}")
+        raise ConfigError(f"the third run failed before its first kill{quoted(killed)}")
     verdict = CheckVerdict(
-        ranks=ranks,
+        ranks=reference.ranks,
         determinism=determinism,
         kills=[kill for kill in kills if kill not in missing],
         events=events,
         reproduction=reproduction,
         failure="" if killed.exit_code == 0 else killed.log_tail or f"exit code {killed.exit_code}",
     )
-    if verdict.survives_kills and missing:
-        raise ConfigError(f"rank {missing[0].rank} was not killed in step {missing[0].step}{quoted(killed.log_tail)}")
-    if verdict.survives_kills and not any(reproduction.resumed_from):
+    if verdict.passed and missing:
+        raise ConfigError(f"rank {missing[0].rank} was not killed in step {missing[0].step}{quoted(killed)}")
+    if verdict.passed and not any(reproduction.resumed_from):
         raise ConfigError("every restart began at step 0, so no state was restored: increase --steps")
-    if verdict.survives_kills and determinism.is_noisy:
-        job_log.info("one more run: with a drill, because the script is not deterministic")
-        return replace(verdict, drill=_run_drill(job, folder / "drilled"))
     return verdict
 
 
-def _run_drill(job: TracedJob, folder: Path) -> DrillResult:
-    ended = replace(job, drills=True).run(folder)
-    for event in ended.events:
-        if event["event"] == "drill":
-            return DrillResult(
-                **{field.name: event[field.name] for field in fields(DrillResult) if field.name in event}
-            )
-    raise ConfigError(f"the run with a drill ended without a result{quoted(ended.log_tail)}")
-
-
-def _run_uninterrupted(job: TracedJob, folder: Path) -> TracedRun:
-    ended = job.run(folder)
-    if ended.exit_code:
-        raise ConfigError(f"the job fails without any kill (exit code {ended.exit_code}){quoted(ended.log_tail)}")
-    if step_count(ended.trace):
-        return ended
-    late = f" within {job.start_deadline_s:g} s (see --start-deadline)" if ended.exit_code is None else ""
-    if ended.protects:
-        raise ConfigError(
-            f"the script committed no step{late}: loop over run.batches() or run.steps(), or call run.commit()"
-        )
-    raise ConfigError(
-        f"the script protected nothing{late}: it must use holdfast.protect(), a framework's entry point or "
-        "holdfast.Trainer (docs/guides/protect.md)"
-    )
-
-
-def quoted(log_tail: str) -> str:
-    """Print the end of a run's log, and return a suffix for the error message that refers to it."""
-    for line in log_tail.splitlines():
-        print(f"  | {printable(line)}", file=sys.stderr)
-    return ": the end of its log is above" if log_tail else ""
+def _run_uninterrupted(job: FirstSteps, name: str) -> Run:
+    """A run that recovers from the script's own failure would not be uninterrupted."""
+    return job.run_unbroken(name, "--max-restarts=0", deadline_option="--start-deadline")
 
 
 @contextlib.contextmanager
@@ -216,19 +180,6 @@ def new_folder(option: str, folder: Path) -> Path:
     return folder.absolute()
 
 
-@contextlib.contextmanager
-def interruptible() -> Iterator[None]:
-    """Handle SIGTERM and SIGHUP like Ctrl-C, so that the job exits with this process. Respects nohup."""
-    numbers = [signal.SIGINT, signal.SIGTERM]
-    numbers += [signal.SIGHUP] if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN else []
-    before = {number: signal.signal(number, signal.default_int_handler) for number in numbers}
-    try:
-        yield
-    finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
-
-
 def main(argv: Sequence[str]) -> int:
     """Entry point of `holdfast check`; returns the exit code. Raises ConfigError."""
     arguments = _parser().parse_args(argv)
@@ -237,12 +188,18 @@ def main(argv: Sequence[str]) -> int:
     try:
         options, program, _ = split_command(arguments.command)
         with interruptible(), _folder(arguments.keep) as folder:
-            leftovers = Leftovers(program, folder)
-            job = TracedJob(options, program, arguments.steps, arguments.start_deadline, leftovers)
+            job = FirstSteps(
+                options=options,
+                program=program,
+                request=TraceRequest(steps=arguments.steps, has_digests=True),
+                deadlines=Deadlines(first_step_s=arguments.start_deadline),
+                folder=folder,
+                leftovers=Leftovers(program, folder),
+            )
             try:
-                verdict = check(job, arguments.kills, folder)
+                verdict = check(job, arguments.kills)
             finally:
-                leftovers.report()
+                job.leftovers.report()
     except KeyboardInterrupt:
         job_log.warning("interrupted: no result")
         return INTERRUPTED

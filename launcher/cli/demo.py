@@ -22,11 +22,10 @@ from rich.live import Live
 from rich.text import Text
 
 from holdfast.proto.errors import ConfigError, PeerLost
+from holdfast.proto.trace import TRACE_FOLDER, TraceRequest
 from holdfast.proto.units import format_duration
 
 from .. import job_registry as registry
-from ..check import survival
-from ..check.command import RUN_COMMAND
 from ..coordinator_client import client_of
 from ..event_log import claim
 from ..observe.report import write_report
@@ -34,6 +33,9 @@ from ..observe.screen import GREEN, GREY, RED, dashboard, progress
 from ..records.files import RunRecords
 from ..records.model import RunModel
 from ..records.summary import number, summarize
+from ..trial.comparison import has_same_bits
+from ..trial.faults import scripted
+from ..trial.runner import RUN_COMMAND, read_run, recording
 from .drain import ANSWER_S
 from .values import OneLineParser
 
@@ -57,14 +59,16 @@ def train(arguments: argparse.Namespace, out: Path, *options: str) -> Iterator[R
         str(SCRIPT), "--preset", arguments.preset, "--steps", str(arguments.steps),
         "--microbatches", "4", "--microbatch-size", "2", "--context", "64", "--out", str(out / "state"),
     ]  # fmt: skip
-    for path in out.glob("state/rank-*.safetensors"):  # do not show or compare the results of an earlier demo
-        path.unlink()
+    for pattern in ("state/rank-*.safetensors", f"{TRACE_FOLDER}/*.*.jsonl"):  # the results of an earlier demo
+        for path in out.glob(pattern):
+            path.unlink()
+    environment = os.environ | recording(TraceRequest(folder=str(out.absolute())))
     claim(out / "events.jsonl", job, fresh=True)
     records, output = RunRecords([out / "events.jsonl"]), out / "output.log"
     output.write_text(f"{shlex.join(command)}\n")
     with (
         output.open("a") as log,
-        subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log) as process,
+        subprocess.Popen(command, env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log) as process,
     ):
         try:
             while process.returncode is None:
@@ -125,7 +129,7 @@ def undisturbed(arguments: argparse.Namespace, out: Path, console: Console) -> R
 
 def survived(model: RunModel) -> tuple[bool, str]:
     """Whether the job survived all of FAULTS, and a line that says so."""
-    return survival.survived(model, [(rank, kind) for _, rank, kind in FAULTS])
+    return scripted.survived(model, [(rank, kind) for _, rank, kind in FAULTS])
 
 
 def resized(model: RunModel) -> tuple[bool, str]:
@@ -182,7 +186,7 @@ def _demonstrate(argv: Sequence[str]) -> int:
     broken = with_faults(arguments, folders[0], console)
     console.print("\n[bold]2/2  The same job, undisturbed")
     unbroken = undisturbed(arguments, folders[1], console)
-    lines = verdict(broken, unbroken, survival.compare(*folders))
+    lines = verdict(broken, unbroken, has_same_bits(*map(read_run, folders)))
     console.print()
     for name, (good, text) in lines.items():
         mark = (" ✓ ", GREEN) if good else (" ✗ ", RED)

@@ -30,11 +30,12 @@ from ..agent.gpus import gpu_count
 from ..agent.rendezvous.secret import given_secret
 from ..agent.run_context import ensure_temporary_folder
 from ..agent.services.checkpoint_options import NONE
-from ..doctor.checks import examine, examine_with_others, interrupt_on_stop_signals
+from ..doctor.checks import examine, examine_with_others
 from ..doctor.peers import Peers
 from ..doctor.settings import Settings
 from ..doctor.storage import scratch_folder
 from ..doctor.verdicts import RATES, Check
+from ..trial.runner import interruptible
 from . import run
 from .arguments import job_options, parse_on_cluster, tls_variables
 from .values import OneLineParser, parse_seconds, positive
@@ -141,7 +142,7 @@ def main(argv: Sequence[str]) -> int:
     ensure_temporary_folder()
     checks = []
     try:
-        with interrupt_on_stop_signals(), contextlib.closing(_checks(arguments)) as results:
+        with interruptible(), contextlib.closing(_checks(arguments)) as results:
             for check in results:
                 checks.append(check)
                 if not arguments.json:

@@ -7,13 +7,12 @@ writes the reason to FOLDER/lost.txt.
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
 import signal
 import sys
 import time
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Generator, Sequence
 from dataclasses import asdict
 from pathlib import Path
 from typing import Final
@@ -23,7 +22,7 @@ from holdfast.proto.log import without_secrets
 from holdfast.runtime.base.compat import features
 
 from ..agent import memlock, oom_group
-from ..check.command import RUN_COMMAND, complete_lines, started
+from ..trial.runner import RUN_COMMAND, complete_lines, interruptible, log_tail, started
 from . import collectives, jobs, machine, network, storage, verdicts
 from .peers import POLL_S, Peers
 from .settings import Settings
@@ -105,29 +104,10 @@ def examine_with_others(options: Sequence[str], wait_s: float, settings: Setting
             count = len(lines)
         if code != 0 or not count:
             what = "a host left before the checks were complete" if count else "not all hosts arrived (--host-wait)"
-            result = without_secrets(jobs.failed(what, log))
+            result = without_secrets(jobs.failed(what, log_tail(log)))
             if (folder / LOST).exists():
                 result["error"] = f"{what}: {(folder / LOST).read_text()}"
             yield Check("hosts", "fail", result["error"], HOSTS_REMEDY, [result])
-
-
-@contextlib.contextmanager
-def interrupt_on_stop_signals() -> Iterator[None]:
-    """Make the first stop signal act like Ctrl-C. Later ones do nothing, so that the cleanup can finish."""
-    numbers = [one for one in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(one) is signal.SIG_DFL]
-
-    def interrupt(number: int, frame: object) -> None:
-        for one in numbers:
-            signal.signal(one, signal.SIG_IGN)
-        raise KeyboardInterrupt
-
-    for one in numbers:
-        signal.signal(one, interrupt)
-    try:
-        yield
-    finally:
-        for one in numbers:
-            signal.signal(one, signal.SIG_DFL)
 
 
 def main(folder: Path) -> None:
@@ -141,7 +121,7 @@ def main(folder: Path) -> None:
         (folder / LOST).write_text(reason)
         os.kill(os.getpid(), signal.SIGTERM)
 
-    with interrupt_on_stop_signals(), peers.together(stop), (folder / CHECKS).open("w") as file:
+    with interruptible(), peers.together(stop), (folder / CHECKS).open("w") as file:
         for check in examine(peers, settings, folder):
             print(json.dumps(asdict(check)), file=file, flush=True)
 

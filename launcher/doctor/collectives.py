@@ -41,7 +41,7 @@ def measure(peers: Peers, folder: Path, timeout_s: float) -> list[Result]:
             return
         place = str(int(peers.index > partner)), stores[min(partner, peers.index)]["endpoint"], address
         command = [sys.executable, "-m", "holdfast.runtime.trainer.comm.pair_rate", *place, str(out)]
-        failed = run_to_end(f"an all-reduce with host {partner}", command, folder / "pair.log", timeout_s)
+        failed = run_to_end(f"an all-reduce with host {partner}", command, folder / "pair", timeout_s)
         result = without_secrets(failed) | {"gb_per_s": 0.0} if failed else json.loads(out.read_text())
         pairs.append({"partner": partner, **result})
 

@@ -5,18 +5,19 @@ from __future__ import annotations
 import json
 import os
 import socket
-import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
 from holdfast.proto import env
 from holdfast.proto.net.address import join
+from holdfast.proto.trace import TraceRequest
 
 from ..agent.rendezvous.loopback import LOOPBACK
-from ..check.command import RUN_COMMAND, log_tail, started
-from ..check.survival import compare, survived
 from ..records.files import EVENTS, RunRecords
+from ..trial.comparison import has_same_bits
+from ..trial.faults.scripted import survived
+from ..trial.runner import RUN_COMMAND, Deadlines, read_run, run_job
 from .peers import Peers
 from .settings import Settings
 from .verdicts import Result
@@ -40,21 +41,20 @@ def environment_in(folder: Path) -> dict[str, str]:
     return inherited | {"TMPDIR": str(folder), "XDG_RUNTIME_DIR": str(folder), "PYTHONSAFEPATH": "1", env.REPORT: "0"}
 
 
-def failed(what: str, log: Path) -> Result:
+def failed(what: str, log_tail: str) -> Result:
     """The result of a process that failed, with the last error in its output."""
-    lines = log_tail(log).splitlines()
+    lines = log_tail.splitlines()
     errors = [line.strip().removeprefix("holdfast: error: ") for line in lines if "error: " in line.lower()]
     return {"error": ": ".join([what, *errors[-1:]]), "log": lines}
 
 
-def run_to_end(what: str, command: Sequence[str], log: Path, timeout_s: float) -> Result:
-    """Run a command. The result is empty if it succeeds."""
-    with started(command, log, environment_in(log.parent), STOP_S) as process:
-        try:
-            code = process.wait(timeout_s)
-        except subprocess.TimeoutExpired:
-            return failed(f"{what} did not end within {timeout_s:g} s (--timeout)", log)
-    return failed(f"{what} exited with code {code}", log) if code else {}
+def run_to_end(what: str, command: Sequence[str], out: Path, timeout_s: float) -> Result:
+    """Run a command, with its output in the folder `out`. The result is empty if it succeeds."""
+    deadlines = Deadlines(end_s=timeout_s, stop_s=STOP_S)
+    run = run_job(command, TraceRequest(folder=str(out)), environment_in(out.parent), deadlines)
+    if run.exit_code is None:
+        return failed(f"{what} did not end within {timeout_s:g} s (--timeout)", run.log_tail)
+    return failed(f"{what} exited with code {run.exit_code}", run.log_tail) if run.exit_code else {}
 
 
 def try_recovery(peers: Peers, api: str, settings: Settings, folder: Path) -> list[Result]:
@@ -71,7 +71,7 @@ def try_recovery(peers: Peers, api: str, settings: Settings, folder: Path) -> li
             return hosts
 
     def outcome() -> Result:
-        identical, state = compare(broken, unbroken)
+        identical, state = has_same_bits(read_run(broken), read_run(unbroken))
         result = {"identical": identical, "state": state, "foreign_contexts": _foreign_contexts(unbroken, broken)}
         if peers.index:
             return result
@@ -104,4 +104,4 @@ def _train(peers: Peers, api: str, settings: Settings, out: Path, faults: str) -
             *(str(SCRIPT), api, f"--steps={STEPS}", f"--out={out / 'state'}"),
         ]
         what = "the job did not recover: it" if faults else "the job without faults"
-        return peers.gather(lambda: run_to_end(what, command, out.with_suffix(".log"), settings.timeout_s))
+        return peers.gather(lambda: run_to_end(what, command, out, settings.timeout_s))

@@ -42,7 +42,7 @@ def versions(folder: Path, timeout_s: float) -> Result:
     if names := [library.name for library in FRAMEWORKS if warnings.get(library.name)]:
         out = folder / "names.txt"  # Another process imports them, because that may hang or use a GPU.
         command = [sys.executable, "-m", f"{__package__}.names", str(out), *names]
-        if failed := run_to_end("the check of their private names", command, folder / "names.log", timeout_s):
+        if failed := run_to_end("the check of their private names", command, folder / "names", timeout_s):
             warnings["names"] = failed["error"]
         else:
             problems = out.read_text().splitlines()
@@ -77,7 +77,7 @@ def devices(folder: Path, timeout_s: float) -> Result:
     out = folder / "devices.json"
     busy = is_busy()
     command = [sys.executable, "-m", "holdfast.runtime.base.device.survey", str(out)]
-    if failed := run_to_end("the test of the devices", command, folder / "devices.log", timeout_s):
+    if failed := run_to_end("the test of the devices", command, folder / "devices", timeout_s):
         return failed
     hidden = os.environ.get(gpus.VISIBLE) in ("", "-1")
     has_gpu = not hidden and any(os.access(path, os.W_OK) for path in DEVICE_FILES.glob("nvidia[0-9]*"))

@@ -9,18 +9,16 @@ Invariant: a loop without observers trains, snapshots and recovers the same decl
 
 from __future__ import annotations
 
-import contextlib
 import os
-import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Literal, NoReturn
+from typing import Literal
 
 import torch
 
 from holdfast.proto import env
 from holdfast.proto.messages.rank import Form
-from holdfast.proto.probe import ProbeRequest
+from holdfast.proto.trace import TraceRequest
 
 from .objects.findings import Findings
 from .objects.protection import Protection
@@ -107,40 +105,7 @@ class LoopObserver:
         """The loop has ended."""
 
 
-class StepLimit:
-    """Ends the process after a step, for an observer of a tool. The first training that reaches it ends the script."""
-
-    def __init__(self, loop: ObservedLoop, last_step: int) -> None:
-        self._loop = loop
-        self._last_step = last_step
-        self._is_shortened = False
-
-    def shortened(self, until: int) -> int:
-        """The answer to LoopObserver.last_step()."""
-        self._is_shortened = self._last_step < until
-        return min(until, self._last_step)
-
-    def committed(self) -> None:
-        """End a script's loop and process if the step was the last."""
-        if self._loop.end is not None and self._loop.snapshots.owner.step >= self._last_step:
-            self._loop.end()
-            exit_now()
-
-    def ended(self) -> None:
-        """End the process of a Trainer that was cut short."""
-        if self._is_shortened and self._loop.snapshots.owner.step == self._last_step:
-            exit_now()
-
-
 def is_cut_short() -> bool:
-    """Whether a tool runs only the first steps of this job."""
-    probe = os.environ.get(env.PROBE)
-    return bool(os.environ.get(env.TRACE) or (probe and ProbeRequest.decode(probe).steps))
-
-
-def exit_now() -> NoReturn:
-    """End the process without the rest of the script, which would save a barely trained model over a real one."""
-    for stream in filter(None, (sys.stdout, sys.stderr)):
-        with contextlib.suppress(OSError, ValueError):
-            stream.flush()
-    os._exit(0)
+    """Whether a trial runs only the first steps of this job."""
+    request = os.environ.get(env.TRACE)
+    return bool(request and TraceRequest.decode(request).steps)

@@ -15,11 +15,12 @@ import psutil
 import pytest
 
 from holdfast.launcher import cli
-from holdfast.launcher.check.kills import plan_kills
+from holdfast.launcher.trial.faults.scripted import plan_kills
 
 from support import warm
 from support.protected import wait_for
-from support.scripts.forgetful import LOST
+from support.scripts import planted
+from support.scripts.forgetful import LOST, WITHOUT_EFFECT
 
 ROOT = Path(__file__).resolve().parents[2]
 SCRIPTS = ROOT / "tests" / "support" / "scripts"
@@ -53,7 +54,7 @@ def check(tmp_path, monkeypatch, capsys):
     """Run the command in this process, and its jobs as forks of a warm process."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path))
-    monkeypatch.setattr("holdfast.launcher.check.command.Popen", warm.Popen)
+    monkeypatch.setattr("holdfast.launcher.trial.runner.Popen", warm.Popen)
 
     def run(*words):
         code = cli.main(["check", "--keep", "kept", *map(str, words)])
@@ -62,13 +63,15 @@ def check(tmp_path, monkeypatch, capsys):
     return run
 
 
-@pytest.mark.parametrize("kind", [pytest.param(kind, marks=() if kind == "ema" else pytest.mark.long) for kind in LOST])
+@pytest.mark.parametrize(
+    "kind", [kind if kind == "slow_scheduler" else pytest.param(kind, marks=pytest.mark.long) for kind in LOST]
+)
 def test_unprotected_state_is_flagged_and_named(check, kind):
-    checked = check("--json", *(SHORT if kind == "ema" else ()), "--", FORGETFUL, "--kind", kind)
+    checked = check("--json", *(SHORT if kind in WITHOUT_EFFECT else ()), "--", FORGETFUL, "--kind", kind)
     result = checked.result
     assert (checked.code, result["deterministic"], result["reproduced"]) == (1, True, False)
     assert checked.causes[0] == LOST[kind]
-    assert (result["difference"] is None) == (kind == "ema")
+    assert (result["difference"] is None) == (kind in WITHOUT_EFFECT)
     outcomes = [event["outcome"] for event in checked.events("recovery")]
     assert outcomes
     assert set(outcomes) <= {"verified", "restored", "differs"}
@@ -82,7 +85,7 @@ def test_a_noisy_script_that_is_restored_correctly_passes_and_is_told_what_was_c
     )
     assert checked.code == 0, checked.out + checked.err
     assert "deterministic: NO" in checked.out
-    assert re.search("Equal in a drill: the restored state, the batches, .*the first loss\n", checked.out)
+    assert re.search("Equal after each restart: the restored state, .*the first loss\n", checked.out)
     assert "not compared: the weights" in checked.out
 
 
@@ -94,6 +97,27 @@ def test_lost_state_of_a_noisy_script_is_named(check, kind):
         assert f"noise may hide: {LOST[kind]}" in checked.result["notes"][-1]
     else:
         assert (checked.code, checked.result["reproduced"], checked.causes[:1]) == (1, False, [LOST[kind]])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", ["protected_schedulers", "rebuilt_rates"])
+def test_schedulers_that_a_restart_keeps_pass(check, kind):
+    checked = check(*SHORT, "--", FORGETFUL, "--kind", kind)
+    assert checked.code == 0, checked.out
+
+
+@pytest.mark.long
+def test_a_lost_counter_without_an_effect_on_these_steps_is_a_note(check):
+    checked = check(*SHORT, "--", FORGETFUL, "--kind", "late_counter")
+    assert checked.code == 0
+    assert "lost at a restart, without effect on these steps: updates in main()" in checked.out
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("mistake", ["none", *planted.MISTAKES])
+def test_exactly_the_jobs_with_a_planted_mistake_fail(check, mistake):
+    checked = check(*SHORT, "--", planted.__file__, mistake, 0)
+    assert checked.code == (0 if mistake == "none" else 1), checked.out + checked.err
 
 
 TRAINER = """
@@ -194,10 +218,14 @@ def test_an_unseeded_script_is_not_deterministic(check):
 
 
 @pytest.mark.long
-def test_a_script_that_cannot_start_twice_fails_the_check_with_its_error(check):
-    checked = check("--json", *SHORT, "--", FORGETFUL, "--kind", "cannot_restart")
+@pytest.mark.parametrize(
+    ("kind", "error"),
+    [("cannot_restart", "FileExistsError"), ("setup_raises", "the port is in use"), ("setup_exits", "exit")],
+)
+def test_a_script_that_cannot_start_twice_fails_the_check_with_its_error(check, kind, error):
+    checked = check("--json", *SHORT, "--", FORGETFUL, "--kind", kind)
     assert (checked.code, checked.result["reproduced"]) == (1, False)
-    assert "FileExistsError" in checked.result["failure"]
+    assert error in checked.result["failure"]
 
 
 @pytest.mark.parametrize(

@@ -35,7 +35,7 @@ def test_a_job_whose_bits_differ_and_one_that_does_not_recover_are_named(doctor,
     (tmp_path / "job.py").write_text(text.replace("run = holdfast.protect", f"{broken}; run = holdfast.protect"))
     monkeypatch.setattr(jobs, "SCRIPT", tmp_path / "job.py")
     found = failures(doctor())
-    assert "tensors differ" in found["Trainer"]
+    assert "the final state differs" in found["Trainer"]
     assert "the job did not recover" in found["protect()"]
     assert "no device for ***" in found["protect()"]
 

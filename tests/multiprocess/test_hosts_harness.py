@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.launcher.chaos import namespaces
+from holdfast.launcher.trial.faults import namespaces
 
 from support import hosts as harness
 from support import jobs

@@ -20,7 +20,7 @@ SCRIPT = Path(__file__).parents[1] / "support" / "scripts" / "loaded.py"
 PARTS = (
     *("runtime.trainer", "runtime.foreign", "benchmarks"),
     *("ckpt.formats", "ckpt.cli", "ckpt.tensors", "ckpt.universal.mapping", "ckpt.universal.tools"),
-    *("launcher.chaos", "launcher.check", "launcher.doctor", "launcher.observe", "launcher.goodput_model"),
+    *("launcher.trial", "launcher.doctor", "launcher.observe", "launcher.goodput_model"),
 )
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from holdfast.launcher.chaos.namespaces import _ip
+from holdfast.launcher.trial.faults.namespaces import _ip
 from holdfast.proto import env
 
 from long.host_losses import SCRIPT, compare, is_protected, options_of

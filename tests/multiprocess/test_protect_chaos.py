@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.launcher.chaos.namespaces import EmulatedHosts
-from holdfast.launcher.chaos.schedule import KINDS, ON_REQUEST
+from holdfast.launcher.trial.faults.namespaces import EmulatedHosts
+from holdfast.launcher.trial.faults.schedule import KINDS, ON_REQUEST
 
 from support import jobs
 from support.protect_jobs import SCRIPTS, different, left_in

@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.launcher.chaos.preload import FaultPage, build_library
 from holdfast.launcher.records.files import RunRecords
+from holdfast.launcher.trial.faults.preload import FaultPage, build_library
 
 from support import jobs, warm
 from support.loopback import LoopbackJob

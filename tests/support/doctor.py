@@ -37,7 +37,7 @@ def doctor(tmp_path_factory, monkeypatch, capfd):
     """Checks one host, and asserts that nothing is left in the working or temporary folder."""
     empty = tmp_path_factory.mktemp("doctor")
     monkeypatch.chdir(empty)
-    monkeypatch.setattr("holdfast.launcher.check.command.Popen", warm.Popen)
+    monkeypatch.setattr("holdfast.launcher.trial.runner.Popen", warm.Popen)
 
     def run(*options):
         with mock.patch.dict(os.environ, HOLDFAST_TOKEN=TOKEN), mock.patch.object(tempfile, "tempdir", str(empty)):

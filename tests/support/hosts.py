@@ -7,8 +7,8 @@
     hosts[1].shape(delay_ms=20, loss_pct=1, rate_mbit=100) / .unshape()
     start_job(hosts, script, arguments).wait(60.0)             `holdfast run` on every host
 
-This module adds warm processes, jobs and link shaping to launcher/chaos/namespaces.py. shape() uses tc's netem if the
-kernel has it. Otherwise relay.py delays frames between the host's port and the switch.
+This module adds warm processes, jobs and link shaping to launcher/trial/faults/namespaces.py. shape() uses tc's
+netem if the kernel has it. Otherwise relay.py delays frames between the host's port and the switch.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, Literal
 
-from holdfast.launcher.chaos.namespaces import (
+from holdfast.launcher.trial.faults.namespaces import (
     COMMAND_S,
     END_S,
     NAMESPACES,

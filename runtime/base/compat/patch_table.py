@@ -218,15 +218,21 @@ _TORCH: Final = (
     ),
     Patch(
         "runtime/heuristics/file_guard/interceptor.py",
-        "safetensors.serialize_file sqlite3.connect",
-        "See the files that the steps of --drill write through these C libraries.",
-        "unit/runtime/heuristics/drill/test_file_watch.py",
+        "safetensors.serialize_file",
+        "See the files that the steps of a trial write through this C library.",
+        "unit/runtime/heuristics/test_step_watch.py",
     ),
     Patch(
-        "runtime/heuristics/drill/file_watch.py",
+        "runtime/heuristics/file_guard/step_watch.py",
         "Tokenizer.save",
-        "See which files the steps of --drill change, so that the job can start over without them.",
-        "unit/runtime/heuristics/drill/test_file_watch.py",
+        "See which files the steps of a trial change, so that it can undo that.",
+        "unit/runtime/heuristics/test_step_watch.py",
+    ),
+    Patch(
+        "runtime/heuristics/search/step_digests.py",
+        "torch.autograd.backward",
+        "See the loss of each step under `holdfast check`.",
+        "multiprocess/test_check.py",
     ),
     Patch(
         "runtime/protect/uneven_inputs.py",

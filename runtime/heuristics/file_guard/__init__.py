@@ -1,1 +1,1 @@
-"""Keeps a repeated setup from destroying files."""
+"""Keeps a repeated setup from destroying files, and undoes what the steps of a trial write."""

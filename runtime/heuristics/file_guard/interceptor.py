@@ -1,7 +1,7 @@
 """The one place that wraps Python's file functions. Policies decide what happens to a call.
 
     guard.py, private_view.py    keep a repeated setup from destroying files
-    ../drill/file_watch.py       records what the steps of a trial change
+    step_watch.py                records what the steps of a trial change
 
 A call passes through the policies, newest first. An audit hook would not do: it cannot redirect a call, or be removed.
 Invariant: a function is wrapped once, and only while a policy handles it, in whichever order the policies close.
@@ -41,7 +41,6 @@ OPERATIONS: Final = {
     "listdir": ("os:listdir",),
     "scandir": ("os:scandir",),
     "save_tensors": ("safetensors:serialize_file",),
-    "open_database": ("sqlite3:connect",),
 }
 _wrappers: Final[dict[str, _Wrapper]] = {}
 

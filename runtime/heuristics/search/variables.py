@@ -9,7 +9,6 @@ import torch
 from holdfast.proto.trace import Variable
 
 from ...base.objects.contained import Contained
-from ...base.objects.ownership import place_mark
 from ...base.objects.protection import Protection
 from ...base.objects.walk import Place
 from ...base.state.inspection import attributes_of, is_of
@@ -30,16 +29,13 @@ def script_variables(protection: Protection) -> dict[str, Variable]:
 
 
 def _variable(inventory: Inventory, place: Place) -> Variable:
-    is_users = inventory.is_users(place)
     variable = Variable(
         inventory.digest(place),
         place.kind,
-        own=is_users,
+        own=inventory.is_users(place),
         covered=(place.covered and not _is_alias(place)) or inventory.is_frameworks(place),
         tensors=len(place.tensors),
         magnitude=inventory.magnitude(place),
-        is_module=is_of(place.value, torch.nn.Module),
-        in_library=is_users and bool(place_mark(place)),
     )
     if place.kind != "scheduler":
         return variable
@@ -47,7 +43,7 @@ def _variable(inventory: Inventory, place: Place) -> Variable:
     position = held.get("last_epoch")
     return variable._replace(
         is_unrelated=not inventory.coverage.is_trained_by(held.get("optimizer")),
-        has_run=type(position) is int and position > 1,
+        last_epoch=position if type(position) is int else None,
     )
 
 

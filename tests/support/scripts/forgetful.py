@@ -1,4 +1,4 @@
-"""A protect() script that keeps one kind of state outside of what it protects, for the tests of `check` and `--drill`.
+"""A protect() script that keeps one kind of state outside of what it protects, for the tests of `holdfast check`.
 
 The kinds in HARMLESS lose nothing that training depends on. Every run would take a million steps.
 """
@@ -15,6 +15,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.optim import lr_scheduler
 
 import holdfast
 
@@ -29,15 +30,15 @@ LOST = {
     "ema": "average",
     "scheduler": "scheduler",
     "rollout": "rollout",
+    "stream": "stream",
+    "decay": "weight",
+    "slow_scheduler": "scheduler",
+    "epoch_scheduler": "scheduler",
 }
 """Kind -> the variable that holds it."""
-LOST_IN_DRILL = LOST | {
-    "stream": "stream",
-    "late_counter": "updates",
-    "epoch_scheduler": "scheduler",
-    "decay": "weight",
-}
-HARMLESS = ("nothing", "clock")
+WITHOUT_EFFECT = ("ema", "slow_scheduler", "epoch_scheduler")
+"""Those that change no protected weight in the first 1,000 steps."""
+HARMLESS = ("nothing", "clock", "protected_schedulers", "rebuilt_rates")
 BROKEN = ("unseeded", "raises", "cannot_restart", "setup_raises", "setup_exits")
 
 
@@ -89,7 +90,7 @@ class CentredLoss(nn.Module):
 
 def main():  # noqa: C901
     parser = argparse.ArgumentParser()
-    parser.add_argument("--kind", choices=(*LOST_IN_DRILL, *HARMLESS, *BROKEN), required=True)
+    parser.add_argument("--kind", choices=(*LOST, "late_counter", *HARMLESS, *BROKEN), required=True)
     parser.add_argument("--steps", type=int, default=1_000_000)
     parser.add_argument("--every", type=int, default=1)
     parser.add_argument("--checkpoint-dir")
@@ -111,14 +112,26 @@ def main():  # noqa: C901
         dist.init_process_group("gloo")
         trained = nn.parallel.DistributedDataParallel(model)
     optimizer = (ScaledSGD if kind == "optimizer" else torch.optim.SGD)(trained.parameters(), lr=0.05, momentum=0.9)
-    run = holdfast.protect(trained, optimizer, every=arguments.every, checkpoint_dir=arguments.checkpoint_dir)
+    schedulers = []
+    if kind == "protected_schedulers":  # The second phase has not begun in the first steps.
+        warm_up = lr_scheduler.LinearLR(optimizer, total_iters=1000)
+        cosine = lr_scheduler.CosineAnnealingLR(optimizer, 9)
+        schedulers = [lr_scheduler.SequentialLR(optimizer, [warm_up, cosine], [1000])]
+        schedulers.append(lr_scheduler.ExponentialLR(optimizer, 0.5))
+    run = holdfast.protect(
+        trained, optimizer, *schedulers, every=arguments.every, checkpoint_dir=arguments.checkpoint_dir
+    )
     if kind == "cannot_restart" and run.step:
         raise FileExistsError("the log of the first start is in the way")
 
     noise, updates, replay = np.random.default_rng(1), 0, collections.deque(maxlen=6)
     normaliser, pendulum, rollout = Normaliser(), Pendulum(), None
     criterion = CentredLoss() if kind == "centre" else nn.MSELoss()
-    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 5, 0.5) if kind.endswith("scheduler") else None
+    scheduler = schedulers[0] if schedulers else None
+    if kind.endswith("scheduler"):
+        scheduler = lr_scheduler.StepLR(optimizer, 1000 if kind == "slow_scheduler" else 5, 0.5)
+    elif kind == "rebuilt_rates":
+        scheduler = lr_scheduler.LambdaLR(optimizer, lambda step: 1 / (1 + step), last_epoch=run.step - 1)
     stream, weight = (torch.full((8,), 1 / number) for number in range(1, 1_000_000)), 1.0
     began, printed_loss = time.time(), 0.0
 
@@ -150,7 +163,7 @@ def main():  # noqa: C901
             optimizer.param_groups[0]["lr"] *= 0.5 if updates % 1000 == 0 else 1.0
         elif kind == "decay":
             weight *= 0.9999
-        elif kind == "scheduler" or (kind == "epoch_scheduler" and step % 1000 == 999):
+        elif scheduler is not None and (kind != "epoch_scheduler" or step % 1000 == 999):
             scheduler.step()
         elif kind == "ema":
             with torch.no_grad():

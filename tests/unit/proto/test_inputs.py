@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.launcher.chaos.schedule import PlannedFault, read_trace
+from holdfast.launcher.trial.faults.schedule import PlannedFault, read_trace
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.inputs import limits
 from holdfast.proto.inputs.limits import InputError

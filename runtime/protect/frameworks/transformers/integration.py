@@ -299,7 +299,7 @@ class _Integration(Integration, TrainerCallback, RestoresHistories):  # type: ig
         logged = takewhile(lambda entry: entry.get("step") == step, reversed(self._trainer.state.log_history))
         numbers = {name: float(value) for entry in logged for name, value in entry.items() if isinstance(value, Real)}
         has_other_weights = self._metrics is not None and not self._before_best and self._prefers_earlier_step()
-        unlogged = self._unlogged_loss(step) if env.PROBE in os.environ else math.nan
+        unlogged = self._unlogged_loss(step) if env.TRACE in os.environ else math.nan
         return StepResult(numbers.get("loss", unlogged), None if has_other_weights else numbers)
 
     def _unlogged_loss(self, step: int) -> float:

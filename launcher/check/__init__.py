@@ -1,1 +1,0 @@
-"""`holdfast check`: runs a short job twice uninterrupted and once with kills, and compares the ranks' traces."""

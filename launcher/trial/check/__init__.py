@@ -1,0 +1,1 @@
+"""`holdfast check`: why a run with kills differs from an uninterrupted one, and the verdict."""

@@ -1,1 +1,0 @@
-"""A rank's part in `--drill`, under both APIs: record a few steps, repeat them in a new process, compare."""
