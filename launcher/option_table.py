@@ -22,7 +22,7 @@ from holdfast.proto.log import LEVELS
 from holdfast.proto.recovery.fallback import MODES
 from holdfast.proto.recovery.skips import parse_steps
 
-from .options import DEFAULT, GRACE_S, JobOptions
+from .options import DEFAULT, GRACE_S
 
 STALE_EVERY: Final = 50
 COMMON: Final = "common options"
@@ -38,8 +38,6 @@ class Option:
     help: str
     default: object = ""
     least: int | None = None
-    variable: str = ""
-    """Passes a value other than the default to the ranks."""
     parse: Callable[[str], object] | None = None
     action: type[argparse.Action] | str = "store"
 
@@ -93,7 +91,6 @@ GROUPS: Final = {
             "protect the job, and keep its checkpoints, its logs and one report of all its launches in DIR; the same "
             "command resumes it. It stands for --protect --snapshot-every auto --checkpoint-dir DIR --checkpoint-every "
             "30m --resume latest --log-dir DIR/holdfast-logs, each of which yields to an option that you pass",
-            variable=env.EXPERIMENT,
         ),
         Option(
             "--rdzv-file",
@@ -134,21 +131,18 @@ GROUPS: Final = {
             "--resume-step",
             "STEP",
             "the number of steps that the loop had completed, if another framework's checkpoint does not show it",
-            variable=env.RESUME_STEP,
         ),
         Option(
             "--resume-map",
             "NAME=KEY,...",
             "the key of another framework's checkpoint that each of the script's objects is loaded from, if several "
             "fit; NAME=none keeps the script's values; lr=saved or lr=script chooses the learning rate",
-            variable=env.RESUME_MAP,
         ),
         Option(
             "--keep-global-batch",
             "",
             "on another number of ranks, at a resume or in an elastic job, adjust the gradient accumulation of "
             "transformers or Lightning so that each step keeps its samples and its learning rate",
-            variable=env.KEEP_GLOBAL_BATCH,
         ),
         Option(
             "--checkpoint-keep",
@@ -191,7 +185,6 @@ GROUPS: Final = {
             "--protect",
             "",
             "protect an unmodified script that trains with the Trainer of transformers, Lightning or torchtitan",
-            variable=env.PROTECT,
         ),
         Option("--no-protect", "", "with --experiment: do not add --protect, for a script that protects itself"),
         Option("--snapshots", ("on", "off"), "take in-memory snapshots (default on)", "on"),
@@ -205,7 +198,7 @@ GROUPS: Final = {
             "--mtbf",
             "TIME",
             "the mean time between failures that automatic snapshots expect until the job has seen its own",
-            DEFAULT.recovering.mtbf_s,
+            DEFAULT.mtbf_s,
         ),
         Option(
             "--recovery",
@@ -213,7 +206,7 @@ GROUPS: Final = {
             "how lost state is recovered: exactly (exact, the default), from the neighbouring pipeline stages or the "
             "stage's own older weights (neighbours, neighbours+), from an older snapshot of the lost stage only "
             "(stale), or from the best source that is left (auto). Every inexact recovery is reported",
-            DEFAULT.recovering.mode,
+            DEFAULT.recovery,
         ),
         Option(
             "--stale-every",
@@ -225,14 +218,12 @@ GROUPS: Final = {
             "--zero",
             ("0", "1", "2", "3"),
             "shard across replicas: 1 the optimizer state, 2 also the gradients, 3 also the weights",
-            variable=env.ZERO,
         ),
         Option(
             "--transport",
             ("auto", "nccl", "gloo", "sockets"),
             "how tensors travel between a Trainer's ranks; auto is nccl on GPUs and sockets on CPUs",
             DEFAULT.transport,
-            variable=env.TRANSPORT,
         ),
         Option(
             "--standbys",
@@ -248,7 +239,6 @@ GROUPS: Final = {
             "",
             "keep a second process for each rank that has already run the script up to protect(), so that a recovery "
             "skips the script's setup; each holds a copy of what the setup allocates",
-            variable=env.WARM_STANDBYS,
         ),
         Option(
             "--heuristics",
@@ -265,14 +255,12 @@ GROUPS: Final = {
             "NaN; the next such step ends the job (default %(default)s)",
             DEFAULT.skip_bad_steps,
             least=0,
-            variable=env.SKIP_BAD_STEPS,
         ),
         Option(
             "--skip-steps",
             "A:B",
             "pass over the samples of steps A to B, counted from 1, without an update; repeat it for further ranges. "
             "They replace those that a checkpoint has stored, and 'none' cancels them",
-            variable=env.SKIP_STEPS,
             parse=_steps,
             action=_AddSteps,
         ),
@@ -283,7 +271,6 @@ GROUPS: Final = {
             "(default: never)",
             DEFAULT.audit_every,
             least=0,
-            variable=env.AUDIT_EVERY,
         ),
     ),
     "several hosts": (
@@ -295,7 +282,6 @@ GROUPS: Final = {
             "--nnodes MIN:MAX, otherwise all ranks)",
             DEFAULT.min_ranks,
             least=0,
-            variable=env.MIN_RANKS,
         ),
         Option(
             "--lost-host",
@@ -436,13 +422,3 @@ def checked_fields(arguments: argparse.Namespace) -> dict[str, Any]:
             raise ConfigError(f"{option.flag} must be {wanted}, got {value}")
         fields[f"{option.name}_s" if option.value == "TIME" else option.name] = value
     return {name: value for name, value in fields.items() if hasattr(DEFAULT, name)}
-
-
-def rank_variables(options: JobOptions) -> dict[str, str]:
-    """The variables that pass options to the ranks."""
-    values = {option: getattr(options, option.name) for option in OPTIONS if option.variable}
-    return {
-        one.variable: str(value) if one.value else "1"
-        for one, value in values.items()
-        if value and value != one.default
-    }

@@ -1,6 +1,7 @@
 """The options that Holdfast adds to torchrun's, in the form that agents and coordinators use. No I/O.
 
-cli/arguments.py ──▶ JobOptions ──▶ the agent, ranks
+cli/arguments.py ──▶ JobOptions ──▶ the agent
+                         ├── environment() ──▶ the ranks, as RankOptions
                          └── encoded(): JSON ──▶ the host's coordinator
 """
 
@@ -10,8 +11,7 @@ import json
 from dataclasses import asdict, dataclass, field
 from typing import Final
 
-from holdfast.proto import env
-from holdfast.proto.recovery.interval import MTBF_S, Every
+from holdfast.proto.rank_options import RankOptions
 
 from .messages import LEASE_NS
 
@@ -36,24 +36,7 @@ class Limits:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Recovering:
-    """How lost state is recovered (proto/recovery/fallback.py). Ranks read this from their environment."""
-
-    mode: str = "exact"
-    snapshots: bool = True
-    every: Every = 0
-    """Steps between snapshots; 0 leaves the choice to the script."""
-    mtbf_s: float = MTBF_S
-
-    def environment(self) -> dict[str, str]:
-        """The environment variables that pass these settings to every rank."""
-        found = {env.RECOVERY: self.mode, env.SNAPSHOTS: "on" if self.snapshots else "off"}
-        found |= {env.MTBF: repr(self.mtbf_s)} if self.mtbf_s != MTBF_S else {}
-        return found | ({env.SNAPSHOT_EVERY: str(self.every)} if self.every else {})
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class JobOptions:
+class JobOptions(RankOptions):
     """A job's options beyond torchrun's own. Checkpoint options are in agent/services/checkpoint_options.py."""
 
     job: str = ""
@@ -70,8 +53,6 @@ class JobOptions:
     host_wait_s: float = 600.0
     is_closed: bool = False
     """No further host can join the job."""
-    min_ranks: int = 0
-    """The fewest ranks that the job continues with when lost ranks cannot be replaced; 0 means that it needs all."""
     max_hosts: int = 0
     """MAX of --nnodes MIN:MAX, if the job is elastic."""
     preemption_file: str = ""
@@ -83,20 +64,9 @@ class JobOptions:
     preload: tuple[str, ...] = ()
     resume_step: str = ""
     resume_map: str = ""
-    experiment: str = ""
-    protect: bool = False
     heuristics: str = "on"
-    warm_standbys: bool = False
-    keep_global_batch: bool = False
-    skip_bad_steps: int = 0
-    skip_steps: str = ""
-    audit_every: int = 0
     budget: int = MANAGED_BUDGET
-    faults: str = ""
-    zero: str = ""
-    transport: str = "auto"
     limits: Limits = field(default_factory=Limits)
-    recovering: Recovering = field(default_factory=Recovering)
 
     @property
     def replacement_wait_s(self) -> float:
@@ -111,8 +81,7 @@ class JobOptions:
     def decoded(text: str) -> JobOptions:
         """Inverse of `encoded`."""
         plain = json.loads(text)
-        made = {"limits": Limits(**plain["limits"]), "recovering": Recovering(**plain["recovering"])}
-        return JobOptions(**{**plain, **made, "preload": tuple(plain["preload"])})
+        return JobOptions(**{**plain, "limits": Limits(**plain["limits"]), "preload": tuple(plain["preload"])})
 
 
 DEFAULT: Final = JobOptions()

@@ -9,13 +9,11 @@ AGENT: Final = "HOLDFAST_AGENT"  # abstract unix socket of the host's agent, wit
 SNAPSHOT_MANAGER: Final = "HOLDFAST_SMP"  # abstract unix socket of the host's snapshot manager, without the NUL
 COORDINATOR: Final = "HOLDFAST_COORDINATOR"  # host:port when the rank started; the agent reports changes
 INCARNATION: Final = "HOLDFAST_INCARNATION"
-FAULTS: Final = "HOLDFAST_FAULTS"  # scripted faults, see proto/faults.py
+OPTIONS: Final = "HOLDFAST_OPTIONS"  # see rank_options.py
 PRELOADED: Final = "HOLDFAST_PRELOADED"  # number of modules preloaded before the script; unset: none of note
 RUN_DIR: Final = "HOLDFAST_RUN_DIR"  # folder of the event log
 ADDRESS: Final = "HOLDFAST_ADDRESS"  # address at which ranks of other hosts reach this host
 HOST: Final = "HOLDFAST_HOST"  # number of the host in the job
-MIN_RANKS: Final = "HOLDFAST_MIN_RANKS"  # ranks that the job may shrink to; unset: it is not elastic
-MAX_RANKS: Final = "HOLDFAST_MAX_RANKS"  # ranks that the job may grow to; unset: it does not grow
 SAVER: Final = "HOLDFAST_SAVER"  # file of the page that ranks share with the saver; unset: none
 CHECKPOINTS: Final = "HOLDFAST_CHECKPOINTS"  # folder of the job's checkpoints
 EXPORT_DIR: Final = "HOLDFAST_EXPORT_DIR"  # --export-dir
@@ -24,26 +22,13 @@ RESUME_NAMED: Final = "HOLDFAST_RESUME_NAMED"  # "1": --resume has named a path,
 RESUME_STEP: Final = "HOLDFAST_RESUME_STEP"  # --resume-step
 RESUME_MAP: Final = "HOLDFAST_RESUME_MAP"  # --resume-map
 PARITY_SERVICE: Final = "HOLDFAST_PROTECTOR"  # abstract unix socket of the host's parity service; unset: none
-TRANSPORT: Final = "HOLDFAST_TRANSPORT"  # how a Trainer's tensors travel; unset: auto
-ZERO: Final = "HOLDFAST_ZERO"  # the ZeRO stage of a Trainer; unset: the script decides
-RECOVERY: Final = "HOLDFAST_RECOVERY"  # recovery mode, see proto/recovery/fallback.py; unset: exact
 IMPLIED: Final = "HOLDFAST_IMPLIED"  # the options that only --experiment has set, which yield to the script
-SNAPSHOT_EVERY: Final = "HOLDFAST_SNAPSHOT_EVERY"  # steps between snapshots, or "auto"; unset: the script decides
-MTBF: Final = "HOLDFAST_MTBF"  # --mtbf, in seconds
-PROTECT: Final = "HOLDFAST_PROTECT"  # "1": --protect
-EXPERIMENT: Final = "HOLDFAST_EXPERIMENT"  # --experiment
 HANDOVER: Final = "HOLDFAST_HANDOVER"  # abstract unix socket for a program that would start its own ranks
 HANDED_OVER: Final = "HOLDFAST_HANDED_OVER"  # "1": an outer `holdfast run` has started this one with the same options
-WARM_STANDBYS: Final = "HOLDFAST_WARM_STANDBYS"  # "1": --warm-standbys
-KEEP_GLOBAL_BATCH: Final = "HOLDFAST_KEEP_GLOBAL_BATCH"  # "1": --keep-global-batch
 GLOBAL_BATCHES: Final = "HOLDFAST_GLOBAL_BATCHES"  # after a restart: the batches that it keeps, see global_batch.py
-SKIP_BAD_STEPS: Final = "HOLDFAST_SKIP_BAD_STEPS"  # --skip-bad-steps
-SKIP_STEPS: Final = "HOLDFAST_SKIP_STEPS"  # --skip-steps
-AUDIT_EVERY: Final = "HOLDFAST_AUDIT_EVERY"  # --audit-every
 SETUP_RECORDS: Final = "HOLDFAST_SETUP_RECORDS"  # private folder of the host for the records of its ranks' setups
 TRAINING_SINCE: Final = "HOLDFAST_TRAINING_SINCE"  # in a repeated setup: files changed since this time are the job's
 OWNER: Final = "HOLDFAST_OWNER"  # PID[:SCRIPT]: only a child of PID, or a process that runs SCRIPT, can be the rank
-HOST_LEASE: Final = "HOLDFAST_HOST_LEASE"  # --host-lease, in seconds
 SETUP_ALONE: Final = "HOLDFAST_SETUP_ALONE"  # "1": this process runs the script's setup from its rank's record
 LOG_LEVEL: Final = "HOLDFAST_LOG_LEVEL"  # --log-level
 REPORT: Final = "HOLDFAST_REPORT"  # set by the user; "0": no report is written when a job ends
@@ -55,7 +40,6 @@ FILE_GUARD: Final = "HOLDFAST_FILE_GUARD"  # set by the user; "off": no file fun
 HEURISTICS: Final = "HOLDFAST_HEURISTICS"  # --heuristics, or set by the user; "off" or "drop": nothing is inferred
 HEURISTICS_MODES: Final = ("on", "off", "drop")
 SKIP_LOADING: Final = "HOLDFAST_SKIP_LOADING"  # set by the user; "off": every process loads its pretrained weights
-SNAPSHOTS: Final = "HOLDFAST_SNAPSHOTS"  # "off": no snapshots in memory
 TRACE: Final = "HOLDFAST_TRACE"  # set by a trial such as `holdfast check`, see trace.py
 REPLAY: Final = "HOLDFAST_REPLAY"  # set by `holdfast replay`: file of the request, see proto/replay.py
 TOKEN_FILE: Final = "HOLDFAST_TOKEN_FILE"  # set by the user; file with the secret that admits a host to a job
@@ -70,11 +54,8 @@ TLS_NAME: Final = "HOLDFAST_TLS_NAME"  # name that all those certificates hold; 
 ENCRYPT_TRANSFERS: Final = "HOLDFAST_ENCRYPT_TRANSFERS"  # "1": state that travels between hosts also uses TLS
 
 OF_RANK: Final = (
-    *(JOB, TOKEN, AGENT, SNAPSHOT_MANAGER, PARITY_SERVICE, SAVER, COORDINATOR, RUN_DIR, ADDRESS, HOST, HOST_LEASE),
-    *(INCARNATION, FAULTS, PRELOADED, MIN_RANKS, MAX_RANKS, CHECKPOINTS, RESUME, TRANSPORT, ZERO, RECOVERY),
-    *(SNAPSHOT_EVERY, SNAPSHOTS, PROTECT, HANDOVER, WARM_STANDBYS, SETUP_RECORDS, SETUP_ALONE),
-    *(SEED, TRAINING_SINCE, OWNER, TRACE, MTBF, RESUME_NAMED, RESUME_STEP, RESUME_MAP),
-    *(KEEP_GLOBAL_BATCH, GLOBAL_BATCHES, EXPERIMENT, IMPLIED),
-    *(SKIP_BAD_STEPS, SKIP_STEPS, AUDIT_EVERY, EXPORT_DIR),
+    *(JOB, TOKEN, AGENT, SNAPSHOT_MANAGER, PARITY_SERVICE, SAVER, COORDINATOR, RUN_DIR, ADDRESS, HOST),
+    *(INCARNATION, PRELOADED, CHECKPOINTS, RESUME, HANDOVER, SETUP_RECORDS, SETUP_ALONE, SEED, TRAINING_SINCE),
+    *(OWNER, TRACE, RESUME_NAMED, RESUME_STEP, RESUME_MAP, GLOBAL_BATCHES, IMPLIED, EXPORT_DIR, OPTIONS),
 )
 """The variables that describe one rank of one job. A program that the rank starts must not act on them."""

@@ -10,8 +10,8 @@ import re
 from collections.abc import Mapping
 from typing import Final
 
-from . import env
 from .errors import with_causes
+from .rank_options import options_in
 
 NEWS_LEASES: Final = 3
 """Within this many host leases, a loss is announced or the agent has killed its ranks for lack of a leader."""
@@ -28,4 +28,4 @@ def is_broken_connection(error: BaseException | None) -> bool:
 
 def news_patience_s(error: BaseException | None, environment: Mapping[str, str]) -> float:
     """How long to wait for the news of a loss before reporting `error`. It is 0 unless a connection has failed."""
-    return NEWS_LEASES * float(environment.get(env.HOST_LEASE, "0")) if is_broken_connection(error) else 0.0
+    return NEWS_LEASES * options_in(environment).host_lease_s if is_broken_connection(error) else 0.0

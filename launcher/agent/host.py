@@ -31,7 +31,6 @@ from .. import job_registry
 from ..coordinator_client import ControlClient
 from ..event_log import claim
 from ..messages import Host
-from ..option_table import rank_variables
 from ..processes import become_subreaper
 from .control.client import CoordinatorSession, Hooks
 from .control.liveness_port import Ending, LivenessPort, farewell
@@ -161,6 +160,7 @@ class HostServices:
     def environment(self, incarnation: int) -> dict[str, str]:
         """The variables that every rank of this host gets in addition to torchrun's."""
         options, site, daemons = self.run.options, self.site, self._parts.daemons
+        max_ranks = self._max_ranks if self._max_ranks > site.world_size else 0
         variables = {
             env.JOB: self.job,
             env.SEED: self.run.seed,
@@ -169,13 +169,10 @@ class HostServices:
             env.AGENT: self._agent_socket,
             env.COORDINATOR: self.supervisor.spawner.coordinator,
             env.INCARNATION: str(incarnation),
-            env.FAULTS: options.faults,
             env.RUN_DIR: str(self.run.folder or ""),
-            **options.recovering.environment(),
-            **rank_variables(options),
+            **replace(options, max_ranks=max_ranks).environment(),
             env.ADDRESS: site.address,
             env.HOST: str(site.index),
-            env.HOST_LEASE: str(options.host_lease_s),
         }
         # By default Gloo resolves the host's own name, which may be 127.0.1.1 or, in a one-host job, a public address.
         if (site.several or self.run.local) and GLOO not in os.environ and (interface := interface_of(site.address)):
@@ -197,8 +194,10 @@ class HostServices:
         variables[env.SETUP_RECORDS] = str(daemons.local.directory)
         if self.run.handover:
             variables[env.HANDOVER] = self.run.handover
-        if self._max_ranks > site.world_size:
-            variables[env.MAX_RANKS] = str(self._max_ranks)
+        if options.resume_step:
+            variables[env.RESUME_STEP] = options.resume_step
+        if options.resume_map:
+            variables[env.RESUME_MAP] = options.resume_map
         return variables
 
     def close_for_new_hosts(self) -> None:

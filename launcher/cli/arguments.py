@@ -14,7 +14,7 @@ import secrets
 import socket
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from holdfast.ckpt.remote.location import locate
 from holdfast.proto import env
@@ -38,7 +38,7 @@ from ..agent.rendezvous.identity import identity_of
 from ..agent.rendezvous.secret import folder_secret, given_secret, home_secret
 from ..agent.services import checkpoint_options
 from ..option_table import STALE_EVERY, checked_fields
-from ..options import MANAGED_BUDGET, JobOptions, Limits, Recovering
+from ..options import MANAGED_BUDGET, JobOptions, Limits
 from .experiment import implied_options
 from .values import given_options, naming, unused_options
 
@@ -83,7 +83,7 @@ def parse_before_script(parser: argparse.ArgumentParser, argv: Sequence[str]) ->
             parse = locate if name in _PLACES else parse_path
             path = parse(text, f"--{name.replace('_', '-')}")
             setattr(arguments, name, str(path) if text.startswith("~") else text)  # "./latest" is not "latest"
-    arguments.implied = implied_options(arguments, os.environ)
+    arguments.implied = implied_options(arguments)
     vars(arguments).update(arguments.implied)
     return arguments
 
@@ -113,6 +113,7 @@ def job_options(arguments: argparse.Namespace) -> JobOptions:
     fields["heuristics"] = heuristics_mode(arguments)
     _check(arguments)
     _check_startup(arguments)
+    fields |= plan_snapshots(arguments)._asdict()
     return JobOptions(
         **fields,
         job=arguments.job_id or secrets.token_hex(4),
@@ -131,7 +132,6 @@ def job_options(arguments: argparse.Namespace) -> JobOptions:
             is_user_given="--lease-user" in arguments.given,
             is_device_given="--lease-device" in arguments.given,
         ),
-        recovering=plan_recovering(arguments),
     )
 
 
@@ -173,7 +173,14 @@ def plan_admission(arguments: argparse.Namespace, environment: Mapping[str, str]
     return Admission(secret, identity_of(arguments, environment), place, required=required)
 
 
-def plan_recovering(arguments: argparse.Namespace) -> Recovering:
+class SnapshotPlan(NamedTuple):
+    """The fields of `JobOptions` that depend on the recovery mode."""
+
+    snapshots: bool
+    snapshot_every: Every
+
+
+def plan_snapshots(arguments: argparse.Namespace) -> SnapshotPlan:
     """Check the recovery options and derive the snapshot schedule from them. Raises a one-line ConfigError."""
     mode, every = arguments.recovery, arguments.stale_every
     snapshots = arguments.snapshots == "on"
@@ -187,13 +194,13 @@ def plan_recovering(arguments: argparse.Namespace) -> Recovering:
     if mode == "stale":
         if not snapshots:
             raise ConfigError("--recovery stale needs snapshots: remove --snapshots off")
-        return Recovering(mode=mode, every=every or STALE_EVERY)
+        return SnapshotPlan(snapshots, every or STALE_EVERY)
     if mode in ("neighbours", "neighbours+"):
         # Snapshots are taken only if there are checkpoints, which are written from them.
         saving = bool(arguments.checkpoint_dir)
         steps = arguments.checkpoint_every if isinstance(arguments.checkpoint_every, int) else STALE_EVERY
-        return Recovering(mode=mode, snapshots=saving, every=steps if saving else 0)
-    return Recovering(mode=mode, snapshots=snapshots, every=_interval(arguments.snapshot_every), mtbf_s=arguments.mtbf)
+        return SnapshotPlan(saving, steps if saving else 0)
+    return SnapshotPlan(snapshots, _interval(arguments.snapshot_every))
 
 
 def _interval(text: str) -> Every:

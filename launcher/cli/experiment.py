@@ -12,7 +12,6 @@ from pathlib import Path
 
 from holdfast.ckpt.remote.location import locate
 from holdfast.ckpt.saver.interval import parse_interval
-from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.recovery.interval import AUTO
 
@@ -20,7 +19,7 @@ from ..agent.services.checkpoint_options import LATEST, NONE
 from ..records.files import LOGS
 
 
-def implied_options(arguments: argparse.Namespace, environment: Mapping[str, str]) -> dict[str, object]:
+def implied_options(arguments: argparse.Namespace) -> dict[str, object]:
     """The values that --experiment gives to other options, by their names in `arguments`. Raises ConfigError."""
     folder = arguments.experiment
     if "--experiment" in arguments.given and folder in ("", NONE):
@@ -31,7 +30,7 @@ def implied_options(arguments: argparse.Namespace, environment: Mapping[str, str
     has_snapshots = arguments.snapshots == "on"
     if not (arguments.no_protect or arguments.no_python or arguments.run_path):
         parts["protect"] = True
-    if has_snapshots and arguments.recovery in ("exact", "auto") and env.SNAPSHOT_EVERY not in environment:
+    if has_snapshots and arguments.recovery in ("exact", "auto"):
         parts["snapshot_every"] = AUTO
     checkpoints = arguments.checkpoint_dir if "--checkpoint-dir" in arguments.given else folder
     if has_snapshots and checkpoints not in ("", NONE):

@@ -35,6 +35,7 @@ from ..records.model import RunModel
 from ..records.replay_record import (
     HIDDEN,
     OF_SCRIPT,
+    RECOVERY,
     RecordedCommand,
     digest_of_script,
     read_command,
@@ -270,7 +271,7 @@ def main(argv: Sequence[str]) -> int:
             step=arguments.step,
             trainers=trainers,
             world_size=int(command.variables["WORLD_SIZE"]),
-            recovery=next((mode for mode in MODES if mode == command.variables.get(env.RECOVERY)), "exact"),
+            recovery=next((mode for mode in MODES if mode == command.variables.get(RECOVERY)), "exact"),
             debug=arguments.break_on_nonfinite,
             scratch=scratch,
             doubts=doubts,

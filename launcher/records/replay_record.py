@@ -23,6 +23,7 @@ from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.inputs.records import load_record, record_bytes
 from holdfast.proto.lease import VALUES, StepValues
+from holdfast.proto.rank_options import options_in
 from holdfast.proto.redaction import redacted_arguments, redacted_word
 
 from .files import PORTION, RunRecords
@@ -35,7 +36,9 @@ OF_SCRIPT: Final = (
     *("CUBLAS_WORKSPACE_CONFIG", "NVIDIA_TF32_OVERRIDE", "TORCH_ALLOW_TF32_CUBLAS_OVERRIDE"),
 )
 """The variables that a replayed script sees as rank 0 saw them. HOLDFAST_SEED seeds a script that sets no seed."""
-VARIABLES: Final = (*OF_SCRIPT, env.RECOVERY, env.CHECKPOINTS, env.RESUME, env.RESUME_STEP, env.RESUME_MAP)
+RECOVERY: Final = "HOLDFAST_RECOVERY"
+"""The name under which the recovery mode is stored among the variables."""
+VARIABLES: Final = (*OF_SCRIPT, RECOVERY, env.CHECKPOINTS, env.RESUME, env.RESUME_STEP, env.RESUME_MAP)
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +57,7 @@ class RecordedCommand:
     ) -> RecordedCommand:
         """Describe a program that starts in the current folder. `script` is the file that it runs."""
         variables = {name: redacted_word(environment[name], HIDDEN) for name in VARIABLES if name in environment}
+        variables[RECOVERY] = options_in(environment).recovery
         words = [argv[0], *redacted_arguments(argv[1:], HIDDEN)]
         return RecordedCommand(words, is_module, os.getcwd(), digest_of_script(script), variables)
 

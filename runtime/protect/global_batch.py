@@ -22,6 +22,7 @@ from holdfast.ckpt.universal.errors import CheckpointError, ObjectStoreError
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.global_batch import GlobalBatch, cannot_keep, decode
+from holdfast.proto.rank_options import options_in
 
 from ..base.rank.config import Identity
 from ..base.rank.session import Session, identity_from_environment
@@ -38,7 +39,7 @@ UNSUPPORTED: Final = (
 
 def is_wanted() -> bool:
     """Whether the job has the option."""
-    return bool(os.environ.get(env.KEEP_GLOBAL_BATCH))
+    return options_in(os.environ).keep_global_batch
 
 
 def of_next_training(accumulation: int, ranks: int) -> GlobalBatch | None:

@@ -26,11 +26,11 @@ from torch.utils.hooks import RemovableHandle
 
 from holdfast.ckpt.memory.history import expanded
 from holdfast.ckpt.snapshot_metadata import SnapshotMetadata
-from holdfast.proto import env
 from holdfast.proto.errors import SnapshotIncomplete
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase
 from holdfast.proto.messages.rank import Fetched, Form
+from holdfast.proto.rank_options import options_in
 from holdfast.proto.recovery.lost_stages import can_rebuild, layout_of_stages
 from holdfast.proto.recovery.neighbours import Copy, Recipe, plan_rebuild
 
@@ -63,7 +63,7 @@ class StageRebuild:
             for rank in layer.ranks:
                 self._hosted.setdefault(rank, {})[number] = layer.kind
         self._layout = layout_of_stages(self._hosted)
-        self.prefers_checkpoint = bool(layers) and os.environ.get(env.RECOVERY) == "auto"
+        self.prefers_checkpoint = bool(layers) and options_in(os.environ).recovery == "auto"
         self._rebuilt: tuple[Tensors, SnapshotMetadata] | None = None
         self.lost: list[str] = []
         """The objects that a rebuilt rank has as the script created them."""
@@ -87,7 +87,7 @@ class StageRebuild:
 
     def announce(self, notify: Callable[[str, int], None]) -> None:
         """Say which stages could be rebuilt if only their ranks were lost."""
-        mode = os.environ.get(env.RECOVERY)
+        mode = options_in(os.environ).recovery
         if not self._paths:
             if mode == "neighbours":
                 notify("ignoring --recovery neighbours, which needs a pipeline's declared stages", logging.WARNING)

@@ -20,6 +20,7 @@ from torch.nn import Module
 from torch.optim import Optimizer
 
 from holdfast.proto import env
+from holdfast.proto.rank_options import options_in
 from holdfast.proto.unfinished_line import watch_pipe
 
 from ..base.device.backend import host_memory, uses_gpu
@@ -44,7 +45,7 @@ def before_script(await_promotion: Callable[[], None] | None = None) -> None:
     """
     global _await_promotion
     _await_promotion = await_promotion
-    if os.environ.get(env.WARM_STANDBYS):
+    if options_in(os.environ).warm_standbys:
         ProcessGroups.install(_read_record() if os.environ.get(env.SETUP_ALONE) else None)
 
 

@@ -17,6 +17,8 @@ import psutil
 import pytest
 import torch
 
+from holdfast.proto.rank_options import RankOptions
+
 from support import jobs, warm
 from support.hosts import wait_for
 from support.jobs import DEADLINE_S
@@ -78,7 +80,7 @@ def test_ranks_that_die_under_torchrun_leave_no_trace(
 ) -> None:
     faults = seeded(seed, RANKS, ("kill", "raise", "oom"))[:: 1 if LONG else 5]
     command = [*TORCHRUN, "--max-restarts", str(2 * len(faults)), *script(tmp_path)]
-    with started(tmp_path, command, HOLDFAST_FAULTS=";".join(faults)) as process:
+    with started(tmp_path, command, **RankOptions(faults=";".join(faults)).environment()) as process:
         code = process.wait(DEADLINE_S + 60 * len(faults))
     output = (tmp_path / "output").read_text()
     assert code == 0, output
@@ -97,7 +99,7 @@ def test_a_survivor_under_torchrun_snapshots_the_last_step_just_in_time(
     unbroken: tuple[list[Any], list[Any]], tmp_path: Path
 ) -> None:
     command = [*TORCHRUN, "--max-restarts", "2", *script(tmp_path), "--every", "auto"]
-    with started(tmp_path, command, HOLDFAST_FAULTS="rank=1,step=45,at=backward") as process:
+    with started(tmp_path, command, **RankOptions(faults="rank=1,step=45,at=backward").environment()) as process:
         code = process.wait(DEADLINE_S)
     output = (tmp_path / "output").read_text()
     assert code == 0, output
@@ -134,7 +136,9 @@ def test_srun_tasks_that_restart_themselves_resume(
     tasks = [f"(export SLURM_STEP_ID=0 RANK={rank}; {again}) &" for rank in range(RANKS)]
     group = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "WORLD_SIZE": str(RANKS)}
     fault = "rank=1,step=20,at=backward,kind=kill"
-    with started(tmp_path, ["sh", "-c", " ".join([*tasks, "wait"])], HOLDFAST_FAULTS=fault, **group) as process:
+    with started(
+        tmp_path, ["sh", "-c", " ".join([*tasks, "wait"])], **RankOptions(faults=fault).environment(), **group
+    ) as process:
         assert process.wait(DEADLINE_S) == 0
     states, seen = ended(tmp_path)
     assert different(unbroken[0], states) == []

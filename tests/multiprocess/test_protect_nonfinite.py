@@ -14,6 +14,7 @@ import pytest
 from holdfast.ckpt.cli.app import main as ckpt
 from holdfast.ckpt.saver.step_selection import committed_steps
 from holdfast.ckpt.tensors import load
+from holdfast.proto.rank_options import RankOptions
 
 from support import warm
 from support.protect_jobs import DEADLINE_S, SCRIPTS, Ended, different, left_in, run
@@ -133,7 +134,8 @@ def test_under_torchrun_a_skip_gives_the_same_bits_and_a_restart_passes_a_transi
     code, output = ended(
         "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", 2, "--max-restarts", 1,
         SCRIPTS / "ddpjob.py", "--end", 12, "--out", tmp_path, *arguments,
-        HOLDFAST_FAULTS="rank=1,step=6,at=exchange,kind=flip", TORCH_DISABLE_SHARE_RDZV_TCP_STORE="1",
+        **RankOptions(faults="rank=1,step=6,at=exchange,kind=flip").environment(),
+        TORCH_DISABLE_SHARE_RDZV_TCP_STORE="1",
     )  # fmt: skip
     assert code == 0, output
     assert "step 6 (epoch 0, batch 5) made exp_avg_sq of 0.weight non-finite" in output

@@ -34,7 +34,7 @@ class Keeper:
         self, owner: StateOwner, rank: int, world_size: int, manager_socket: str, folder: Path | str = ""
     ) -> None:
         identity = Identity(
-            rank, rank, world_size, 0, JOB, TOKEN, "", manager_socket, "", "", snapshots=True, checkpoints=str(folder)
+            rank, rank, world_size, 0, JOB, TOKEN, "", manager_socket, "", snapshots=True, checkpoints=str(folder)
         )
         self.owner = owner
         self.session = FakeSession(identity)

@@ -43,7 +43,7 @@ class Rank(StateOwner):
         self.tensors = {"trained": torch.zeros(10), "frozen": frozen}
         self.loaded: list[Any] = []
         self._ranks = ranks
-        own = Identity(rank, rank, ranks, 0, JOB, TOKEN, "", host.manager_socket, "", "", snapshots=True)
+        own = Identity(rank, rank, ranks, 0, JOB, TOKEN, "", host.manager_socket, "", snapshots=True)
         self.session: Any = FakeSession(replace(own, **identity))
         self.device = device or Counting()
         self.snapshots = Snapshots(self, self.session, self.device, every=1)

@@ -249,7 +249,7 @@ class ThreadedJob:
         self.kept: dict[int, dict[int, Any]] = {rank: {} for rank in range(ranks)}
         """Rank -> step -> its state then."""
         self.identity = Identity(
-            0, 0, ranks, 0, JOB, TOKEN, "", manager_socket, "", "", snapshots=bool(manager_socket), recovery=mode
+            0, 0, ranks, 0, JOB, TOKEN, "", manager_socket, "", snapshots=bool(manager_socket), recovery=mode
         )
         self.identity = replace(self.identity, resume=f"{resume}:{checkpoint}" if checkpoint else "", elastic=elastic)
         self.identity = replace(self.identity, audit_every=audit_every)

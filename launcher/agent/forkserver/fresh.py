@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import Final, NoReturn
 
 from holdfast.proto import env
+from holdfast.proto.rank_options import options_in
 
 from .import_env import ImportObserver
 from .run_script import Assignment, become, run_to_exit, show_assignment
@@ -60,7 +61,7 @@ def with_hash_seed(environment: Mapping[str, str]) -> dict[str, str]:
 def fresh_start(command: Sequence[str], environment: Mapping[str, str]) -> tuple[tuple[str, ...], dict[str, str]]:
     """The command and the environment of a fresh rank, given torchrun's. Only `python -u [-m] PROGRAM` is changed."""
     program = "".join(command[2:3])
-    is_ours = command[0] == sys.executable or env.PROTECT in environment or env.TRAINING_SINCE in environment
+    is_ours = command[0] == sys.executable or options_in(environment).protect or env.TRAINING_SINCE in environment
     if not is_ours or not program or command[1] != "-u" or (program.startswith("-") and program != "-m"):
         return tuple(command), dict(environment)
     hide = [] if HASH_SEED in environment else [HIDE]

@@ -28,11 +28,12 @@ import sys
 import threading
 import types
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import astuple, dataclass, field
 from typing import Any, Final, NoReturn
 
 from holdfast.proto import env
+from holdfast.proto.rank_options import options_in
 from holdfast.runtime.base.children.sitecustomize import watching
 from holdfast.runtime.base.compat.import_hooks import after_import, is_importing
 from holdfast.runtime.base.repeat import code as own_code
@@ -88,11 +89,6 @@ def show_assignment(assignment: Assignment) -> None:
     show(f"{role} {assignment.environment.get('RANK', '?')}: {' '.join(assignment.argv)}")
 
 
-def has_startup(environment: Mapping[str, str]) -> bool:
-    """Whether the runtime must prepare a process with this environment as soon as torch is imported."""
-    return any(environment.get(name) for name in (env.PROTECT, env.WARM_STANDBYS))
-
-
 def become(assignment: Assignment, await_promotion: Callable[[], None] | None = None) -> Callable[[], object]:
     """Set this process up as `python -u script.py` would. Returns a function that runs the program.
 
@@ -117,9 +113,10 @@ def become(assignment: Assignment, await_promotion: Callable[[], None] | None = 
         watch_children()
         if env.SETUP_ALONE not in os.environ:
             allow_own_store()
-    if os.environ.get(env.PROTECT):
+    options = options_in(os.environ)
+    if options.protect:
         os.environ.update(watching(os.environ))
-    if has_startup(os.environ):
+    if options.protect or options.warm_standbys:
         after_import({"torch": lambda _: _start_runtime(await_promotion)})
     if assignment.is_module:
         _put_first_on_path(cwd)
@@ -206,7 +203,7 @@ def run_to_exit(program: Callable[[], object], *, is_fork: bool = True) -> NoRet
     after_import({"torch.nn.parallel.distributed": _order_ddp_destruction})
     try:
         _run_to_end(program)
-        if os.environ.get(env.PROTECT):
+        if options_in(os.environ).protect:
             importlib.import_module("torch")  # The runtime then reports if nothing was protected.
     except SystemExit as error:
         setup.ended_by(error)

@@ -5,22 +5,15 @@ The launcher cannot know a script's API. Invariant: such an option leaves the ot
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import replace
 from typing import Final
 
-from holdfast.proto import env
+from holdfast.proto.rank_options import RankOptions
 
 from .config import Identity
 
-_OF_TRAINER: Final = {env.RECOVERY: "--recovery", env.ZERO: "--zero", env.TRANSPORT: "--transport"}
-_OF_PROTECT: Final = {
-    env.WARM_STANDBYS: "--warm-standbys",
-    env.KEEP_GLOBAL_BATCH: "--keep-global-batch",
-}
 REBUILDING: Final = ("auto", "neighbours")
 """The recovery modes that a protected script implements for its declared stages."""
-_ASKS_NOTHING: Final = ("", "0", "exact", *REBUILDING)
 
 
 def as_implemented(identity: Identity) -> Identity:
@@ -32,9 +25,14 @@ def as_implemented(identity: Identity) -> Identity:
     return replace(identity, recovery="exact", snapshots=True, snapshot_every=0)
 
 
-def ignored_options(identity: Identity, environment: Mapping[str, str]) -> str:
+def ignored_options(identity: Identity, options: RankOptions) -> str:
     """A sentence about the given options that have no effect on this rank's API. Empty if there are none."""
-    options = _OF_TRAINER if identity.own_loop else _OF_PROTECT
-    given = [flag for name, flag in options.items() if environment.get(name, "") not in _ASKS_NOTHING]
+    of_trainer = {
+        "--recovery": options.recovery not in ("exact", *REBUILDING),
+        "--zero": options.zero not in ("", "0"),
+        "--transport": options.transport != "auto",
+    }
+    of_protect = {"--warm-standbys": options.warm_standbys, "--keep-global-batch": options.keep_global_batch}
+    given = [flag for flag, is_given in (of_trainer if identity.own_loop else of_protect).items() if is_given]
     owner = "holdfast.Trainer" if identity.own_loop else "protect()"
     return f"ignoring {' and '.join(given)}, which only {owner} implements" if given else ""

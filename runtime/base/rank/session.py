@@ -43,9 +43,8 @@ from holdfast.proto.messages.rank import (
 )
 from holdfast.proto.messages.skips import StepFailed
 from holdfast.proto.phrases import listed
+from holdfast.proto.rank_options import options_in
 from holdfast.proto.recovery.durability import Durability
-from holdfast.proto.recovery.fallback import MODES, Mode
-from holdfast.proto.recovery.interval import AUTO, MTBF_S
 from holdfast.proto.trace import users_names
 
 from ... import registry
@@ -110,7 +109,9 @@ def identity_from_environment(*, own_loop: bool = False) -> Identity:
         raise ConfigError(
             f"{world_size} ranks without a Holdfast agent: start the script with `holdfast run` instead of torchrun"
         )
+    options = options_in(os.environ)
     identity = Identity(
+        **options.of_ranks(),
         rank=int(get("RANK", "0")),
         local_rank=int(get("LOCAL_RANK", get("SLURM_LOCALID", "0"))),
         world_size=world_size,
@@ -120,8 +121,6 @@ def identity_from_environment(*, own_loop: bool = False) -> Identity:
         agent=agent,
         manager_socket=get(env.SNAPSHOT_MANAGER, ""),
         coordinator=get(env.COORDINATOR, ""),
-        faults=get(env.FAULTS, ""),
-        snapshots=get(env.SNAPSHOTS, "on") != "off",
         host=int(get(env.HOST, "0")),
         address=get(env.ADDRESS, "127.0.0.1"),
         parity_service=get(env.PARITY_SERVICE, ""),
@@ -130,20 +129,11 @@ def identity_from_environment(*, own_loop: bool = False) -> Identity:
         resume=get(env.RESUME, ""),
         resume_step=get(env.RESUME_STEP, ""),
         resume_map=get(env.RESUME_MAP, ""),
-        zero=get(env.ZERO, ""),
-        transport=get(env.TRANSPORT, "auto"),
         local_ranks=int(get("LOCAL_WORLD_SIZE", "1")),
-        recovery=_mode(get(env.RECOVERY, "exact")),
-        snapshot_every=AUTO if get(env.SNAPSHOT_EVERY) == AUTO else int(get(env.SNAPSHOT_EVERY, "0")),
-        mtbf_s=float(get(env.MTBF, MTBF_S)),
         training_since=min(float(get(env.TRAINING_SINCE, "0")) or math.inf, time.time()),
         preloaded=int(get(env.PRELOADED, "0")),
         signals=tuple(get("TORCHELASTIC_SIGNALS_TO_HANDLE", "SIGTERM").split(",")),
-        max_ranks=int(get(env.MAX_RANKS, "0")),
-        elastic=env.MIN_RANKS in os.environ,
-        skip_bad_steps=int(get(env.SKIP_BAD_STEPS, "0")),
-        skip_steps=get(env.SKIP_STEPS, ""),
-        audit_every=int(get(env.AUDIT_EVERY, "0")),
+        elastic=options.min_ranks > 0,
         implied=frozenset(get(env.IMPLIED, "").split()),
         own_loop=own_loop,
     )
@@ -159,13 +149,6 @@ def _with_code(join: Join) -> Join:
     return replace(join, code=json.dumps(files, sort_keys=True), is_outdated=code.is_outdated(files))
 
 
-def _mode(text: str) -> Mode:
-    for mode in MODES:
-        if text == mode:
-            return mode
-    raise ConfigError(f"{env.RECOVERY} must be one of {', '.join(MODES)}, got {text!r}")
-
-
 class Seat:
     """Per-process resources that all trainers of a script share."""
 
@@ -178,7 +161,9 @@ class Seat:
         launch.begin(os.environ.get(env.SEED) or identity.job)
         link = AgentLink(identity)
         rank_process.claim()
-        if not (identity.rank or identity.incarnation) and (ignored := ignored_options(identity, os.environ)):
+        if not (identity.rank or identity.incarnation) and (
+            ignored := ignored_options(identity, options_in(os.environ))
+        ):
             terminal.warning(f"warning: {ignored}")
         self.injector = Injector(identity.rank, faults, link.page)
         self.lease = Lease(link.page, self.injector.ordered)

@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
-from holdfast.proto import env
+from holdfast.proto.rank_options import options_in
 
 from ...base.data.generators import Generators, of_process
 from ...base.data.loaders import length_of
@@ -87,7 +87,8 @@ class Substitutes:
         self.first = 0
         """The number in its epoch of batch 0."""
         self._dataset = dataset
-        self._is_enabled = bool(os.environ.get(env.SKIP_BAD_STEPS) or os.environ.get(env.SKIP_STEPS))
+        options = options_in(os.environ)
+        self._is_enabled = bool(options.skip_bad_steps or options.skip_steps)
         self._spares: dict[int, Spares] = {}
         self._origins: dict[int, Origin] = {}
 

@@ -23,6 +23,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from holdfast.proto import env
 from holdfast.proto.log import terminal
 from holdfast.proto.lost_peer import news_patience_s
+from holdfast.proto.rank_options import options_in
 
 from ...base.children import sitecustomize as children
 from ...base.compat.import_hooks import after_import
@@ -55,8 +56,8 @@ class AutomaticProtection:
         self._patience_s = FENCE_S
         self._warned = False
         self._pid = os.getpid()
-        self._option = "--experiment" if env.EXPERIMENT in os.environ else "--protect"
-        self._updates_left = SETUP_UPDATES if env.EXPERIMENT in os.environ else 0
+        self._option = "--experiment" if options_in(os.environ).experiment else "--protect"
+        self._updates_left = SETUP_UPDATES if options_in(os.environ).experiment else 0
         self._unprotected = f"the script ran no Trainer of {FRAMEWORKS}, so nothing was protected. {WAY_OUT}"
 
     def install(self) -> None:

@@ -9,7 +9,7 @@ from collections.abc import Collection
 from types import ModuleType
 from typing import Final
 
-from holdfast.proto import env
+from holdfast.proto.rank_options import options_in
 
 from ...base.compat.features import FRAMEWORK_TRAINER
 from ...base.compat.framework_tables import ACCELERATE
@@ -41,7 +41,7 @@ def _check(candidates: Collection[str], module: ModuleType) -> None:
         if not library.warning() or not (missing := library.missing(FRAMEWORK_TRAINER)):
             continue
         # A script may import one framework for a helper, and train with another, or in an experiment with none.
-        if env.EXPERIMENT not in os.environ and not any(
+        if not options_in(os.environ).experiment and not any(
             _is_usable(name) for name in candidates if name != module.__name__
         ):
             refuse(missing)

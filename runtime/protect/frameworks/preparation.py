@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 
-from holdfast.proto import env
+from holdfast.proto.rank_options import options_in
 
 from .. import startup
 from .automatic import AutomaticProtection
@@ -16,6 +16,6 @@ from .automatic import AutomaticProtection
 
 def before_script(await_promotion: Callable[[], None] | None = None) -> None:
     """See startup.before_script()."""
-    if os.environ.get(env.PROTECT):
+    if options_in(os.environ).protect:
         AutomaticProtection().install()
     startup.before_script(await_promotion)

@@ -22,8 +22,8 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from holdfast.ckpt.model_parts import StagePlace
-from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.rank_options import options_in
 
 from ...base.rank.api_options import REBUILDING
 from ...base.state.dtensor import LocalShard
@@ -247,7 +247,7 @@ def _names_of(declaration: Declaration, others: Sequence[str]) -> StageNames:
     stage = declaration.stage
     contents = named({"": stage.module}, {"": stage.names})
     kinds = {}
-    if os.environ.get(env.RECOVERY) in REBUILDING:
+    if options_in(os.environ).recovery in REBUILDING:
         kinds = kinds_of(contents, stage.index, tied=declaration.copies, has_others=bool(others))
     return StageNames(
         index=stage.index,

@@ -92,7 +92,6 @@ class Replay:
             agent="",
             manager_socket="",
             coordinator="",
-            faults="",
             snapshots=False,
             resume=resume,
         )

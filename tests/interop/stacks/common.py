@@ -78,7 +78,8 @@ def save(given, model, *results):
 def wait_for_standbys():
     """Under --warm-standbys, wait until the job has had standbys that were ready."""
     events = Path("events.jsonl")
-    while os.environ.get("HOLDFAST_WARM_STANDBYS") and '"warm_standbys"' not in events.read_text():
+    has_standbys = '"warm_standbys": true' in os.environ.get("HOLDFAST_OPTIONS", "")
+    while has_standbys and '"warm_standbys"' not in events.read_text():
         time.sleep(0.05)
 
 

@@ -29,7 +29,8 @@ def local(tensor):
 
 def wait_for_standbys(step):
     events = FOLDER / "events.jsonl"
-    while step == 6 and os.environ.get("HOLDFAST_WARM_STANDBYS") and '"warm_standbys"' not in events.read_text():
+    has_standbys = '"warm_standbys": true' in os.environ.get("HOLDFAST_OPTIONS", "")
+    while step == 6 and has_standbys and '"warm_standbys"' not in events.read_text():
         time.sleep(0.05)
 
 

@@ -308,7 +308,7 @@ def test_tests_and_installed_packages_are_no_part_of_the_library(tmp_path: Path)
 @pytest.fixture
 def alone(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
     """A plain process with a small text, and without an agent or any outer job's environment."""
-    for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "HOLDFAST_AGENT", "HOLDFAST_FAULTS"):
+    for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "HOLDFAST_AGENT", "HOLDFAST_OPTIONS"):
         monkeypatch.delenv(name, raising=False)
     (tmp_path / "text.txt").write_bytes(b"the quick brown fox jumps over the lazy dog. " * 400)
     return tmp_path

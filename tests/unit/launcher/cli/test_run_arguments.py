@@ -18,6 +18,7 @@ from holdfast.launcher.cli.run_help import TORCHRUN_GROUP
 from holdfast.launcher.cli.status import describe
 from holdfast.launcher.options import JobOptions
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.rank_options import RankOptions, options_in
 
 OWN = ["--checkpoint", "model.pt", "--standbys", "0", "-h", "--nproc", "--", "--no-such-option=1", "-m"]
 
@@ -123,26 +124,32 @@ def test_bad_arguments_of_every_verb_are_one_line_and_exit_code_2(
     assert not out
 
 
-def _recovering(*words: str) -> dict[str, str]:
-    return job_options(parse_before_script(build_parser(), [*words, "train.py"])).recovering.environment()
+def _of_ranks(*words: str) -> RankOptions:
+    return options_in(job_options(parse_before_script(build_parser(), [*words, "train.py"])).environment())
 
 
 def test_the_snapshot_interval_and_the_failure_rate_reach_the_ranks() -> None:
-    assert "HOLDFAST_SNAPSHOT_EVERY" not in _recovering()
-    assert _recovering("--snapshot-every", "20")["HOLDFAST_SNAPSHOT_EVERY"] == "20"
-    found = _recovering("--snapshot-every=auto", "--mtbf", "5m")
-    assert (found["HOLDFAST_SNAPSHOT_EVERY"], found["HOLDFAST_MTBF"]) == ("auto", "300.0")
+    assert _of_ranks().snapshot_every == 0
+    assert _of_ranks("--snapshot-every", "20").snapshot_every == 20
+    found = _of_ranks("--snapshot-every=auto", "--mtbf", "5m")
+    assert (found.snapshot_every, found.mtbf_s) == ("auto", 300.0)
+
+
+def test_a_rank_gets_typed_options_and_none_of_the_launchers_own() -> None:
+    words = "--protect --zero 1 --skip-steps 3:4 --audit-every 7 --host-lease 9 --standbys 3"
+    wanted = RankOptions(protect=True, zero="1", skip_steps="3:4", audit_every=7, host_lease_s=9.0)
+    assert _of_ranks(*words.split()) == wanted
 
 
 @pytest.mark.parametrize("words", ["0", "-3", "1.5", "often", "²", "auto --recovery stale", "5 --recovery neighbours"])
 def test_a_bad_snapshot_interval_is_refused(words: str) -> None:
     with pytest.raises(ConfigError, match=r"--snapshot-every (must be auto or a number|does not apply)"):
-        _recovering("--snapshot-every", *words.split())
+        _of_ranks("--snapshot-every", *words.split())
 
 
 @pytest.mark.parametrize("words", ["--sn off", "--snapshot off", "--snapshot=off"])
 def test_abbreviations_of_snapshots_are_not_ambiguous(words: str) -> None:
-    assert _recovering(*words.split())["HOLDFAST_SNAPSHOTS"] == "off"
+    assert not _of_ranks(*words.split()).snapshots
 
 
 def test_abbreviations_of_no_python_are_not_ambiguous() -> None:
@@ -188,7 +195,7 @@ def test_an_experiment_stands_for_the_parts_that_fit_what_was_typed(typed: str, 
     long = parse_before_script(build_parser(), f"{spelled_out} {others} train.py".split())
     names = ("protect", "snapshot_every", "checkpoint_dir", "checkpoint_every", "resume", "log_dir")
     assert [getattr(short, name) for name in names] == [getattr(long, name) for name in names]
-    assert job_options(short).recovering == job_options(long).recovering
+    assert job_options(short).of_ranks() | {"experiment": ""} == job_options(long).of_ranks()
     assert len(unused_run_options(short, 1)) == (typed == "--snapshots off")
 
 

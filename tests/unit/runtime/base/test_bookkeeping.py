@@ -2,13 +2,13 @@
 
 import subprocess
 import sys
+from dataclasses import replace
 from types import ModuleType, SimpleNamespace
 from unittest import mock
 
 import pytest
 
-from holdfast.launcher.options import Recovering
-from holdfast.proto import env
+from holdfast.proto.rank_options import RankOptions
 from holdfast.runtime.base.rank.api_options import ignored_options
 from holdfast.runtime.base.rank.session import identity_from_environment
 from holdfast.runtime.base.repeat import code, launch
@@ -60,15 +60,21 @@ def test_only_the_projects_sources_are_compared(monkeypatch):
     assert code.files().keys() & (sources | built) == sources
 
 
-@pytest.mark.parametrize("asked", [Recovering(mode="neighbours", snapshots=False), Recovering(mode="stale", every=50)])
+@pytest.mark.parametrize(
+    "asked", [RankOptions(recovery="neighbours", snapshots=False), RankOptions(recovery="stale", snapshot_every=50)]
+)
 def test_an_inexact_mode_takes_no_snapshot_from_a_protected_script(monkeypatch, asked):
-    variables = asked.environment() | {env.WARM_STANDBYS: "1"}
-    for name, value in variables.items():
+    options = replace(asked, warm_standbys=True)
+    for name, value in options.environment().items():
         monkeypatch.setenv(name, value)
     script = identity_from_environment(own_loop=True)
     assert (script.recovery, script.snapshots, script.snapshot_every) == ("exact", True, 0)
-    assert ignored_options(script, variables).startswith("ignoring --recovery, ") == (asked.mode == "stale")
-    assert ignored_options(script, Recovering().environment()) == ""
+    assert ignored_options(script, options).startswith("ignoring --recovery, ") == (asked.recovery == "stale")
+    assert ignored_options(script, RankOptions()) == ""
     trainer = identity_from_environment()
-    assert (trainer.recovery, trainer.snapshots, trainer.snapshot_every) == (asked.mode, asked.snapshots, asked.every)
-    assert ignored_options(trainer, variables).startswith("ignoring --warm-standbys, ")
+    assert (trainer.recovery, trainer.snapshots, trainer.snapshot_every) == (
+        asked.recovery,
+        asked.snapshots,
+        asked.snapshot_every,
+    )
+    assert ignored_options(trainer, options).startswith("ignoring --warm-standbys, ")

@@ -264,7 +264,7 @@ class KeepsAttributes(torch.optim.SGD):
 
 
 def test_changing_tensors_in_an_optimizers_attributes_are_reported(monkeypatch):
-    monkeypatch.setenv("HOLDFAST_SNAPSHOTS", "off")
+    monkeypatch.setenv("HOLDFAST_OPTIONS", '{"snapshots": false}')
     shared = nn.BatchNorm1d(30)
     config = TrainerConfig(
         model=Model(),

@@ -6,15 +6,13 @@ import argparse
 
 import pytest
 
-from holdfast.launcher.cli.arguments import plan_recovering
+from holdfast.launcher.cli.arguments import SnapshotPlan, plan_snapshots
 from holdfast.launcher.cli.status import describe
 from holdfast.launcher.coordinator import dispatch
 from holdfast.launcher.coordinator.events import rank_events
 from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.state.actions import Record
 from holdfast.launcher.coordinator.state.exactness import Exactness
-from holdfast.launcher.options import Recovering
-from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.messages.agent import Announce, RankExited
 from holdfast.proto.messages.rank import Fetched, Form, Hello, Join, Restored, Source, TrainerJoin
@@ -134,19 +132,19 @@ def test_the_job_records_announces_and_shows_a_recovery_that_was_not_exact() -> 
     assert lines == [job.recoveries.exactness.last_line()], "once, and with the job's end"
 
 
-def asked(**given: object) -> Recovering:
+def asked(**given: object) -> SnapshotPlan:
     known = {"recovery": "exact", "stale_every": None, "snapshots": "on", "checkpoint_dir": "", "checkpoint_every": 70}
-    known |= {"snapshot_every": "", "mtbf": Recovering().mtbf_s}
-    return plan_recovering(argparse.Namespace(**{**known, **given}))
+    known |= {"snapshot_every": ""}
+    return plan_snapshots(argparse.Namespace(**{**known, **given}))
 
 
 def test_each_mode_takes_the_snapshots_that_it_needs() -> None:
-    assert asked() == Recovering(mode="exact")
-    assert asked(recovery="neighbours").environment() == {env.RECOVERY: "neighbours", env.SNAPSHOTS: "off"}
-    assert asked(recovery="neighbours+", checkpoint_dir="d") == Recovering(mode="neighbours+", every=70)
-    assert asked(recovery="stale") == Recovering(mode="stale", every=50)
-    assert asked(recovery="stale", stale_every=7).environment()[env.SNAPSHOT_EVERY] == "7"
-    assert asked(recovery="auto", snapshots="off") == Recovering(mode="auto", snapshots=False)
+    assert asked() == SnapshotPlan(True, 0)
+    assert asked(recovery="neighbours") == SnapshotPlan(False, 0)
+    assert asked(recovery="neighbours+", checkpoint_dir="d") == SnapshotPlan(True, 70)
+    assert asked(recovery="stale") == SnapshotPlan(True, 50)
+    assert asked(recovery="stale", stale_every=7) == SnapshotPlan(True, 7)
+    assert asked(recovery="auto", snapshots="off") == SnapshotPlan(False, 0)
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 import torch.distributed as dist
 
-from holdfast.proto import env
 from holdfast.runtime.base.rank import excepthook
 
 CLOSED = "[gloo/transport/tcp/pair.cc:553] Connection closed by peer [10.0.0.2]:8356"
@@ -22,7 +21,7 @@ def wrapped(message: str) -> Exception:
 
 @pytest.fixture(autouse=True)
 def rank_process(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv(env.HOST_LEASE, "6.0")
+    monkeypatch.setenv("HOLDFAST_OPTIONS", '{"host_lease_s": 6.0}')
     monkeypatch.setattr(excepthook, "END_S", 0.0)
 
 

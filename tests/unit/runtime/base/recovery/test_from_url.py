@@ -27,7 +27,7 @@ s3, fake_manager, page, team, runs = object_store.s3, saver.fake_manager, saver.
 def new_rank(folder: Location, page_file: Path, resume: str = "", trainer: int = 1) -> Checkpoints:
     """The checkpoints as a rank sees them that its agent has just restarted."""
     saving: dict[str, Any] = {"saver": str(page_file), "checkpoints": str(folder), "resume": resume}
-    session: Any = FakeSession(Identity(0, 0, 2, 1, "j", "", "agent", "", "", "", snapshots=True, **saving))
+    session: Any = FakeSession(Identity(0, 0, 2, 1, "j", "", "agent", "", "", snapshots=True, **saving))
     session.trainer, session.generation = trainer, 2
     owner: Any = None
     return Checkpoints(owner, session, owner)

@@ -41,7 +41,7 @@ class Replica(StateOwner):
         self.weights = {name: nn.Parameter(torch.zeros(300)) for name in "abc"}
         self.moment = torch.ones(300)
         self.running_mean, self.seen = torch.zeros(4), []
-        identity = Identity(rank, rank, ranks, 0, JOB, TOKEN, "", host.manager_socket, "", "", snapshots=True)
+        identity = Identity(rank, rank, ranks, 0, JOB, TOKEN, "", host.manager_socket, "", snapshots=True)
         self.session = FakeSession(identity)
         self.snapshots = Snapshots(self, self.session, CpuDevice(), every="auto")
         self.snapshots.just_in_time._process = f"rank {rank}"

@@ -78,7 +78,7 @@ def retention_of(snapshots: Snapshots) -> BarrierRetention:
 
 
 def test_a_module_with_an_optimizer_is_restored_from_the_shares_of_two_processes(host: Host) -> None:
-    identity = Identity(0, 0, 2, 0, JOB, TOKEN, "", host.manager_socket, "", "", snapshots=True)
+    identity = Identity(0, 0, 2, 0, JOB, TOKEN, "", host.manager_socket, "", snapshots=True)
 
     def begun(rank: int, incarnation: int) -> tuple[Plain, Snapshots, Memory]:
         torch.manual_seed(incarnation)
@@ -110,7 +110,7 @@ def test_a_module_with_an_optimizer_is_restored_from_the_shares_of_two_processes
 def test_a_buffer_that_the_next_forward_changes_before_the_copy_is_snapshotted_unchanged(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    session: Any = FakeSession(Identity(0, 0, 1, 0, JOB, TOKEN, "", host.manager_socket, "", "", snapshots=True))
+    session: Any = FakeSession(Identity(0, 0, 1, 0, JOB, TOKEN, "", host.manager_socket, "", snapshots=True))
     owner, mean, loaded, held_back = Plain(), torch.ones(3), [], []
     monkeypatch.setattr(owner, "peers", lambda: (0,))
     monkeypatch.setattr(owner, "entries", lambda: [Entry("mean", "buffer", mean, early=True)])
@@ -147,7 +147,7 @@ class Locking(CpuDevice):
 
 
 def test_arenas_are_page_locked_before_the_first_copy_and_no_more_when_they_are_unmapped(host: Host) -> None:
-    session: Any = FakeSession(Identity(0, 0, 1, 0, JOB, TOKEN, "", host.manager_socket, "", "", snapshots=True))
+    session: Any = FakeSession(Identity(0, 0, 1, 0, JOB, TOKEN, "", host.manager_socket, "", snapshots=True))
     owner, device = Plain(), Locking()
     owner.peers = lambda: (0,)  # type: ignore[method-assign]
     snapshots = Snapshots(owner, session, device, every=1)

@@ -28,7 +28,7 @@ def test_the_warning_fits_the_loop_and_the_remaining_restarts(monkeypatch, capsy
 @pytest.mark.parametrize("protects_later", [True, False])
 def test_an_experiment_reports_a_training_but_not_the_updates_of_a_setup(monkeypatch, capsys, updates, protects_later):
     monkeypatch.setenv("RANK", "0")
-    monkeypatch.setenv("HOLDFAST_EXPERIMENT", "runs/a")
+    monkeypatch.setenv("HOLDFAST_OPTIONS", '{"experiment": "runs/a"}')
     monkeypatch.setattr(automatic.Session, "latest", None)
     monkeypatch.delattr("sys.last_value", raising=False)
     protection = automatic.AutomaticProtection()

@@ -145,7 +145,7 @@ def test_weights_that_are_needed_after_wrapping_are_refused_in_the_first_run(use
 def test_a_warm_standby_prepares_a_wrapped_model_without_initializing_it(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    variables = {env.INCARNATION: "1", env.WARM_STANDBYS: "1", env.SETUP_RECORDS: str(tmp_path)}
+    variables = {env.INCARNATION: "1", env.OPTIONS: '{"warm_standbys": true}', env.SETUP_RECORDS: str(tmp_path)}
     for name, value in {**variables, "RANK": "0", "WORLD_SIZE": "1"}.items():
         monkeypatch.setenv(name, value)
     seen: list[object] = []

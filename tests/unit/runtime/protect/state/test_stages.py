@@ -249,7 +249,7 @@ def test_a_job_that_has_stored_separate_parts_resumes_them_although_it_now_decla
 
 
 def test_a_script_without_stages_is_warned_that_it_has_no_neighbours(host, monkeypatch):
-    monkeypatch.setenv("HOLDFAST_RECOVERY", "neighbours")
+    monkeypatch.setenv("HOLDFAST_OPTIONS", '{"recovery": "neighbours"}')
     (state,) = states_of([{"model": Model()}])
     said = []
     StageRebuild(state, Keeper(state, 0, 1, host.manager_socket).session).announce(lambda text, _: said.append(text))

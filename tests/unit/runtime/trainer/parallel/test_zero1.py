@@ -440,7 +440,7 @@ class Broken:
 
 
 def test_a_rank_whose_weights_mix_two_steps_has_no_live_state(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("HOLDFAST_SNAPSHOTS", "off")
+    monkeypatch.setenv("HOLDFAST_OPTIONS", '{"snapshots": false}')
     worker = Worker(config(), TrainerSession.from_environment())
     worker.session.rejoin(worker, PeerLost("start"))
     worker.train_step()
