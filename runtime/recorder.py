@@ -118,11 +118,11 @@ class Recorder(LoopObserver):
 
     def __init__(self, loop: ObservedLoop, file: TraceFile) -> None:
         self._loop = loop
-        self._owner = loop.snapshots.owner
-        self._trainer = loop.session.trainer
+        self._owner = loop.state
+        self._trainer = loop.rank.trainer
         self._file = file
-        schedule = loop.snapshots.schedule
-        self._snapshot_every = schedule.every if loop.snapshots.enabled and not schedule.auto else 1
+        schedule = loop.schedule
+        self._snapshot_every = schedule.every if loop.has_snapshots and not schedule.auto else 1
         callers = {frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(sys._getframe())}
         self._is_unmodified = AUTOMATIC in callers
         self._last_step = file.request.steps or sys.maxsize
@@ -130,13 +130,13 @@ class Recorder(LoopObserver):
         atexit.register(self._at_exit, os.getpid())
 
     def _record(self, event: str, *, steps_ahead: int = 0, **fields: Any) -> TraceRecord:
-        session = self._loop.session
+        rank = self._loop.rank
         return self._file.record(
             event=event,
             step=self._owner.step + steps_ahead,
             trainer=self._trainer,
-            generation=session.generation,
-            world_size=0 if self._loop.api == "trainer" else session.identity.world_size,
+            generation=rank.generation,
+            world_size=0 if self._loop.api == "trainer" else rank.identity.world_size,
             by_script=self._loop.api == "loop",
             is_unmodified=self._is_unmodified,
             snapshot_every=self._snapshot_every,
@@ -175,7 +175,7 @@ class Recorder(LoopObserver):
 
     def _at_exit(self, process: int) -> None:
         """A script may leave its loop with `break`, and may take its model apart afterwards."""
-        if os.getpid() == process and not hasattr(sys, "last_value") and self._loop.session.trainer == self._trainer:
+        if os.getpid() == process and not hasattr(sys, "last_value") and self._loop.rank.trainer == self._trainer:
             with contextlib.suppress(ConfigError, RuntimeError):
                 self.ending()
 

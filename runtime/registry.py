@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from .base.repeat.hooks import AgentHook, Setup, SetupHook
     from .protect.data.dataset_observer import DatasetObserver, Fetch
     from .protect.data.introspection import DatasetObjects
-    from .protect.frameworks.interface import Owners, Training
+    from .protect.frameworks.views import Owners, Training
     from .protect.state.adapters import Implicit
     from .protect.state.module_flags import ModuleAttributes
     from .recorder import Files
@@ -145,3 +145,21 @@ def program_state(
     from .heuristics.attributes.auxiliary_state import program_state
 
     return program_state(owners, protected, models, training)
+
+
+def hook_variables(hooks: Sequence[object]) -> Mapping[str, object]:
+    """The variables that the hooks of Accelerate's save_state() and load_state() use, as owners of state."""
+    if not has_heuristics():
+        return {}
+    from .heuristics.attributes.save_hooks import variables_of_hooks
+
+    return variables_of_hooks(hooks)
+
+
+def function_state(functions: Sequence[object], *, without: object) -> list[object]:
+    """A summary of the state that a stream's functions keep. Without heuristics, no two summaries of any are equal."""
+    if not has_heuristics():
+        return [object() for _ in functions]
+    from .heuristics.stream_functions import state_of
+
+    return state_of(functions, without)

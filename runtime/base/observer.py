@@ -1,31 +1,66 @@
-"""How the loop of either API tells the heuristics what happens. ../registry.py creates the observers.
+"""How the loop of either API tells the heuristics what happens, and all that they may see of it and of its rank.
 
-    entering ▸ restored ▸ joined ▸ resumed ▸ first_step_begins
+    entering ▸ joined ▸ resumed ▸ first_step_begins
         each step:  note_batch ▸ admitted ▸ updated ▸ capturing ▸ committed
     ending ▸ ended
 
-Invariant: a loop without observers trains, snapshots and recovers the same declared state.
+../registry.py creates the observers. Invariant: a loop without them trains, snapshots and recovers the same declared
+state.
 """
 
 from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
-from typing import Literal
+from dataclasses import dataclass, field
+from typing import Literal, NoReturn, Protocol
 
-import torch
+from torch.optim import Optimizer
 
 from holdfast.proto import env
-from holdfast.proto.messages.rank import Form
+from holdfast.proto.errors import ConfigError
 from holdfast.proto.trace import TraceRequest
 
 from .objects.findings import Findings
 from .objects.protection import Protection
-from .rank.session import Session
-from .snapshot.writer import Snapshots
+from .rank.config import Identity
+from .state.owner import StateOwner
+from .state.script import InitialSettings
 
 Api = Literal["loop", "framework", "trainer"]
+
+
+class ObservedRank(Protocol):
+    """A rank's place in the job, and what an observer may report. See Session for the members."""
+
+    identity: Identity
+    trainer: int
+    generation: int
+    solo: bool
+
+    def refuse(self, error: ConfigError) -> NoReturn: ...
+    def unprotected(self, line: str, *, resumed_from: int) -> None: ...
+    def lost_values(self, step: int, names: Sequence[str]) -> None: ...
+    def mark_unprotected(self) -> None: ...
+
+
+class ObservedSchedule(Protocol):
+    """When the steps get snapshots. See Schedule for the members."""
+
+    auto: bool
+    every: int
+    is_deferring: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Configuration:
+    """What a script has set up. A Trainer has the fields from `part` on, and a script its own `optimizers`."""
+
+    initial: InitialSettings
+    optimizers: Sequence[Optimizer] = ()
+    part: str = ""
+    settings: Mapping[str, float] = field(default_factory=dict)
+    data: object = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,9 +68,11 @@ class ObservedLoop:
     """What an observer may use of a loop."""
 
     api: Api
-    session: Session
-    snapshots: Snapshots
-    device: torch.device
+    rank: ObservedRank
+    state: StateOwner
+    schedule: ObservedSchedule
+    has_snapshots: bool
+    configuration: Callable[[], Configuration]
     findings: Callable[[], Findings]
     protection: Callable[[], Protection]
     end: Callable[[], None] | None = None
@@ -54,11 +91,8 @@ class CommittedStep:
 class LoopObserver:
     """The events of a loop, on the main thread. By default, an observer ignores each."""
 
-    def entering(self, formed: Form) -> None:
+    def entering(self) -> None:
         """The state of a new generation is about to be restored."""
-
-    def restored(self) -> None:
-        """That state is complete."""
 
     def joined(self) -> None:
         """The process has joined the job with this loop for the first time."""

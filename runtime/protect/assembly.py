@@ -27,7 +27,7 @@ from .. import registry
 from ..base.compat import features
 from ..base.compat.torch_table import TORCH
 from ..base.device.backend import device_of
-from ..base.observer import ObservedLoop, is_cut_short
+from ..base.observer import Configuration, ObservedLoop, is_cut_short
 from ..base.rank.session import Session
 from ..base.repeat import setup
 from ..base.requirements import torch_classes_in
@@ -321,9 +321,11 @@ class _Assembly:
     def _observed_loop(self) -> ObservedLoop:
         return ObservedLoop(
             api="loop" if self.by_script else "framework",
-            session=self.session,
-            snapshots=self.snapshots,
-            device=self.device.device,
+            rank=self.session,
+            state=self.state,
+            schedule=self.snapshots.schedule,
+            has_snapshots=self.snapshots.enabled,
+            configuration=lambda: Configuration(initial=self.state.setup().settings, optimizers=self.state.optimizers),
             findings=lambda: self.state.outside,
             protection=self.scope.protection,
             end=lambda: self.loop.end(),
@@ -383,6 +385,4 @@ class _Assembly:
             observer.joined()
         if self.restorer.source == "disk" and identity.resume != self.launcher_resume:  # The launcher logs its own.
             self.notify(f"resuming from step {self.state.step} in {identity.checkpoints}")
-        for observer in self.observers:
-            observer.restored()
         self.counter.start()

@@ -232,7 +232,7 @@ class Restorer:
     def enter(self, formed: Form, group: None) -> Restored:
         """Restore the state that the generation resumes from."""
         for observer in self._observers:
-            observer.entering(formed)
+            observer.entering()
         self._snapshots.redundancy.placement = formed.placement
         self._snapshots.redundancy.keep(formed.fallback_step)
         self._snapshots.handover_step = formed.handover_step

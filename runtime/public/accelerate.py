@@ -25,7 +25,6 @@ from holdfast.runtime.protect.data.epoch_loader import Epochs
 from holdfast.runtime.protect.data.numbered_batches import Steps
 from holdfast.runtime.protect.frameworks.ddp_wrappers import with_wrappers
 from holdfast.runtime.protect.frameworks.framework_state import held_by
-from holdfast.runtime.protect.frameworks.save_hooks import objects_of_hooks, variables_of_hooks
 from holdfast.runtime.protect.loop import ProtectedLoop
 from holdfast.runtime.protect.refusal import refuse_unless_supported
 from holdfast.runtime.protect.snapshot.checkpointing import CheckpointRequest
@@ -86,16 +85,19 @@ def protect(
     ]
     disk = CheckpointRequest.taken_from(named)
     kept = {**labelled([*prepared, *objects]), **named}
-    hooks = partial(variables_of_hooks, accelerator)
-    kept = held_by(hooks, list(kept.values()), registered=partial(objects_of_hooks, accelerator)) | kept
+    kept = held_by(lambda: registry.hook_variables(_hooks_of(accelerator)), list(kept.values())) | kept
     counters = _Counter(accelerator)
     kept["accelerator"] = counters
     loop_class = partial(_AcceleratorLoop, accelerator, counters)
     loop = start_loop(kept, every=every, by_script=True, disk=disk, skip=skip_nonfinite, loop_class=loop_class)
     loop.cover(*accelerator._optimizers)
-    if hooks() and not registry.has_heuristics() and loop.is_first_process:
-        loop.notify("without heuristics, a variable of save_state()'s hooks is protected only if it has a state_dict()")
+    if _hooks_of(accelerator) and not registry.has_heuristics() and loop.is_first_process:
+        loop.notify("without heuristics, what save_state()'s hooks use is protected only if you pass it to protect()")
     return Protected(loop)
+
+
+def _hooks_of(accelerator: Any) -> list[Any]:
+    return [*accelerator._save_model_state_pre_hook.values(), *accelerator._load_model_state_pre_hook.values()]
 
 
 class _AcceleratorLoop(ProtectedLoop):

@@ -25,6 +25,7 @@ from ..base.device.backend import choose_device, numerics_identity
 from ..base.device.determinism import is_repeatable, make_repeatable
 from ..base.device.placement import on_devices, with_devices
 from ..base.objects.findings import Findings
+from ..base.observer import Configuration
 from ..base.rank.config import Identity
 from ..base.rank.fault_injection import Injector
 from ..base.rank.heartbeat import Lease
@@ -137,6 +138,18 @@ class Engine:
         self._lay_out()
 
     # ---- building -----------------------------------------------------------------------------------
+
+    def configuration(self) -> Configuration:
+        """What the script has set up, for the observers."""
+        config = self.config
+        settings = {
+            "batch_size": config.microbatch_size * config.step_microbatches,
+            "clip_norm": float(config.clip_norm or 0),
+            "shuffle": bool(config.shuffle),
+            "seed": int(config.seed),
+        }
+        part = f"{self.rank} {list(self.state.modules)}"
+        return Configuration(initial=self.state.initial, part=part, settings=settings, data=config.data)
 
     def _split_model(self) -> Layout:
         identity = self.identity

@@ -19,11 +19,12 @@ from torch.utils.data import DataLoader
 from holdfast.proto.errors import ConfigError
 
 from ..base.data.dataset import DatasetSource
+from ..base.data.generators import CPU
 from ..base.data.hugging_face import forget_loaded_state
 from ..base.data.loaders import has_state, length_of
 from ..base.data.microbatch import Batch, copied, pair
 from ..base.data.single_pass import single_pass
-from ..base.data.stream import CPU, Stream
+from ..base.data.stream import Stream
 from ..base.device import rng
 from ..base.state.digest import digest
 from .config import TrainerConfig

@@ -108,9 +108,11 @@ class Worker:
         """The state after the loop, if the model's parameters then no longer hold it."""
         observed = ObservedLoop(
             api="trainer",
-            session=session,
-            snapshots=self.snapshots,
-            device=engine.device.device,
+            rank=session,
+            state=engine,
+            schedule=self.snapshots.schedule,
+            has_snapshots=self.snapshots.enabled,
+            configuration=engine.configuration,
             findings=lambda: engine.outside,
             protection=self._protection,
         )
@@ -412,7 +414,7 @@ class Worker:
         self._replicas.resuming(formed.resume_step, replicas_differ=formed.replicas_differ)
         self.early_end.enter(formed.last_step, group)
         for observer in self.observers:
-            observer.entering(formed)
+            observer.entering()
         self._retention.formed(formed)
         self._divisions = tuple(dict.fromkeys((formed.kept, formed.partition)))
         restored = self._restore(formed, group)
@@ -453,8 +455,6 @@ class Worker:
         if snapshots.settled:
             session.lease.set_snapshot_pending(False)
         self.runner.connect()  # last, because it takes seconds in which the state should have a snapshot
-        for observer in self.observers:
-            observer.restored()
         session.announced = "; ".join(filter(None, (inexact, ahead)))
         note = "; ".join(filter(None, (restored.note, ahead)))
         starts_over = formed.fresh and not engine.deterministic_start

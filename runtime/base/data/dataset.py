@@ -29,10 +29,11 @@ from .. import torch_compat
 from ..device import rng
 from ..device.backend import uses_gpu
 from ..state.digest import digest
+from .generators import CPU
 from .microbatch import Batch, pair
 from .sampler import Counted
 from .single_pass import SinglePass
-from .stream import CPU, Steps
+from .stream import Steps
 from .workers import WorkerInit, unchanged
 
 _READ: Final = 0xA06

@@ -18,6 +18,7 @@ from holdfast.proto.cpython import fields_of
 from ..device import rng
 from ..device.backend import generators
 
+CPU: Final = torch.device("cpu")
 States = dict[str, bytes]
 """Generator states by the generator's name."""
 _PYTHON: Final = struct.Struct("<625I?d")

@@ -33,7 +33,9 @@ from ..device import rng
 from ..state.digest import digest
 from ..state.inspection import all_items, attributes_of
 from .anchors.preparation import is_unprepared
-from .anchors.trainer_stream import AnchoredStream, is_anchored
+from .anchors.stream_state import is_anchored
+from .anchors.trainer_stream import AnchoredStream
+from .generators import CPU
 from .hugging_face import forget_loaded_state
 from .loaders import END as END
 from .rereading import RereadCost, why_state_rereads

@@ -5,9 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from torch.utils.data import get_worker_info
+from torch.utils.data import default_collate, default_convert, get_worker_info
 
 from .. import torch_compat
+
+
+def is_plain_collator(function: object) -> bool:
+    """Whether it is one of the collators that a loader has by default."""
+    return any(function is plain for plain in (default_collate, default_convert, unchanged))
 
 
 def unchanged(value: Any) -> Any:

@@ -385,6 +385,10 @@ class Session:
         if self._member is not None:
             self._member.restored(Restored(self.generation, step, (), note, step + 1))
 
+    def mark_unprotected(self) -> None:
+        """Let the agent see that this rank has state that no snapshot includes."""
+        self.lease.page.set(Word.UNPROTECTED, 1)
+
     def unprotected(self, line: str, *, resumed_from: int) -> None:
         """Warn about state that is in no snapshot. `resumed_from` is the step of a recovery that has lost it, or 0."""
         if resumed_from:

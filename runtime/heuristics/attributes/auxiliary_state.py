@@ -19,7 +19,7 @@ from ...base.state.digest import MIN_SAMPLES, sample
 from ...base.state.inspection import CONTAINERS, attributes_of, few_items
 from ...base.state.plain_data import SCALARS
 from ...protect.frameworks.held_objects import HeldModule, HeldObjects
-from ...protect.frameworks.interface import Owners, Training
+from ...protect.frameworks.views import Owners, Training
 from .datasets.attributes import is_in_position
 from .program_attributes import ProgramAttributes
 from .program_objects import ProgramObjects, is_stateful, is_stateful_type

@@ -28,13 +28,13 @@ from ...base.repeat import launch
 from ...base.state.inspection import is_of, slots_of
 from ...base.state.plain_data import MUTABLE_CONTAINERS, are_like_arrays, refill
 from ...base.state.sealing import CannotUnseal, Sealer, unsealed_value
-from ...protect.frameworks.interface import Training
-from ...protect.frameworks.save_hooks import HookVariables
+from ...protect.frameworks.views import Training
 from ...protect.state.adapters import Implicit, trained_bytes
 from ..limits import GROWTH_BYTES, GROWTH_TENSORS, SMALL_BYTES
 from .flags.decision import ProgramFlags
 from .plain_values import CannotRebuild, PlainValue, rebuilt
 from .program_objects import Holder, ProgramObjects, mark_of
+from .save_hooks import HookVariables
 
 
 class _Initial:

@@ -19,12 +19,12 @@ from ...base.objects.ownership import Program, of_framework, own_attributes, own
 from ...base.objects.walk import Place, Walk
 from ...base.state.inspection import WIDE, is_of, slots_of
 from ...base.state.plain_data import GENERATORS
-from ...protect.frameworks.interface import Owners
-from ...protect.frameworks.save_hooks import HookVariables
+from ...protect.frameworks.views import Owners
 from ...protect.state.values import defines_state
 from .histories import AttributeHistories
 from .plain_values import PlainValue, kind_of
 from .quiet_objects import QuietObjects, can_watch
+from .save_hooks import HookVariables
 
 DEPTH: Final = 3
 """The levels of the program's own objects below a trainer, module or callback whose attributes are restored."""

@@ -16,7 +16,7 @@ from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.log import terminal
 
-from ...base.rank.session import Session
+from ...base.observer import ObservedRank
 from ...base.repeat import launch
 from . import objects, program
 from .ending import LaunchNotes, file_digests
@@ -33,10 +33,10 @@ SKIPPED: Final = (
 class ExperimentCheck:
     """Records the fingerprint of one training, and compares it with that of the restored state. Main thread only."""
 
-    def __init__(self, session: Session, describe: Callable[[], Mapping[str, Any]]) -> None:
+    def __init__(self, rank: ObservedRank, describe: Callable[[], Mapping[str, Any]]) -> None:
         """Create it before the restore. `describe` returns the fields of the Fingerprint that depend on the API."""
-        self._session = session
-        self._ours = Fingerprint(ranks=session.identity.world_size, part=str(session.identity.rank))
+        self._rank = rank
+        self._ours = Fingerprint(ranks=rank.identity.world_size, part=str(rank.identity.rank))
         self._paths: Mapping[str, list[str]] = {}
         self._notes: LaunchNotes | None = None  # Only on rank 0, once it has joined.
         for part in (describe, self._inputs, lambda: {"loops": objects.recorded(program.loop_variables())}):
@@ -60,7 +60,7 @@ class ExperimentCheck:
 
     def _write_notes(self) -> None:
         if self._notes is not None:
-            self._notes.ours[str(self._session.trainer)] = asdict(self._ours)
+            self._notes.ours[str(self._rank.trainer)] = asdict(self._ours)
             self._notes.write(os.environ[env.SETUP_RECORDS])
 
     def has_settings(self, describe: Callable[[], Mapping[str, Any]]) -> None:
@@ -74,17 +74,17 @@ class ExperimentCheck:
     def restored(self, step: int) -> None:
         """Call when the process has first joined the job with this training, at `step`."""
         stored = launch.restored_training() if step > 0 else {}
-        identity = self._session.identity
+        identity = self._rank.identity
         if not identity.rank and env.SETUP_RECORDS in os.environ:
             self._begin_notes(stored)
         saved = Fingerprint.of(stored)
         loops = other_loops(saved, self._ours)
-        skipped = SKIPPED.format(number=self._session.trainer, differences=listed(loops))
+        skipped = SKIPPED.format(number=self._rank.trainer, differences=listed(loops))
         if stored and not launch.is_new():
             self._add(lambda: {"files": saved.files})  # They may have been edited meanwhile.
-            if loops and self._session.solo:  # The job has finished this training, so the recovery may have skipped it.
+            if loops and self._rank.solo:  # The job has finished this training, so the recovery may have skipped it.
                 if self._is_later_training():
-                    self._session.refuse(ConfigError(skipped))
+                    self._rank.refuse(ConfigError(skipped))
                 if not identity.rank:
                     terminal.warning(f"warning: {skipped}")
         elif not identity.rank and not identity.incarnation:
@@ -96,16 +96,16 @@ class ExperimentCheck:
     def _is_later_training(self) -> bool:
         """Whether rank 0's notes show these loop variables in a later run. A seed may also be new in each process."""
         notes = LaunchNotes.read(os.environ[env.SETUP_RECORDS]) if env.SETUP_RECORDS in os.environ else LaunchNotes()
-        later = (Fingerprint.of(one) for number, one in notes.ours.items() if int(number) > self._session.trainer)
+        later = (Fingerprint.of(one) for number, one in notes.ours.items() if int(number) > self._rank.trainer)
         return any(other.loops == self._ours.loops for other in later)
 
     def _begin_notes(self, stored: Mapping[str, Any]) -> None:
-        identity = self._session.identity
+        identity = self._rank.identity
         self._notes = notes = LaunchNotes.read(os.environ[env.SETUP_RECORDS])
         is_first = not notes.folder and (launch.is_new() or not identity.incarnation)
         notes.folder = identity.checkpoints
         notes.paths = self._paths
-        notes.restored.setdefault(str(self._session.trainer), stored)
+        notes.restored.setdefault(str(self._rank.trainer), stored)
         if is_first and notes.folder:
             notes.take_finished()
         self._write_notes()

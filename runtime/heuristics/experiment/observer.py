@@ -3,17 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, cast
 
-from holdfast.proto.messages.rank import Form
-
-from ...base.observer import LoopObserver, ObservedLoop
+from ...base.observer import Configuration, LoopObserver, ObservedLoop
 from .check import ExperimentCheck
-from .objects import of_own_loop, optimizer_settings, scheduler_settings
-
-if TYPE_CHECKING:  # A job loads only one of the two APIs.
-    from ...protect.state.script_state import ScriptState
-    from ...trainer.engine import Engine
+from .objects import batch_settings, of_own_loop, optimizer_settings, recorded, scheduler_settings
 
 
 class ExperimentObserver(LoopObserver):
@@ -25,24 +18,17 @@ class ExperimentObserver(LoopObserver):
 
     def _described(self) -> ExperimentCheck:
         """The first call must precede the first restore, which overwrites the script's settings."""
-        if self._check is not None:
-            return self._check
-        loop = self._loop
-        if loop.api == "trainer":
-            engine = cast("Engine", loop.snapshots.owner)
-            self._check = ExperimentCheck(loop.session, lambda: _of_trainer(engine))
-            self._check.reads(engine.config.data)
-        else:
-            state = cast("ScriptState", loop.snapshots.owner)
-            self._check = ExperimentCheck(loop.session, lambda: of_own_loop(state.optimizers))
-            self._check.has_settings(lambda: scheduler_settings(state.setup().settings))
+        if self._check is None:
+            loop = self._loop
+            describe = _of_trainer if loop.api == "trainer" else _of_script
+            self._check = ExperimentCheck(loop.rank, lambda: describe(loop.configuration()))
         return self._check
 
-    def entering(self, formed: Form) -> None:
+    def entering(self) -> None:
         self._described()
 
     def joined(self) -> None:
-        self._described().restored(self._loop.snapshots.owner.step)
+        self._described().restored(self._loop.state.step)
 
     def configured(self, loader: object, settings: Mapping[str, object]) -> None:
         self._described().reads(loader)
@@ -53,16 +39,14 @@ class ExperimentObserver(LoopObserver):
         self._described().trains()
 
 
-def _of_trainer(engine: Engine) -> dict[str, object]:
-    config = engine.config
-    settings = scheduler_settings(engine.state.initial) | {
-        "batch_size": config.microbatch_size * config.step_microbatches,
-        "clip_norm": float(config.clip_norm or 0),
-        "shuffle": bool(config.shuffle),
-        "seed": int(config.seed),
-    }
+def _of_script(configuration: Configuration) -> dict[str, object]:
+    return of_own_loop(configuration.optimizers) | {"settings": recorded(scheduler_settings(configuration.initial))}
+
+
+def _of_trainer(configuration: Configuration) -> dict[str, object]:
+    initial = configuration.initial
     return {
-        "part": f"{engine.rank} {list(engine.state.modules)}",
-        "optimizer": optimizer_settings(engine.state.initial.groups),
-        "settings": settings,
+        "part": configuration.part,
+        "optimizer": optimizer_settings(initial.groups),
+        "settings": {**scheduler_settings(initial), **configuration.settings, **batch_settings(configuration.data)},
     }

@@ -56,14 +56,14 @@ class StateSearch(LoopObserver):
 
     def updated(self, step: int) -> None:
         loop = self._loop
-        if loop.api == "trainer" or loop.snapshots.schedule.is_deferring:
-            search_of(loop).report(loop.session, step, loop.protection, self._advice)
+        if loop.api == "trainer" or loop.schedule.is_deferring:
+            search_of(loop).report(loop.rank, step, loop.protection, self._advice)
         else:  # No recovery could resume from this step.
             search_of(loop).postpone()
 
     def capturing(self) -> None:
         loop = self._loop
-        search_of(loop).catch_up(loop.session, loop.snapshots.owner.step, loop.protection, self._advice)
+        search_of(loop).catch_up(loop.rank, loop.state.step, loop.protection, self._advice)
 
     def ended(self) -> None:
         search_of(self._loop).close()

@@ -15,7 +15,7 @@ import torch
 from holdfast.ckpt.memory.history import expanded
 from holdfast.proto.trace import GENERATORS_NAME, MEMORY_NAME, Variable
 
-from ...base.data.anchors.trainer_stream import is_anchored
+from ...base.data.anchors.stream_state import is_anchored
 from ...base.objects.protection import Protection
 from ...base.recovery.restaged import REBUILDS
 from ...protect.restart.pipelining import ShapeInference

@@ -29,7 +29,6 @@ from torch.optim import Optimizer
 from torch.utils.data import dataloader
 
 from holdfast.ckpt.util.gc_pause import uncollected
-from holdfast.proto.lease import Word
 from holdfast.proto.log import terminal
 from holdfast.proto.phrases import listed
 from holdfast.proto.trace import IN_LIBRARY, UNREAD, users_names
@@ -40,7 +39,7 @@ from ...base.objects.ownership import place_mark
 from ...base.objects.parts import declares_state, parts_of, transient_buffers
 from ...base.objects.protection import Protection
 from ...base.objects.walk import Place
-from ...base.rank.session import Session
+from ...base.observer import ObservedRank
 from ...base.state.inspection import attributes_of, is_of, living
 from ..experiment.program import loop_targets
 from ..limits import STATISTIC_ELEMENTS
@@ -206,46 +205,46 @@ class UnprotectedState(Findings):
         self._follows_epoch = False
         return new
 
-    def report(self, session: Session, step: int, protection: Callable[[], Protection], advice: Advice) -> None:
+    def report(self, rank: ObservedRank, step: int, protection: Callable[[], Protection], advice: Advice) -> None:
         """Call look() after the update of `step`, and warn of what it finds."""
-        self._searches_heap = not session.identity.incarnation or step <= FIRST_UPDATES
+        self._searches_heap = not rank.identity.incarnation or step <= FIRST_UPDATES
         self._has_waited = False
-        self._warn(session, step, self.look(protection, step), advice)
+        self._warn(rank, step, self.look(protection, step), advice)
 
     def postpone(self) -> None:
         """Call instead of report() after an update from which no recovery can resume."""
         self.updates += 1
         self._has_waited = True
 
-    def catch_up(self, session: Session, step: int, protection: Callable[[], Protection], advice: Advice) -> None:
+    def catch_up(self, rank: ObservedRank, step: int, protection: Callable[[], Protection], advice: Advice) -> None:
         """Search before the state after `step` is captured, if postpone() has been called since the last search."""
         if self._has_waited:
             self._has_waited = False
-            self._warn(session, step, self._look_now(protection, step), advice)
+            self._warn(rank, step, self._look_now(protection, step), advice)
 
-    def _warn(self, session: Session, step: int, found: list[str], advice: Advice) -> None:
+    def _warn(self, rank: ObservedRank, step: int, found: list[str], advice: Advice) -> None:
         if found:
             # State that changes in every step has also changed before a recovery, even if no process had found it.
-            has_recovered = session.identity.incarnation and self.updates <= FIRST_UPDATES
+            has_recovered = rank.identity.incarnation and self.updates <= FIRST_UPDATES
             resumed_from = step - self.updates if has_recovered else 0
             essential = [name for name in found if name not in self._variables]
             variables = [name for name in found if name in self._variables]
-            if names := [*essential, *self._shown(session, variables)]:
+            if names := [*essential, *self._shown(rank, variables)]:
                 line = advice.unprotected.format(", ".join(names))
-                session.unprotected(line, resumed_from=resumed_from if essential else 0)
-            session.lost_values(resumed_from, variables)
-        if names := self._shown(session, self.late_values):
+                rank.unprotected(line, resumed_from=resumed_from if essential else 0)
+            rank.lost_values(resumed_from, variables)
+        if names := self._shown(rank, self.late_values):
             terminal.warning(CHANGED.format(listed(names), advice.values))
         if self._lost:
-            session.lost_values(step - 1, self.take_lost())
+            rank.lost_values(step - 1, self.take_lost())
         if users_names(self.names):
-            session.lease.page.set(Word.UNPROTECTED, 1)
+            rank.mark_unprotected()
 
-    def _shown(self, session: Session, names: Sequence[str]) -> list[str]:
+    def _shown(self, rank: ObservedRank, names: Sequence[str]) -> list[str]:
         """Those of which this rank warns. All ranks run one script, but those of a Trainer have their own layers."""
-        if not session.identity.rank:
+        if not rank.identity.rank:
             return users_names(names)
-        if session.identity.own_loop:
+        if rank.identity.own_loop:
             return []
         return [name for name in users_names(names) if name.startswith(tuple(self._modules))]
 

@@ -15,7 +15,7 @@ import torch
 
 from holdfast.proto.errors import ConfigError
 
-from ...base.data.stream import CPU
+from ...base.data.generators import CPU
 from ...base.state.inspection import is_of
 from .epoch_loader import Epochs
 from .introspection import DataDoubt

@@ -17,8 +17,7 @@ import numpy as np
 import torch
 
 from ... import registry
-from ...base.data.generators import States, changed
-from ...base.data.stream import CPU
+from ...base.data.generators import CPU, States, changed
 from ...base.state.sealing import Sealer
 from .dataset_observer import ONLY_DECLARED, DatasetObserver, Fetch, unpacked
 from .declared_observer import DeclaredObserver

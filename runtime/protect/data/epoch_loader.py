@@ -13,7 +13,7 @@ from typing import Any
 
 import torch
 
-from ...base.data.stream import CPU
+from ...base.data.generators import CPU
 from .loader import Batches
 from .rng_log import OPENING
 

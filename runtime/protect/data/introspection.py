@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDa
 
 from holdfast.proto.errors import ConfigError
 
-from ...base.data.generators import of_process
+from ...base.data.generators import CPU, of_process
 from ...base.data.hugging_face import loses_samples
 from ...base.data.loaders import (
     has_set_epoch,
@@ -34,7 +34,6 @@ from ...base.data.loaders import (
     offered,
     parts_of,
 )
-from ...base.data.stream import CPU
 from ...base.objects.ownership import Program, packages_of
 from ...base.objects.parts import has_method
 from ...base.objects.walk import SCALARS, Place, Walk

@@ -16,9 +16,9 @@ import numpy as np
 from torch.utils.data import get_worker_info
 
 from ...base.data.dataset import loading
+from ...base.data.generators import CPU
 from ...base.data.loaders import items_of, nested, of_torch, set_epoch
 from ...base.data.sampler import Shuffler, epoch_of
-from ...base.data.stream import CPU
 from ...base.device import rng
 from ...base.device.backend import pinned_as
 from .introspection import DataDoubt, has_history, has_indices, unseen, unsure

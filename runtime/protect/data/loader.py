@@ -22,10 +22,10 @@ from torch.utils.data import DataLoader
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.global_batch import cannot_keep
 
-from ...base.data.generators import Generators
+from ...base.data.generators import CPU, Generators
 from ...base.data.loaders import is_map_style, layers, name_of, nested, offered
 from ...base.data.rebatching import RestOfEpoch
-from ...base.data.stream import CPU, END
+from ...base.data.stream import END
 from ...base.data.workers import unchanged
 from ...base.recovery.restorable import SavedProgress
 from ...base.recovery.settings import ResumeReport

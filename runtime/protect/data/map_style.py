@@ -20,9 +20,9 @@ import torch
 from torch.utils.data import DataLoader, get_worker_info
 
 from ...base.data.dataset import SampleReader, loading
-from ...base.data.generators import Generators, States, changed, of_process
+from ...base.data.generators import CPU, Generators, States, changed, of_process
 from ...base.data.loaders import has_set_epoch, items_of, length_of, name_of, of_torch, offered, set_epoch
-from ...base.data.stream import CPU, END
+from ...base.data.stream import END
 from ...base.device import rng
 from ...base.device.backend import pinned_as
 from ...base.state.digest import digest, hash_of

@@ -16,9 +16,8 @@ from typing import Any, NamedTuple
 
 from holdfast.proto.rank_options import options_in
 
-from ...base.data.generators import Generators, of_process
+from ...base.data.generators import CPU, Generators, of_process
 from ...base.data.loaders import length_of
-from ...base.data.stream import CPU
 from ...base.rank.excepthook import describe_error
 from ...base.rank.step_errors import may_be_data
 

@@ -23,7 +23,7 @@ from ...base.state.sealing import CannotUnseal, unsealed_value
 from ..state.adapters import Implicit
 from ..state.values import Packer, Unpacker, has_state
 from .held_objects import HeldObjects
-from .interface import Owners
+from .views import Owners
 
 
 class RegisteredObjects(HeldObjects):

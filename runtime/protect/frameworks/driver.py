@@ -34,7 +34,8 @@ from ..own_progress import UpdateCount
 from ..snapshot.sequence import repeats_script
 from ..state.adapters import Implicit
 from .framework_state import ATTRIBUTES, with_held
-from .interface import Integration, Parts, Training
+from .interface import Integration, Parts
+from .views import Training
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -15,7 +15,7 @@ from ...base import torch_compat
 from ..state.adapters import Implicit, parameters_of
 from ..state.objects import labelled
 from .declared_objects import NoAttributes, RegisteredObjects
-from .interface import Owners, Training
+from .views import Owners, Training
 
 ATTRIBUTES: Final = "callback values"
 """The name of the program's attributes in snapshots and checkpoints."""

@@ -20,7 +20,7 @@ from ...base.state.dtensor import local_of, stored
 from ...base.state.inspection import attributes_of, is_of
 from ..state.adapters import Implicit, bare, parameters_of, trained_bytes
 from ..state.values import Packer, Unpacker, is_empty, is_storable
-from .interface import Owners
+from .views import Owners
 
 log = logging.getLogger(__name__)
 

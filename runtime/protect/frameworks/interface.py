@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Any, ClassVar
@@ -17,8 +16,7 @@ from ...base.rank.session import Session
 from ...base.repeat import launch
 from ..data.epoch_loader import Epochs
 from .callback_roster import CallbackRoster
-
-Owners = Callable[[], Mapping[str, Any]]
+from .views import Owners
 
 
 class Scope(Enum):
@@ -37,7 +35,7 @@ class Parts:
     objects: Mapping[str, Any]
     """By the names under which they are stored. One of them is the Integration."""
     owners: Owners
-    """Returns the trainer and its callbacks by name. The heuristics search them for more state."""
+    """The heuristics search them for more state."""
     registered: Callable[[], Mapping[str, object]] = dict
     """Returns the further objects that the framework's own checkpoints have, by the names that a search gives them."""
     elsewhere: Sequence[Any] = ()
@@ -67,21 +65,6 @@ class StepResult:
 
     loss: float = float("nan")
     metrics: dict[str, float] | None = None
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Training:
-    """What watching the flags needs from a framework's integration."""
-
-    step: Callable[[], int]
-    has_updated: Callable[[], bool]
-    """Whether the weights were updated since the last commit."""
-    loader: Any
-    """Its dataset and its collator are among the things that a block may change."""
-    undo: ExitStack
-    """It is closed when training ends."""
-    stopper: Callable[[], str] = str
-    """Returns the name of the callback that has stopped the loop, if one has."""
 
 
 class Integration(ABC):

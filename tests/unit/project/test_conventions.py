@@ -268,10 +268,6 @@ def test_modules_have_no_import_cycles() -> None:
     imports = {name: graph.find_modules_directly_imported_by(name) - {name} for name in graph.modules}
     ours = {module.name: imports.get(module.name, ()) for module in packages()}
     assert ours["holdfast.runtime.trainer.api"]
-    # The core calls the registry, whose functions import heuristics that build on the core. Importing it does not.
-    registry = ast.parse((ROOT / "runtime" / "registry.py").read_text())
-    assert [node.module for node in registry.body if isinstance(node, ast.ImportFrom) and node.level] == []
-    ours["holdfast.runtime.registry"] = ()
     TopologicalSorter(ours).prepare()  # raises CycleError, which names the modules
 
 

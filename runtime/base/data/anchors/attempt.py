@@ -18,8 +18,14 @@ from ...state.inspection import is_of
 from ...state.plain_data import is_generator
 from ..generators import Generators
 from ..loaders import ITEMS_MAX
-from .functions import OBJECTS_MAX, is_opaque
 
+OBJECTS_MAX: Final = 1000
+_OPAQUE: Final = (
+    *("datasets.", "logging", "pathlib", "tqdm", "transformers.tokenization_utils_base", "torch.utils.data.dataloader"),
+    *("holdfast.", "accelerate.", "transformers.trainer.", "lightning.pytorch.trainer", "pytorch_lightning.trainer"),
+    *("torch.nn.", "torch.optim."),
+)
+"""Objects of these modules change by caching or by training. Reading from the start would not restore them either."""
 COPIED_MAX: Final = 1 << 20
 """A container or array with more items is not copied, because each worker would need that memory."""
 _MUTABLE: Final = (dict, defaultdict, OrderedDict, Counter, set, list, deque, bytearray)
@@ -49,6 +55,11 @@ def _reachable(*roots: Any) -> Iterator[Any]:
         objects += not is_of(value, SCALARS)
         if objects == OBJECTS_MAX:
             return
+
+
+def is_opaque(value: Any) -> bool:
+    """Whether it is an object of a library whose attributes are not searched."""
+    return any(f"{kind.__module__}.".startswith(_OPAQUE) for kind in type(value).__mro__)
 
 
 def _parts(value: Any) -> list[Any]:

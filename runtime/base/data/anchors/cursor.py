@@ -13,11 +13,12 @@ from functools import partial
 from itertools import chain, islice
 from typing import Any
 
+from .... import registry
 from ...compat.features import STREAMS
 from ...compat.framework_tables import DATASETS
 from ..hugging_face import forget_loaded_state, streams_in
 from ..loaders import has_set_epoch, has_state, name_of
-from .functions import state_of
+from ..workers import is_plain_collator
 from .stages import Bypass, Input, Watch, stages_in, stays_in_first_files, why_no_position
 
 
@@ -140,7 +141,8 @@ class Cursor:
             builder = getattr(getattr(stage, "generate_examples_fn", None), "__self__", None)
             found.append(getattr(getattr(builder, "config", None), "generator", None))
             found += [getattr(stage, "function", None), getattr(stage, "fn_kwargs", None)]
-        return state_of(found, without=self._inner)
+        functions = [value for value in found if value is not None and not is_plain_collator(value)]
+        return registry.function_state(functions, without=self._inner)
 
     @contextmanager
     def following(self) -> Iterator[None]:

@@ -15,13 +15,12 @@ from typing import Any, Final, TypedDict, TypeGuard
 
 import numpy as np
 import torch
-from torch.utils.data import default_collate, default_convert
 
 from ...device import rng
 from ...state.digest import digest
 from ..hugging_face import streams_in
 from ..loaders import has_independent_rows, name_of
-from ..workers import unchanged
+from ..workers import is_plain_collator, unchanged
 from .stages import stages_in
 
 EAGER_BATCHES: Final = 2
@@ -98,7 +97,7 @@ class Preparation:
         """The number of stages that a reader passes over."""
         self.is_partial = any(name_of(stage) == "MappedExamplesIterable" for stage in stages_in(last)[self.depth :])
         """Whether every rank still runs some map()."""
-        self.saves_work = bool(self.depth) or collate not in (default_collate, default_convert, unchanged)
+        self.saves_work = bool(self.depth) or not is_plain_collator(collate)
         self.is_declared = has_independent_rows(stream)
         self._wanted = torch.zeros(microbatches, dtype=torch.bool)
         # For each worker: the number of a batch, its index among all microbatches, and the distance to its next.

@@ -43,7 +43,7 @@ LAST_MARK: Final = "last mark"
 BEGINNING: Final = "beginning"
 """The key for the digest of the position before the job's first epoch."""
 _DRAWS: Final = "it draws from a global random generator, other than for each sample in its last map() or filter()"
-_KEEPS_STATE: Final = "one of its functions or the collator uses a variable that changes"
+_KEEPS_STATE: Final = "one of its functions or the collator uses a variable that changes, or the heuristics are off"
 _PREPARATION_DRAWS: Final = "its functions or the collator draw random numbers"
 _HAS_OBJECTS: Final = "its rows hold objects such as decoded images"
 _MISFITS: Final = (LookupError, TypeError, ValueError, AttributeError, NotImplementedError)

@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any, Final
+from typing import Any
 
 from holdfast.proto.errors import ConfigError
 
 from ..loaders import has_state
 from .loader import Anchors
 from .preparation import NOT_LAST, UNDECLARED, Preparation
-
-_KEY: Final = "holdfast_anchor"
+from .stream_state import ANCHOR_KEY, is_anchored
 
 
 class AnchoredStream:
@@ -58,7 +57,7 @@ class AnchoredStream:
         """See stream.Stream."""
         if self._by_own_state:
             return self.loader.state_dict()
-        return {_KEY: self._anchors.tally.latest, "carried": self._anchors.carried, "prepares": self._prepares}
+        return {ANCHOR_KEY: self._anchors.tally.latest, "carried": self._anchors.carried, "prepares": self._prepares}
 
     @property
     def _prepares(self) -> bool:
@@ -74,14 +73,9 @@ class AnchoredStream:
         self._by_own_state = not is_anchored(state)
         if not self._by_own_state:
             self._anchors.drop_workers()
-            self._anchors.tally.latest = state[_KEY]
+            self._anchors.tally.latest = state[ANCHOR_KEY]
             self._anchors.restore(state["carried"])
         elif has_state(self.loader):
             self.loader.load_state_dict(state)
         else:
             raise ConfigError("the saved position belongs to a loader with state_dict(): resume with that loader")
-
-
-def is_anchored(state: Any) -> bool:
-    """Whether it is the state of an AnchoredStream."""
-    return isinstance(state, dict) and _KEY in state

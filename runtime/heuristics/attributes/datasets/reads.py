@@ -12,8 +12,7 @@ from typing import Any, Final
 
 import torch
 
-from ....base.data.generators import Generators, States, changed, of_process
-from ....base.data.stream import CPU
+from ....base.data.generators import CPU, Generators, States, changed, of_process
 from ....base.objects.contained import Contained
 from ....base.repeat import launch
 from ....base.state.digest import hash_of

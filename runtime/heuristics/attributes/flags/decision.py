@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from ....base.state.plain_data import SCALARS
-from ....protect.frameworks.interface import Training
+from ....protect.frameworks.views import Training
 from ..program_objects import Holder, ProgramObjects, mark_of
 from .blocks import Block
 from .effects import Place, Surroundings, Survey, compare

@@ -18,8 +18,8 @@ from torch import nn
 
 from holdfast.ckpt.memory import metadata as blob
 from holdfast.ckpt.memory.history import Histories
+from holdfast.runtime.heuristics.attributes.save_hooks import HookVariables
 from holdfast.runtime.protect.frameworks.framework_state import ATTRIBUTES, held_by
-from holdfast.runtime.protect.frameworks.save_hooks import HookVariables
 from holdfast.runtime.protect.state.values import Packer, Unpacker
 
 from support.counting import counted

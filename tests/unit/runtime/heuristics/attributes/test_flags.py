@@ -15,7 +15,7 @@ from holdfast.ckpt.memory import metadata as blob
 from holdfast.runtime.heuristics.attributes.flags.effects import Surroundings
 from holdfast.runtime.heuristics.attributes.flags.watch import SURVEYS_MAX
 from holdfast.runtime.protect.frameworks.framework_state import ATTRIBUTES, with_held
-from holdfast.runtime.protect.frameworks.interface import Training
+from holdfast.runtime.protect.frameworks.views import Training
 from holdfast.runtime.protect.state.script_state import ScriptState
 
 SCALE = 1.0

@@ -17,10 +17,10 @@ from torch.testing._internal.distributed.fake_pg import FakeStore
 from holdfast.ckpt.memory import metadata as blob
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
+from holdfast.runtime import registry
 from holdfast.runtime.heuristics.attributes import auxiliary_state
 from holdfast.runtime.protect.frameworks import framework_state as held
 from holdfast.runtime.protect.frameworks.declared_objects import CallbackStates
-from holdfast.runtime.protect.frameworks.save_hooks import objects_of_hooks, variables_of_hooks
 from holdfast.runtime.protect.state.script_state import ScriptState
 from holdfast.runtime.protect.state.values import Packer, Unpacker
 
@@ -287,20 +287,20 @@ def test_a_callbacks_state_dict_is_stored_without_heuristics_and_loaded_by_any_j
     assert bool(states.state_dict()) == (switch == "off")
 
 
-@pytest.mark.parametrize("switch", ["on", "off"])
-def test_a_module_that_accelerates_hooks_save_is_restored_without_heuristics(switch, monkeypatch):
+def test_a_module_that_accelerates_hooks_save_is_restored_by_the_heuristics_or_refused(monkeypatch):
     def script(switch):
         monkeypatch.setenv(env.HEURISTICS, switch)
         average = nn.Linear(2, 2)
-        hooks = {0: lambda *_: average.state_dict()}
-        accelerator = SimpleNamespace(_save_model_state_pre_hook=hooks, _load_model_state_pre_hook={})
-        owners = partial(variables_of_hooks, accelerator)
-        return average, protect(held.held_by(owners, [], registered=partial(objects_of_hooks, accelerator)))
+        hooks = [lambda *_: average.state_dict()]
+        return average, protect(held.held_by(partial(registry.hook_variables, hooks), []))
 
-    old, old_state = script(switch)
-    new, new_state = script("off")
+    old, old_state = script("on")
+    new, new_state = script("on")
     restart(old_state, new_state)
     assert torch.equal(new.weight, old.weight)
+    saved = stored(old_state.others["held"].state_dict())
+    with pytest.raises(ConfigError, match="accelerator hooks average"):
+        script("off")[1].others["held"].load_state_dict(saved)
 
 
 def test_an_attribute_that_declared_state_has_brought_back_is_no_reason_to_refuse(monkeypatch):

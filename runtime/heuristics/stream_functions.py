@@ -17,23 +17,17 @@ from typing import Any, Final
 import numpy as np
 import torch
 
-from ...objects.parts import has_method, parts_of
-from ...objects.walk import reachable
-from ...state.digest import digest
-from ...state.inspection import is_of
-from ...state.plain_data import GENERATORS
-from ..generators import Generators, of_process
+from ..base.data.anchors.attempt import OBJECTS_MAX, is_opaque
+from ..base.data.generators import Generators, of_process
+from ..base.objects.parts import has_method, parts_of
+from ..base.objects.walk import reachable
+from ..base.state.digest import digest
+from ..base.state.inspection import is_of
+from ..base.state.plain_data import GENERATORS
 
-OBJECTS_MAX: Final = 1000
 _LOOKS: Final = itertools.count()
 _LIBRARIES: Final = ("datasets", "holdfast", "logging", "numpy", "pathlib", "torch", "tqdm", "transformers", "trl")
 """The globals of these packages' functions are not searched."""
-_OPAQUE: Final = (
-    *("datasets.", "logging", "pathlib", "tqdm", "transformers.tokenization_utils_base", "torch.utils.data.dataloader"),
-    *("holdfast.", "accelerate.", "transformers.trainer.", "lightning.pytorch.trainer", "pytorch_lightning.trainer"),
-    *("torch.nn.", "torch.optim."),
-)
-"""Objects of these modules change by caching or by training. Reading from the start would not restore them either."""
 
 
 def state_of(functions: Iterable[Any], without: Any) -> list[Any]:
@@ -84,11 +78,6 @@ def _contents(value: Any) -> Iterator[Any]:
     elif not is_opaque(value):
         yield from parts_of(value).values()
         yield type(value)
-
-
-def is_opaque(value: Any) -> bool:
-    """Whether it is an object of a library whose attributes are not searched."""
-    return any(f"{kind.__module__}.".startswith(_OPAQUE) for kind in type(value).__mro__)
 
 
 def _is_librarys(definition: Any) -> bool:

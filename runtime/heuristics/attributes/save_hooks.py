@@ -8,15 +8,11 @@ from __future__ import annotations
 
 import dis
 import inspect
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from functools import cache, partial
 from types import CellType, CodeType, FunctionType, MethodType
 from typing import Any
-
-from torch.utils.data import DataLoader, Dataset, Sampler
-
-from ..state.values import has_state
 
 
 class HookVariables:
@@ -89,17 +85,6 @@ def _globals_of(code: CodeType) -> list[str]:
     return sorted(names.union(*(_globals_of(inner) for inner in code.co_consts if isinstance(inner, CodeType))))
 
 
-def variables_of_hooks(accelerator: Any) -> dict[str, HookVariables]:
-    """The variables of the hooks that are registered now, under their name in snapshots. Empty without hooks."""
-    hooks = [*accelerator._save_model_state_pre_hook.values(), *accelerator._load_model_state_pre_hook.values()]
+def variables_of_hooks(hooks: Sequence[Any]) -> dict[str, HookVariables]:
+    """The variables of these hooks, under their name in snapshots. Empty without hooks."""
     return {"accelerator hooks": HookVariables(hooks)} if hooks else {}
-
-
-def objects_of_hooks(accelerator: Any) -> dict[str, object]:
-    """Those of the variables that have a state_dict(). The position in the data has the loaders and datasets."""
-    return {
-        f"{label} {name}": value
-        for label, variables in variables_of_hooks(accelerator).items()
-        for name, value in variables.values().items()
-        if has_state(value) and not issubclass(type(value), (DataLoader, Dataset, Sampler))
-    }
