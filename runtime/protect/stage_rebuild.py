@@ -40,9 +40,8 @@ from ..base.recovery.averaging import combine
 from ..base.recovery.disk import Checkpoints
 from ..base.recovery.memory import Memory
 from ..base.recovery.remap import Old, compose, wanted
-from ..base.recovery.restaged import REBUILDS
 from ..base.recovery.settings import reconcile
-from ..base.state.owner import MODEL_STATES, Region
+from ..base.state.owner import MODEL_STATES, REBUILDS, Region
 from .state.script_state import ScriptState
 from .state.stage_layers import block_of
 

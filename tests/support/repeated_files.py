@@ -61,7 +61,7 @@ class Processes:
         since = self.private / f"since-{variables.get('RANK', '0')}"
         if since.exists():
             os.environ[env.TRAINING_SINCE] = since.read_text()
-        setup.begin()
+        setup.begin(waits=env.SETUP_ALONE in variables)
         tick()
         result = set_up()
         setup.joining()

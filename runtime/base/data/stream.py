@@ -40,7 +40,6 @@ from .hugging_face import forget_loaded_state
 from .loaders import END as END
 from .rereading import RereadCost, why_state_rereads
 
-CPU: Final = torch.device("cpu")
 KEPT_BYTES_MAX: Final = 256 << 20
 """Older steps are dropped beyond this size. Rolling back to those steps rewinds the stream itself."""
 STATE_BYTES_MAX: Final = 16 << 20

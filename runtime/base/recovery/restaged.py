@@ -24,14 +24,13 @@ from holdfast.ckpt.snapshot_metadata import SnapshotMetadata
 from holdfast.proto.errors import ConfigError
 
 from ..state.digest import digest
+from ..state.owner import REBUILDS
 from ..state.script import scheduler_part
 from .roles import Role
 
 Slots = Mapping[int, SnapshotMetadata]
 _ATTRIBUTE: Final = re.compile(r"(.*) of module (\d+) \(.*\)")
 _ALL: Final = "*"
-REBUILDS: Final = "--recovery"
-"""The name of the object that records which layers were rebuilt (protect/state/rebuild_record.py)."""
 
 
 @dataclass(slots=True)

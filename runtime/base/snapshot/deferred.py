@@ -125,23 +125,6 @@ class Deferrer:
             mark=self._device.mark(),
         )
 
-    def of_captured(self, live: LiveState) -> DeferredSnapshot:
-        """Defer a state whose early entries are copies already, for this rank alone."""
-        lasting = [entry for entry in live.entries if not entry.early]
-        return DeferredSnapshot(
-            step=live.step,
-            plan=live.plan,
-            peers=live.peers,
-            replicas=(),
-            entries=live.entries,
-            copies=[],
-            extra=live.extra,
-            metadata=[live.metadata],
-            sample=self._sampler.take(lasting, live.step, thorough=True, compare_all=True),
-            mark=self._device.mark(),
-            changed=live.changed,
-        )
-
     def _copy(self, name: str, state: str, tensor: torch.Tensor) -> Entry:
         tensor = tensor.detach() if tensor.requires_grad else tensor
         if tensor.device not in self._device.devices:  # No mark covers that device.

@@ -33,6 +33,8 @@ Tensors = Mapping[tuple[str, str], torch.Tensor]
 """Keyed by (name, state)."""
 Region = tuple[int, int] | Selection | None
 """A flat range of elements, a selection, or None for all."""
+REBUILDS: Final = "--recovery"
+"""The name under which a script's metadata records the stages that were rebuilt from their neighbours."""
 MODEL_STATES: Final = ("weight", "buffer")
 """The states that belong to modules. All other states belong to an optimizer."""
 

@@ -17,7 +17,7 @@ from holdfast.proto.trace import GENERATORS_NAME, MEMORY_NAME, Variable
 
 from ...base.data.anchors.stream_state import is_anchored
 from ...base.objects.protection import Protection
-from ...base.recovery.restaged import REBUILDS
+from ...base.state.owner import REBUILDS
 from ...protect.restart.pipelining import ShapeInference
 from .digests import combined, plain_tensor, simple_digest
 from .variables import script_variables
