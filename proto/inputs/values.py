@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import argparse
 import math
-import os
 import re
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final, Protocol, TypeVar
 
 from . import limits
 from .limits import InputError, excerpt
@@ -35,7 +34,11 @@ _SECONDS: Final = {
 }
 
 
-def parse_path(given: str | os.PathLike[str], what: str = "") -> Path:
+class _PathLike(Protocol):
+    def __fspath__(self) -> str: ...
+
+
+def parse_path(given: str | _PathLike, what: str = "") -> Path:
     """Return the local path that a user means. Parsing the result again gives the same path.
 
     A leading `~` or `~user` is expanded, because shells do not expand it in `--option=~/x`, in quotes or in Python.
@@ -48,18 +51,22 @@ def parse_path(given: str | os.PathLike[str], what: str = "") -> Path:
         InputError: `given` is a URL or cannot be a path.
     """
     prefix = f"{what}: " if what else ""
-    text = os.fspath(given) if isinstance(given, os.PathLike) else given
+    text = given.__fspath__() if hasattr(given, "__fspath__") else given
     if not isinstance(text, str):
         raise InputError(f"{prefix}expected a path as str or pathlib.Path, got {type(text).__name__}")
     if "\0" in text or len(text.encode(errors="replace")) > limits.PATH_BYTES:
         raise InputError(f"{prefix}{excerpt(text)} is not a path: at most {limits.PATH_BYTES} bytes, and no NUL")
-    if _URL.match(text.lstrip()) or (_COLLAPSED_URL.match(text) and not os.path.exists(text)):
+    if _URL.match(text.lstrip()) or _COLLAPSED_URL.match(text):
         shown = _URL_SECRETS.sub("", text)
         advice = "remove file://" if text.lower().startswith("file:") else "mount the storage, or copy the files"
         raise InputError(f"{prefix}{excerpt(shown, 200)} is a URL, but a local path is needed; {advice}")
-    path = Path(os.path.expanduser(text))
-    is_literal = str(path).startswith("~") and not text.startswith("~")  # pathlib drops the "./" of "./~"
-    return path.absolute() if is_literal else path
+    path = Path(text)
+    if not text.startswith("~"):
+        return path.absolute() if str(path).startswith("~") else path  # pathlib drops the "./" of "./~"
+    try:
+        return path.expanduser()
+    except RuntimeError:  # no such user: a shell leaves the word alone too
+        return path
 
 
 def parse_number(text: str) -> float:

@@ -91,12 +91,12 @@ def test_the_memory_must_hold_two_snapshots_and_their_parity(count, most_gib):
 
 def test_doctor_and_advise_demand_the_minimum_of_the_manuals_70b_example(capsys):
     manual = (Path(__file__).parents[4] / "docs/guides/multi-host.md").read_text()
-    minimum_gb = int(re.search(r"\*\*the minimum\*\*.*\*\*(\d+) GB", manual)[1])
+    minimum_gb, minimum_gib = map(int, re.search(r"\*\*the minimum\*\*.*\*\*(\d+) GB.*\((\d+) GiB", manual).groups())
     for gigabytes, status in ((minimum_gb, "pass"), (minimum_gb - 1, "fail")):
         host = {"available_bytes": gigabytes * 10**9 + 9 * verdicts.PROCESS_BYTES, "limit": "host", "ranks": 8}
         assert verdicts.memory(hosts(*[host] * 8), 14 * 70 * 10**9).status == status
     assert main(["advise", "--hosts=8", "--state=980e9", "--step=10s", "--host-failures=30"]) == 0
-    assert re.search(rf"^rs:6\+2 .* {minimum_gb} GB$", capsys.readouterr().out, re.MULTILINE)
+    assert re.search(rf"^rs:6\+2 .* {minimum_gib} GiB$", capsys.readouterr().out, re.MULTILINE)
 
 
 @pytest.mark.parametrize("name", verdicts.RATES)

@@ -115,7 +115,7 @@ def test_holdfast_plan_takes_measured_costs(tmp_path: Path, capsys: pytest.Captu
     assert main(["plan", "--costs", str(file), "--stages", "2", "--replicas", "2", "--ranks", "3"]) == 0
     out = capsys.readouterr().out
     assert " s " in out
-    assert " KB" in out
+    assert " KiB" in out
 
 
 @pytest.mark.parametrize(
