@@ -27,9 +27,9 @@ from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.trace import BATCH_NAME, HELD, RELEASED, TRACE_FOLDER, TraceRecord, TraceRequest, Variable
 
+from .base.guard.finite import label, metadata_entries
 from .base.observer import CommittedStep, LoopObserver, ObservedLoop
 from .base.snapshot.fingerprints import part_of
-from .base.snapshot.finite import label, metadata_entries
 from .base.snapshot.replica_check import replica_checksum
 from .base.state.digest import digest
 from .base.state.dtensor import local_of

@@ -45,7 +45,7 @@ stream wait: a tensor that has moved to another GPU is copied at once
     runtime/base/device/backend.py ─▶ gpu/test_stream_waits.py
     torch.accelerator.synchronize(device) ─▶ pass
 stream wait: the scan for NaNs does not wait for the update
-    runtime/base/snapshot/finite.py ─▶ gpu/test_stream_waits.py
+    runtime/base/guard/finite.py ─▶ gpu/test_stream_waits.py
     stream.wait_event(mark[device]) ─▶ pass
 stream wait: a held step is released while the device is still behind
     runtime/base/snapshot/just_in_time.py ─▶ gpu/test_stream_waits.py

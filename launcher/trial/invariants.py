@@ -38,8 +38,6 @@ def broken_in_record(events: Sequence[Mapping[str, Any]]) -> Iterator[str]:
                 yield f"generation {generation} resumed from step {resumed} and applied step {first} again"
             if event["exact"] and (sources := set(INEXACT) & event["sources"].keys()):
                 yield f"generation {generation} is marked exact but took state from: {', '.join(sorted(sources))}"
-        elif event["event"] == "replica_mismatch":
-            yield f"replicas differ after step {event.get('step')}"
 
 
 def diagnoses(events: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:

@@ -233,10 +233,7 @@ class Restorer:
         """Restore the state that the generation resumes from."""
         for observer in self._observers:
             observer.entering()
-        self._snapshots.redundancy.placement = formed.placement
-        self._snapshots.redundancy.keep(formed.fallback_step)
-        self._snapshots.handover_step = formed.handover_step
-        self._snapshots.schedule.in_burst = formed.in_burst
+        self._snapshots.formed(formed)
         self._state.partition = formed.partition.number
         if formed.fresh:
             self._state.step = 0

@@ -92,10 +92,10 @@ class Engine:
         self.born = 0  # generation that committed the state in memory
         self.begun = False  # whether this process has ever had the job's state, and not only the script's initial one
         self.replicas_differ = False
+        """Whether the job continues although copies of its weights or optimizer state differ (guard/replicas.py)."""
         self._rescales: dict[int, bool] = {}
         self.share_balance = 0
         """This rank's term of BarrierValues.shares."""
-        """Whether the job continues although copies of its weights or optimizer state differ (guard/replicas.py)."""
         self.report: StepReport | None = None
         self.skips = SkipLedger(identity.skip_bad_steps, identity.skip_steps)
         self.identity = identity

@@ -99,13 +99,10 @@ class BarrierRetention:
         snapshots.set_durability(Durability.of(holdings, snapshots.redundancy.placement, snapshots.durability))
 
     def formed(self, form: Form) -> None:
-        """Follow a generation's placement. Call it before the restore, after which new parity overwrites old parity."""
-        self._snapshots.redundancy.placement = form.placement
-        self._snapshots.redundancy.keep(form.fallback_step)
+        """See Snapshots.formed()."""
+        self._snapshots.formed(form)
         self._inherited = Durability(fallback=form.fallback_step)
         self._is_fresh = form.fresh
-        self._snapshots.handover_step = form.handover_step
-        self._snapshots.schedule.in_burst = form.in_burst
 
     def resumed(
         self, step: int, holdings: Sequence[Holdings], before: int = 0, partition: int = 0, *, repeats: bool = True

@@ -29,6 +29,7 @@ from holdfast.proto.recovery.durability import Holdings
 
 from .. import registry
 from ..base.device.determinism import is_repeatable
+from ..base.guard.skips import NEVER_UPDATED, collapse, skip_warning
 from ..base.objects.protection import Protection
 from ..base.observer import CommittedStep, ObservedLoop, is_cut_short
 from ..base.rank.step_timing import PaceWindow
@@ -38,7 +39,6 @@ from ..base.snapshot.replica_check import UNEQUAL
 from ..base.snapshot.writer import Snapshots
 from ..base.state.optimizer_wrappers import layers_of
 from ..base.state.owner import Entry
-from ..base.state.skipped_updates import NEVER_UPDATED, collapse, skip_warning
 from .comm.group import Group
 from .config import TrainerConfig
 from .early_end import EarlyEnd

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from holdfast.runtime.base.device.audit import AuditResult, ProductAudit
+from holdfast.runtime.base.guard.audit import AuditResult, ProductAudit
 
 from support import audited_jobs as audited
 from support.audited_models import assert_audits_change_nothing

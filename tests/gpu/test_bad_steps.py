@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from holdfast.runtime.base.snapshot.finite import FiniteCheck
+from holdfast.runtime.base.guard.finite import FiniteCheck
 from holdfast.runtime.base.state.owner import Entry
 from holdfast.runtime.trainer.pipeline.evidence import Checked, Evidence
 

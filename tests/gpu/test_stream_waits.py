@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from holdfast.runtime.base.device import backend
-from holdfast.runtime.base.snapshot.finite import FiniteCheck
+from holdfast.runtime.base.guard.finite import FiniteCheck
 from holdfast.runtime.base.snapshot.just_in_time import JustInTime
 from holdfast.runtime.base.state.owner import Entry
 

@@ -11,7 +11,7 @@ import torch
 from torch import nn
 from torch.utils.checkpoint import CheckpointPolicy, checkpoint, create_selective_checkpoint_contexts
 
-from holdfast.runtime.base.device.audit import ProductAudit
+from holdfast.runtime.base.guard.audit import ProductAudit
 
 WIDTH = 16
 

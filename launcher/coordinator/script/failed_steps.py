@@ -16,6 +16,7 @@ from holdfast.proto import exit_codes
 from holdfast.proto.messages.agent import Announce, StopJob
 from holdfast.proto.messages.bad_steps import BatchFailed, StepRedone
 from holdfast.proto.messages.skips import Skip, StepFailed, list_samples
+from holdfast.proto.recovery.bad_steps import Remedy, remedy_for
 
 from ..state.actions import Action, Record
 
@@ -84,17 +85,21 @@ class FailedSteps:
         report = finding.report
         skip = report.remedy
         self.redone_since = skip.since
-        if skip in self.skips:
+        used = {*report.used, *(earlier.since for earlier in self.skips if not earlier.is_requested), skip.since}
+        remedy = remedy_for(
+            is_repeated=report.is_repeated or (skip, report.where) in self._seen,
+            may_skip=len(used) <= report.limit,
+            was_skipped=skip in self.skips,
+        )
+        if remedy is Remedy.STOP_AFTER_SKIP:
             return _stop(finding, "skipping the step did not help, so its samples are not the cause")
-        is_repeated = report.is_repeated or (skip, report.where) in self._seen
         self._seen = {seen for seen in self._seen if seen[0].since >= skip.since} | {(skip, report.where)}
         if skip.is_requested:
             self.skips += (skip,)
             return [Announce(f"{finding}; --skip-steps includes it, so its batch is not computed again")]
-        if not is_repeated:
+        if remedy is Remedy.RETRY:
             return []
-        used = {*report.used, *(earlier.since for earlier in self.skips if not earlier.is_requested), skip.since}
-        if len(used) > report.limit:
+        if remedy is Remedy.STOP_AFTER_RETRY:
             advice = "Fix the cause, or resume with a higher limit"
             return _stop(finding, f"a retry did the same, and --skip-bad-steps {report.limit} is used up. {advice}")
         self.skips += (skip,)

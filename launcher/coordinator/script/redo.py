@@ -18,6 +18,7 @@ from holdfast.proto.messages.agent import Announce, StopJob
 from holdfast.proto.messages.bad_steps import StepRedone
 from holdfast.proto.messages.rank import NonFinite
 from holdfast.proto.messages.skips import StepFailed
+from holdfast.proto.recovery.bad_steps import Remedy, remedy_for
 
 from ..state.actions import Action, Record
 from .failed_steps import FailedStep, FailedSteps
@@ -113,26 +114,33 @@ class ScriptRedo:
 
     def _decide_nonfinite(self, reports: dict[int, NonFinite], ranks: int) -> Decision:
         finding = BadStep.of(reports, ranks)
-        report, step = finding.report, finding.report.step
-        if not report.can_redo:
+        report = finding.report
+        remedy = remedy_for(
+            is_repeated=self._suspect is not None and report.step == self.suspect_step,
+            can_retry=report.can_redo,
+            may_skip=report.may_skip,
+            was_skipped=report.step in self.skipped,
+        )
+        if remedy is Remedy.STOP_WITHOUT_RETRY:
             return _stop(finding, "the job has no snapshots to go back to")
-        if step in self.skipped:
+        if remedy is Remedy.STOP_AFTER_SKIP:
             return _stop(finding, "skipping its update did not help", finding.record("data", "stopped"))
-        if self._suspect is None or step != self.suspect_step:
+        if remedy is Remedy.RETRY:
             passed = self.on_sealed(report.since - 1)
             self._suspect = finding
             return Decision(finding, tuple(passed), restarts=True)
-        self._suspect, why = None, "a retry did the same, so the cause is the data or the model"
-        if not report.may_skip and report.failure is not None:
+        self._suspect = None
+        why = "a retry did the same, so the cause is the data or the model"
+        if remedy is Remedy.SKIP:
+            self.skipped += (report.step,)
+            line = Announce(f"{finding}; {why}; the update is skipped")
+            return Decision(finding, (finding.record("data", "skipped"), line), restarts=True)
+        if report.failure is not None:
             blamed = {rank: reports[rank].failure for rank in finding.found_on if finding.rank in (rank, -1)}
             repeated = {rank: replace(failure, is_repeated=True) for rank, failure in blamed.items() if failure}
             return self._decide_failure(replace(FailedStep.of(repeated), rank=finding.rank))
-        if not report.may_skip:
-            advice = f"{why}. Fix it, or pass skip_nonfinite=True to skip such updates"
-            return _stop(finding, advice, finding.record("data", "stopped"))
-        self.skipped += (step,)
-        line = Announce(f"{finding}; {why}; the update is skipped")
-        return Decision(finding, (finding.record("data", "skipped"), line), restarts=True)
+        advice = f"{why}. Fix it, or pass skip_nonfinite=True to skip such updates"
+        return _stop(finding, advice, finding.record("data", "stopped"))
 
     def on_sealed(self, step: int) -> list[Action]:
         """The state after `step` is finite on all ranks. Reports the fault as transient if that ends a redo."""

@@ -14,6 +14,7 @@ from typing import Final
 
 from holdfast.proto.messages.agent import Announce
 from holdfast.proto.messages.replicas import DIFFER, ReplicaSums
+from holdfast.proto.recovery.bad_steps import unequal_replica
 
 from ..state.actions import Action, Record
 
@@ -64,11 +65,9 @@ class Replicas:
         self._must_agree = report.must_agree
         while len(self._first) > RECORDED_SUMS:
             del self._first[next(iter(self._first))]
-        for group, checksum in report.sums.items():
-            other, expected = self._first.setdefault((report.generation, report.step, group), (rank, checksum))
-            if checksum != expected:
-                return Mismatch(report.step, (min(rank, other), max(rank, other)))
-        return None
+        sums = (((report.generation, report.step, group), checksum) for group, checksum in report.sums.items())
+        found = unequal_replica(self._first, rank, sums)
+        return Mismatch(report.step, tuple(sorted((rank, found[1])))) if found else None
 
     def on_equal(self, report: ReplicaSums, ranks: int) -> list[Action]:
         """Count a report without a difference. One from each of the `ranks` shows that a suspect was transient."""

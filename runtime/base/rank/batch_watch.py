@@ -27,8 +27,8 @@ from holdfast.proto.net.codec import to_proto
 
 from ..device.backend import is_capturing
 from ..device.streams import current_stream, prepare_polling_thread
+from ..guard.skips import may_be_batch_error
 from .excepthook import describe_error
-from .step_errors import may_be_batch_error
 
 POLL_S: Final = 0.01
 SAMPLES_MAX: Final = 4096

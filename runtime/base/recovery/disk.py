@@ -50,8 +50,8 @@ from holdfast.proto.lease import Phase
 from holdfast.proto.messages.rank import Fetched, Form
 from holdfast.proto.slow_storage import answers
 
+from ..guard.finite import checks_finite
 from ..rank.session import Session
-from ..snapshot.finite import checks_finite
 from ..state.owner import MODEL_STATES, StateOwner, is_selection
 from ..state.script import ScriptSetup
 from ..state.tensor_views import STORED, arena_entry, bytes_of, read_tensor

@@ -27,13 +27,13 @@ from holdfast.proto.messages.rank import RetentionDecision
 
 from ..device.backend import Device
 from ..device.write_tracking import WriteTracker
+from ..guard.finite import is_faulty, is_watched
 from ..rank.session import Session
 from ..state.tensor_views import arena_entry
 from .arenas import connect_manager
 from .buffer import CopyJob, SnapshotBuffer
 from .deferred import DeferredSnapshot
 from .double_buffer import free_buffer
-from .finite import is_faulty, is_watched
 from .local_state import LocalStateClient
 
 log = logging.getLogger(__name__)

@@ -36,7 +36,7 @@ from holdfast.proto.errors import ConfigError, PeerLost, SnapshotError
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import JUST_IN_TIME_S, MAY_EXIT, MUST_WAIT, Word
 from holdfast.proto.log import terminal
-from holdfast.proto.messages.rank import RetentionDecision
+from holdfast.proto.messages.rank import Form, RetentionDecision
 from holdfast.proto.recovery.durability import HELD_FOR_SAVER, Durability, Holdings
 from holdfast.proto.recovery.interval import Every, chosen_every
 
@@ -173,6 +173,13 @@ class Snapshots:
             self.handover_step = NO_STEP
 
     # ---- every step ---------------------------------------------------------------------------------
+
+    def formed(self, form: Form) -> None:
+        """Follow a generation's placement. Call it before the restore, after which new parity overwrites old parity."""
+        self.redundancy.placement = form.placement
+        self.redundancy.keep(form.fallback_step)
+        self.handover_step = form.handover_step
+        self.schedule.in_burst = form.in_burst
 
     def resumed(self, step: int) -> None:
         """Continue after `step`, in a new generation."""

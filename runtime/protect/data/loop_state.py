@@ -9,8 +9,8 @@ from holdfast.proto.global_batch import GlobalBatch, encode
 
 from ...base.device import rng
 from ...base.device.backend import Device
+from ...base.guard.finite import ByDesign
 from ...base.recovery.restorable import SavedProgress
-from ...base.snapshot.finite import ByDesign
 from ...base.snapshot.mutation_check import refill
 from .loader import Batches
 from .worker_seeds import OtherLoaders

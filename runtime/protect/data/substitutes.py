@@ -18,8 +18,8 @@ from holdfast.proto.rank_options import options_in
 
 from ...base.data.generators import CPU, Generators, of_process
 from ...base.data.loaders import length_of
+from ...base.guard.skips import may_be_data
 from ...base.rank.excepthook import describe_error
-from ...base.rank.step_errors import may_be_data
 
 
 class Spares(NamedTuple):

@@ -17,8 +17,8 @@ from holdfast.proto.messages.rank import Form
 
 from ...base.compat import features
 from ...base.compat.torch_table import TORCH
-from ...base.device.audit import ProductAudit
 from ...base.device.backend import is_capturing
+from ...base.guard.audit import ProductAudit
 from ...base.rank.session import Session
 from ..state.script_state import ScriptState
 

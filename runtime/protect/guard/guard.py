@@ -35,12 +35,12 @@ from holdfast.proto.lease import Phase
 from holdfast.proto.log import print_verbatim, terminal
 from holdfast.proto.messages.rank import Form, NonFinite
 
+from ...base.guard.finite import FiniteCheck, is_faulty, label, metadata_entries, must_be_finite
+from ...base.guard.skips import may_be_data
 from ...base.rank.excepthook import describe_error
 from ...base.rank.session import Session
-from ...base.rank.step_errors import may_be_data
 from ...base.repeat import setup
 from ...base.snapshot.buffer import CopyJob
-from ...base.snapshot.finite import FiniteCheck, is_faulty, label, metadata_entries, must_be_finite
 from ...base.snapshot.writer import Snapshots
 from ...base.state.dtensor import is_sharded
 from ...base.state.owner import Entry

@@ -13,9 +13,9 @@ from typing import Any
 from torch.amp import GradScaler
 
 from ...base import torch_compat
+from ...base.guard.skips import NEVER_UPDATED, collapse, skip_warning
 from ...base.observer import is_cut_short
 from ...base.rank.session import Session
-from ...base.state.skipped_updates import NEVER_UPDATED, collapse, skip_warning
 from ..state.adapters import Implicit
 
 log = logging.getLogger(__name__)

@@ -16,7 +16,7 @@ import torch
 import torch.distributed as dist
 from torch.utils.hooks import RemovableHandle
 
-from ...base.snapshot.finite import is_faulty, is_watched
+from ...base.guard.finite import is_faulty, is_watched
 from ...base.state.dtensor import local_of
 from ...base.state.optimizer import is_torchs
 from ...base.state.optimizer_wrappers import layers_of

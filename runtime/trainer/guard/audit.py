@@ -26,17 +26,17 @@ from holdfast.proto.planning.plan import Plan
 
 from ...base.compat import features
 from ...base.compat.torch_table import TORCH
-from ...base.device.audit import ProductAudit
 from ...base.device.determinism import is_repeatable
+from ...base.guard.audit import ProductAudit
 from ...base.rank.fault_injection import Injector
 from ...base.rank.session import Session
 from .. import replica_buffers
 from ..comm.group import allgather_json
-from ..data_source import wanted
 from ..engine import Engine
 from ..parallel.step_barrier import BarrierResult
 from ..pipeline.evidence import Details, Evidence, reals
 from ..recovery.roll_forward import Gradients
+from ..recovery.trial import extra_pass
 from ..rollback import Undo
 from .diagnosis import Culprit, differing_bits, outvoted, rotated
 from .redo import Halted
@@ -94,7 +94,7 @@ class Audit:
     def run(self, before: Undo, attempt: Attempt) -> tuple[tuple[BarrierResult, Gradients], Evidence]:
         """Compute the next step, whose state `before` has, and return the pass to commit. Raises Halted."""
         engine = self._engine
-        restorers = [*attribute_restorers(engine), before.restore]
+        restorers = [*attribute_restorers(engine)]
         rotates = self._can_rotate()
         unexplained = None
         while True:
@@ -119,7 +119,9 @@ class Audit:
                 return result, evidence
             unexplained = None if latest.wrong_products else latest
             del result  # the next pass reuses the memory of the gradients
-            self._rewind(restorers)
+            self._session.lease.renew(Phase.USER)
+            for restore in (*restorers, before.restore, engine.prefetcher.source.rewind):
+                restore()
 
     def _can_rotate(self) -> bool:
         """Whether each microbatch must give the same bits on the next replica."""
@@ -137,31 +139,18 @@ class Audit:
         """Compute the previous replica's microbatches, with no effect on the state."""
         engine = self._engine
         step = engine.step + 1
-        plan = rotated(engine.plan)
-        source = engine.prefetcher.source
         harmless = Injector(engine.rank, (), self._session.lease.page)
         evidence = _Bits(step, harmless, detailed=True)
-        executor = engine.make_executor(plan, injector=harmless)
-        executor.attach(engine.group)
-        source.rewind(wanted(plan, engine.rank, every_hop=engine.prefetcher.every_hop))
-        try:
-            sink = Discarded(engine.state.by_layer, evidence.weight_gradients)
+        sink = Discarded(engine.state.by_layer, evidence.weight_gradients)
+        with extra_pass(engine, rotated(engine.plan), injector=harmless, restorers=restorers) as executor:
             with ProductAudit(repeats=False):
-                executor.run(step, source, sink, scaler=engine.scaler, evidence=evidence)
+                executor.run(step, engine.prefetcher.source, sink, scaler=engine.scaler, evidence=evidence)
+            self._session.lease.renew(Phase.USER)  # undoing the pass runs user code
             return self._recorded(evidence)
-        finally:
-            self._rewind(restorers)
 
     def _recorded(self, evidence: _Bits) -> Sums:
         digests = self._engine.prefetcher.source.digests(self._engine.step + 1)
         return [*evidence.sums(), *(((_DATA, microbatch), digest) for microbatch, digest in digests.items())]
-
-    def _rewind(self, restorers: Sequence[Callable[[], object]]) -> None:
-        engine = self._engine
-        self._session.lease.renew(Phase.USER)
-        for restore in restorers:
-            restore()
-        engine.prefetcher.source.rewind(wanted(engine.plan, engine.rank, every_hop=engine.prefetcher.every_hop))
 
     def _gather(self, here: Sums, elsewhere: Sums, operator: str) -> _Round:
         self._session.lease.renew(Phase.WAITING)

@@ -15,7 +15,6 @@ kernels, any unsuspicious redo counts as transient.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
@@ -26,11 +25,12 @@ from holdfast.proto.messages.bad_steps import StepRedone
 
 from ...base.device.determinism import is_repeatable
 from ...base.rank.heartbeat import Lease
-from ..data_source import wanted
+from ..comm.group import allgather_json
 from ..engine import Engine
 from ..parallel.step_barrier import BarrierResult
 from ..pipeline.evidence import Checksums, Details, Evidence
 from ..recovery.roll_forward import Gradients
+from ..recovery.trial import extra_pass
 from ..rollback import Undo
 from .diagnosis import Culprit, faulty_device, first_difference, rotated, suspect
 from .repeatability import Discarded
@@ -118,31 +118,25 @@ class Redo:
         bypassed = origin.rank if origin.rank >= 0 else path[0]
         if bypassed not in path:  # It only owns experts, and a rotation could move the microbatch to it.
             plan = engine.plan
-        executor, after = engine.make_executor(plan), Undo(engine.state, engine.device.device)
-        executor.attach(engine.group)
-        try:
-            evidence = self._rewind(wanted(plan, engine.rank, every_hop=engine.prefetcher.every_hop))
+        with extra_pass(engine, plan) as executor:
+            evidence = self._rewind()
             sink = Discarded(engine.state.by_layer, evidence.weight_gradients)
             source = engine.prefetcher.source
             executor.run(self._step, source, sink, scaler=engine.scaler, evidence=evidence, bypassed=bypassed)
-        finally:
-            after.restore()
-            engine.prefetcher.source.rewind(wanted(engine.plan, engine.rank, every_hop=engine.prefetcher.every_hop))
         return self._gather("", evidence).details
 
-    def _rewind(self, microbatches: Mapping[int, int] | None = None) -> Evidence:
+    def _rewind(self) -> Evidence:
         """Undo the latest pass, and return the recorder for the next."""
         self._lease.renew(Phase.USER)
         self._before.restore()
-        self._engine.prefetcher.source.rewind(microbatches)
+        self._engine.prefetcher.source.rewind()
         return Evidence(self._step, self._engine.injector, detailed=True)
 
     def _gather(self, trigger: str, evidence: Evidence) -> _Pass:
         self._lease.renew(Phase.EXCHANGE)
         own = evidence.read()
-        text = json.dumps([[*own.checksums.items()], [*own.details.items()]])
         self._lease.renew(Phase.WAITING)
-        rows = {rank: json.loads(row) for rank, row in self._engine.group.allgather_bytes(text.encode()).items()}
+        rows = allgather_json(self._engine.group, [[*own.checksums.items()], [*own.details.items()]])
         checksums = {rank: {tuple(key): value for key, value in row[0]} for rank, row in rows.items()}
         # The members of a tensor-parallel group have the same keys, and the largest value remains.
         details = sorted((one for row in rows.values() for one in row[1]), key=lambda one: one[1])

@@ -11,7 +11,7 @@ from __future__ import annotations
 import logging
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from itertools import accumulate
 from typing import Any, Final
 
@@ -26,7 +26,7 @@ from ...base.state.trial_run import restorers
 from ..comm.group import allgather_json
 from ..engine import Engine
 from ..parameters.placeholders import is_absent
-from ..rollback import Undo
+from ..recovery.trial import extra_pass
 from ..weight_sync import digest_of_tensors
 
 log = logging.getLogger(__name__)
@@ -92,17 +92,12 @@ def _gradients(engine: Engine, session: Session) -> Digests:
             own = (gradient for at, gradient in gradients if at == layer and gradient is not None)
             digests[layer] += digest_of_tensors(gradient.to_dense().resolve_conj() for gradient in own)
 
-    step, source = engine.step + 1, engine.prefetcher.source
+    step = engine.step + 1
     session.lease.renew(Phase.USER)  # reading data runs user code
     engine.prefetcher.begin(step, engine.group)
-    executor = engine.make_executor(engine.plan, injector=Injector(engine.rank, (), session.lease.page))
-    executor.attach(engine.group)
-    with ExitStack() as undo:
-        undo.callback(source.rewind)
-        undo.callback(Undo(engine.state, engine.device.device).restore)
-        for restore in _restorers(engine):
-            undo.callback(restore)
-        executor.run(step, source, Discarded(engine.state.by_layer, observe), first=1)
+    harmless = Injector(engine.rank, (), session.lease.page)
+    with extra_pass(engine, engine.plan, injector=harmless, restorers=_restorers(engine)) as executor:
+        executor.run(step, engine.prefetcher.source, Discarded(engine.state.by_layer, observe), first=1)
     return digests
 
 

@@ -20,6 +20,7 @@ from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase
 from holdfast.proto.log import terminal
 from holdfast.proto.messages.replicas import DIFFER, ReplicaSums
+from holdfast.proto.recovery.bad_steps import unequal_replica
 
 from ...base.rank.session import Session
 from ...base.snapshot.buffer import CopyJob
@@ -211,8 +212,6 @@ def _difference(checksums: Mapping[int, Iterable[tuple[str, int]]]) -> str:
     """Describe the first copies that differ, given each rank's checksums. Empty if all are equal."""
     first: dict[str, tuple[int, int]] = {}
     for rank, own in checksums.items():
-        for name, checksum in own:
-            other, expected = first.setdefault(name, (rank, checksum))
-            if checksum != expected:
-                return f"the copies of {name} {UNEQUAL} {other} and {rank}"
+        if found := unequal_replica(first, rank, own):
+            return f"the copies of {found[0]} {UNEQUAL} {found[1]} and {rank}"
     return ""

@@ -15,9 +15,9 @@ from holdfast.proto.log import print_verbatim
 from holdfast.proto.messages.bad_steps import StepRedone
 from holdfast.proto.messages.skips import Skip, StepFailed
 
+from ...base.guard.skips import may_be_data
 from ...base.rank.excepthook import describe_error
 from ...base.rank.heartbeat import Lease
-from ...base.rank.step_errors import may_be_data
 from ..engine import Engine
 
 

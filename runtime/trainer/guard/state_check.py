@@ -17,10 +17,11 @@ from holdfast.proto.errors import PeerLost
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase
 from holdfast.proto.messages.bad_steps import StepRedone
+from holdfast.proto.recovery.bad_steps import Remedy, remedy_for
 
+from ...base.guard.finite import FiniteCheck, metadata_entries
 from ...base.rank.session import Session
 from ...base.snapshot.buffer import CopyJob
-from ...base.snapshot.finite import FiniteCheck, metadata_entries
 from ...base.snapshot.writer import Snapshots
 from ...base.state.owner import Entry
 from ..comm.group import Group, allgather_json
@@ -71,22 +72,21 @@ class StateCheck:
             if redoing is not None and self._finite.finite_step >= redoing.step:
                 self._redoing = None
                 self._session.redone(replace(redoing, cause="transient", action="continued", rank=self._engine.rank))
-        elif redoing is not None:
-            self._session.stop_at(replace(found, cause="data"))
-        elif self.discard():
+            return
+        remedy = remedy_for(is_repeated=redoing is not None, can_retry=self._snapshots.durability.sealed != NO_STEP)
+        if remedy is Remedy.RETRY:
+            self.discard()
             raise PeerLost(f"its state after step {found.step} {NOT_FINITE}")
-        else:
-            self._session.stop_at(found)
+        self._session.stop_at(replace(found, cause="data") if remedy is Remedy.STOP_AFTER_RETRY else found)
 
-    def discard(self) -> bool:
-        """Mark a non-finite state as invalid if there is a snapshot to return to. Returns whether it did."""
+    def discard(self) -> None:
+        """Mark a non-finite state as invalid if there is a snapshot to return to."""
         self._snapshots.wait_before_update()
         if self._finite.found is None or self._snapshots.durability.sealed == NO_STEP:
-            return False
+            return
         self._redoing = self._finite.found
         self._finite.reset()
         self._engine.forget()
-        return True
 
     def _entries(self) -> list[Entry]:
         return [*self._engine.entries(), *metadata_entries(self._engine.state.metadata())]

@@ -157,7 +157,7 @@ class ModelState:
             layer: [p for (u, _), p in self.parameters.items() if u == layer] for layer in self.modules
         }
         self.by_design: dict[str, bool] = {}
-        """The tensors of all ranks that were not finite when training started (snapshot/finite.py)."""
+        """The tensors of all ranks that were not finite when training started (guard/finite.py)."""
         self.shards: Shards | None = None
         self.counters: Callable[[], Mapping[str, torch.Tensor]] = dict
         """Returns the tensors that a step sums over the replicas, which need not be persistent buffers."""

@@ -12,7 +12,6 @@ Stages that are lost together choose together, so a recovery has at most two pas
 
 from __future__ import annotations
 
-import json
 from collections.abc import Collection, Mapping
 from dataclasses import astuple, dataclass
 
@@ -29,7 +28,7 @@ from holdfast.proto.recovery.known import Routes, layer_of
 from ...base.rank.heartbeat import Lease
 from ...base.recovery.disk import Checkpoints
 from ...base.state.owner import MODEL_STATES, Entry
-from ..comm.group import Group
+from ..comm.group import Group, allgather_json
 from ..comm.peer import receive_parcel, send_parcel
 from ..engine import Engine
 from ..layers.state import build_layer
@@ -136,8 +135,8 @@ class Candidates:
         rebuilt = {rank for rank, source in formed.sources.items() if source.kind == "neighbours"}
         self._routes = {ends: names for ends, names in routes.items() if ends[0] in rebuilt}
         own = astuple(self._offer) if self._offer is not None and group.rank in rebuilt else None
-        rows = group.allgather_bytes(json.dumps(own).encode()) if rebuilt else {}
-        self._offers = {rank: _Offer(*json.loads(rows[rank])) for rank in sorted(rebuilt)}
+        rows = allgather_json(group, own) if rebuilt else {}
+        self._offers = {rank: _Offer(*rows[rank]) for rank in sorted(rebuilt)}
         self.unfinished = group.rank in rebuilt
 
     # ---- choosing -------------------------------------------------------------------------------------

@@ -2,23 +2,22 @@
 
 from __future__ import annotations
 
-import json
 import logging
 from dataclasses import asdict
 
 from ...base.recovery.disk import Checkpoints
 from ...base.recovery.settings import ResumeReport
-from ..comm.group import Group
+from ..comm.group import Group, allgather_json
 
 log = logging.getLogger(__name__)
 
 
 def log_resume_report(checkpoints: Checkpoints, group: Group) -> None:
     """Log one message with the reports of all ranks, whose stages have different settings. Collective."""
-    rows = group.allgather_bytes(json.dumps(asdict(checkpoints.report)).encode())
+    rows = allgather_json(group, asdict(checkpoints.report))
     checkpoints.report = ResumeReport()
     combined = ResumeReport()
     for rank in sorted(rows):
-        combined.add(ResumeReport(**json.loads(rows[rank])))
+        combined.add(ResumeReport(**rows[rank]))
     if group.rank == min(rows) and (text := combined.text()):
         log.warning("%s", text)

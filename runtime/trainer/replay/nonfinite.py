@@ -18,6 +18,7 @@ import torch
 from torch import nn
 
 from ...base.state.owner import Entry
+from ..model.nested_tensors import tensors_in
 from ..model.side_effects import ObservingHook
 
 
@@ -104,7 +105,7 @@ class NonFiniteSearch:
             return  # an activation checkpoint is recomputing
         # A split model checks every operation of its forward against a trace.
         with torch._C.DisableTorchFunction():
-            tensors = list(_tensors_in(values))
+            tensors = list(tensors_in(values))
             waiting = [tensor.grad_fn for tensor in tensors]
             for tensor in tensors:
                 self._check(tensor, f"{what}, in the forward pass")
@@ -115,7 +116,7 @@ class NonFiniteSearch:
                 waiting += [earlier for earlier, _ in node.next_functions]
 
     def _differentiated(self, operation: str, results: Any, incoming: Any) -> None:
-        for tensor in _tensors_in(results):
+        for tensor in tensors_in(results):
             self._check(tensor, f"a gradient from {operation}, in the backward pass")
 
     def _check(self, tensor: torch.Tensor, what: str) -> None:
@@ -141,11 +142,3 @@ def _hookable(module: nn.Module, path: str = "") -> Iterator[str]:
     for name, child in module.named_children():
         if name != "_orig_mod":
             yield from _hookable(child, f"{path}.{name}".lstrip("."))
-
-
-def _tensors_in(value: Any) -> Iterator[torch.Tensor]:
-    if isinstance(value, torch.Tensor):
-        yield value
-    elif isinstance(value, (tuple, list, Mapping)):
-        for item in value.values() if isinstance(value, Mapping) else value:
-            yield from _tensors_in(item)

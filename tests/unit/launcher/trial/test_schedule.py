@@ -84,7 +84,6 @@ RECOVERY = {"event": "recovery", "generation": 2, "resume_step": 4, "first_step"
         (FORMED | {"generation": 3, "members": {"0": 0}}, "had been replaced"),
         (RECOVERY | {"first_step": 4}, "applied step 4 again"),
         (RECOVERY | {"sources": {"stale": {}}}, "marked exact"),
-        ({"event": "replica_mismatch", "step": 3}, "replicas differ"),
     ],
 )
 def test_each_violation_in_a_record_is_found(event: dict[str, Any], said: str) -> None:

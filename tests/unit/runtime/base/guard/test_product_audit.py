@@ -9,8 +9,8 @@ import pytest
 import torch
 from torch.utils.flop_counter import FlopCounterMode
 
-from holdfast.runtime.base.device import audit as audit_module
-from holdfast.runtime.base.device.audit import AuditResult, ProductAudit
+from holdfast.runtime.base.guard import audit as audit_module
+from holdfast.runtime.base.guard.audit import AuditResult, ProductAudit
 
 from support.audited_models import MODELS, WIDTH, assert_audits_change_nothing, encoder
 from support.variants import long_except, sample_size

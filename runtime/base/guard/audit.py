@@ -22,7 +22,7 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode, _get_current_dispatch_mode, _pop_mode, _push_mode
 
 from ..compat.accelerator import accelerator_type
-from .backend import is_capturing, pinned_like
+from ..device.backend import is_capturing, pinned_like
 
 PRODUCTS: Final = (
     *("mm", "addmm", "bmm", "baddbmm", "addbmm", "mv", "addmv", "dot", "vdot"),
