@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from holdfast.proto.faults import ScriptedFault
 from holdfast.proto.phrases import listed
-from holdfast.proto.trace import GENERATORS_NAME, KIND_NAMES
+from holdfast.proto.trace import GENERATORS_NAME, KIND_NAMES, variable_name
 
 from ..comparison import Divergence
 from ..faults.scripted import EPOCH_END, SAVE
@@ -85,7 +85,7 @@ class CheckVerdict:
         if killed.logged:
             notes.append(f"different after a kill, {effect}: {listed(killed.logged, NAMES_SHOWN)}")
         others = [variable for variable in killed.lost if variable not in self.causes()]
-        lost = [_name(variable) for variable in others if variable.own and variable.lasting]
+        lost = [variable_name(variable.key) for variable in others if variable.own and variable.lasting]
         if lost:
             names = listed(lost, CAUSES_SHOWN)
             notes.append(f"lost at a restart, {effect}: {names}. Protect any that later steps depend on")
@@ -204,12 +204,9 @@ def _generators(determinism: Determinism) -> str:
     return listed([_generator(name) for name in determinism.unseeded], CAUSES_SHOWN)
 
 
-def _name(variable: LostVariable) -> str:
-    return f"{variable.name} in {variable.scope}" if variable.scope else variable.name
-
-
 def _described(variable: LostVariable) -> str:
+    name = variable_name(variable.key)
     kind = f" ({KIND_NAMES[variable.kind]})" if variable.kind in KIND_NAMES else ""
     if variable.restarted is None or variable.unbroken is None:
-        return f"{_name(variable)}{kind}"
-    return f"{_name(variable)}: {variable.restarted} instead of {variable.unbroken} after step {variable.step}"
+        return f"{name}{kind}"
+    return f"{name}: {variable.restarted} instead of {variable.unbroken} after step {variable.step}"
