@@ -97,8 +97,10 @@ def _protected(job: FirstSteps, name: str, mode: str) -> list[str]:
 def _run_healthy(job: FirstSteps, mode: str) -> Run:
     job_log.info(f"running {job.request.steps} steps under --recovery {mode}, without a fault")
     run = job.run_unbroken(mode, *_protected(job, mode, mode), deadline_option="--deadline")
+    if run.events_named("recovery"):
+        raise ConfigError(f"the job needs a recovery without any fault{quoted(run)}")
     if (updates := _updates(run)) < STEPS_MIN:
-        advice = "raise --steps" if run.steps[-1].step == job.request.steps else "let the script train longer"
+        advice = "raise --steps" if run.step_count == job.request.steps else "let the script train longer"
         raise ConfigError(f"the job made {updates} updates, and a measurement needs {STEPS_MIN}: {advice}")
     return run
 

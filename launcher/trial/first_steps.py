@@ -68,8 +68,6 @@ class FirstSteps:
         run = self.run(name, self.holdfast_command(name, *options))
         if run.exit_code:
             raise ConfigError(f"the job fails without any kill or other fault (exit code {run.exit_code}){quoted(run)}")
-        if run.events_named("recovery"):
-            raise ConfigError(f"the job needs a recovery without any fault{quoted(run)}")
         late = f" within {self.deadlines.first_step_s:g} s (see {deadline_option})" if run.exit_code is None else ""
         if not run.protects:
             raise ConfigError(

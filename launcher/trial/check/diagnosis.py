@@ -75,7 +75,7 @@ class Determinism:
     unseeded: tuple[str, ...]
     """Random generators whose state differs."""
     is_noisy: bool
-    """Whether the weights differ, although both runs began with the same ones and drew the same random numbers."""
+    """Whether the weights differ, although both runs had the same first weights, first batch and random numbers."""
     loss_tolerance: float
     """The fraction by which the noise may change a loss that is computed from the same weights and batch."""
 
@@ -116,17 +116,19 @@ def judge_determinism(first: Run, second: Run) -> Determinism:
     generators = _sources(all_differing(pairs, _generators))
     shared = sorted(name for name in generators if name.startswith(_GLOBAL))
     private = sorted(name.partition(":")[2] for name in generators.difference(shared))
-    is_equally_long = first.step_count == second.step_count
-    losses = paired(first.records("backward"), second.records("backward"))
-    begins_alike = {one.loss == other.loss for one, other in losses if one.position == (1, 1)} == {True}
+    passes = paired(first.records("backward"), second.records("backward"))
+    first_passes = [pair for pair in passes if pair[0].position == (1, 1)]
+    has_same_losses = {record.loss == other.loss for record, other in first_passes} == {True}
+    has_same_batches = not all_differing(first_passes, lambda record: record.logged)
+    is_comparable = first.step_count == second.step_count and has_same_batches
     return Determinism(
         tensors=comparison.tensors,
         last_steps=(first.step_count, second.step_count),
         volatile=frozenset(volatile),
         volatile_variables=frozenset(all_differing(pairs, lambda record: record.variables)),
         unseeded=(*private, *shared),
-        is_noisy=comparison.tensors is not None and is_equally_long and _is_seeded(first, second, pairs),
-        loss_tolerance=REPEATABLE_LOSS if begins_alike else NOISY_LOSS,
+        is_noisy=comparison.tensors is not None and is_comparable and _is_seeded(first, second, pairs),
+        loss_tolerance=REPEATABLE_LOSS if has_same_losses else NOISY_LOSS,
     )
 
 

@@ -282,6 +282,13 @@ def test_noise_does_not_excuse_a_wrong_restore_or_another_learning_rate():
     assert not noisy(state=lambda run, step: {"param_groups[*].lr": str(run == 3 and step > RESUME)}).passed
 
 
+def test_another_first_batch_is_not_noise():
+    def passes(run):
+        return [TraceRecord(event="backward", rank=0, step=1, loss=1.0, logged={"batch": str(run)})]
+
+    assert not noisy(passes=passes).determinism.is_noisy
+
+
 def test_drawing_from_an_unseeded_generator_is_not_noise():
     assert noisy(state=lambda run, step: {"rng.numpy.keys": f"#{run}", "rng.torch": f"#{step}"}).determinism.is_noisy
     drawing = noisy(state=lambda run, step: {"rng.numpy.keys": f"#{run}", "rng.numpy.position": str(step)})
