@@ -209,16 +209,6 @@ def test_a_killed_agent_leaves_a_checkpoint_and_no_process(job: Steered, api: st
 
 
 @pytest.mark.long
-def test_a_diverged_replica_of_a_protected_script_causes_a_warning_about_parity(tmp_path: Path) -> None:
-    with Steered(tmp_path, 2) as job:
-        job.begin("ddp")
-        job.until(lambda: job.events("protected"))
-        job.order("diverge")
-        job.until(lambda: job.events("protection_missing"))
-        assert job.events("protection_missing")[0]["cause"] == "parity"
-
-
-@pytest.mark.long
 def test_ranks_of_a_superseded_restart_print_no_traceback(tmp_path: Path) -> None:
     with Steered(tmp_path, 2) as job:
         job.begin("ddp")

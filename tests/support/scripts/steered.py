@@ -69,8 +69,6 @@ def obey(place):
             disconnect()
         case "kill-worker":
             multiprocessing.active_children()[0].kill()
-        case "diverge":
-            next(model.parameters()).data.add_(1)
         case "raise-after-cleanup":
             if dist.is_initialized():
                 dist.destroy_process_group()

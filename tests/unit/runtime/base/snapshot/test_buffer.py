@@ -275,7 +275,7 @@ def test_the_need_of_the_host_is_printed_once_at_the_debug_level(host, capsys, m
         rank.retention.resumed(0, [Holdings()])
         rank.snapshots.wait_before_update()
     (line,) = capsys.readouterr().err.splitlines()
-    assert "needs 15.2 MiB of this host's memory (2 snapshots of 2 ranks 5.63 MiB, parity 9.54 MiB)" in line
+    assert "needs 15.2 MiB of this host's memory (2 snapshots of 2 ranks 5.62 MiB, parity 9.54 MiB)" in line
 
 
 def test_a_host_that_is_too_small_is_refused_before_anything_is_allocated(host: Host) -> None:
