@@ -201,6 +201,7 @@ class FakeSession:
     def fail(self, reason: str) -> None:
         raise JobFailed(reason)
 
+    mark_unprotected = Session.mark_unprotected
     unprotected = Session.unprotected
     lost_values = Session.lost_values
 
