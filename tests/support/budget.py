@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from functools import cache
 from pathlib import Path
 
-BUDGET = 12_540
-"""0.95 of the estimated cost of a complete run of 0.6.0. Do not raise it: a new job must join or displace another."""
+BUDGET = 12_150
+"""Lower it when tests go, and do not raise it: a new job must join or displace another."""
 TABLE = "tests/costs.txt"
 
 

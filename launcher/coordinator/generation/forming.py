@@ -246,7 +246,7 @@ def _turn_away_unfit(job: Job) -> list[Action] | None:
 
 
 def _refuse_unequal_ranks(job: Job, now_ns: int) -> list[Action] | None:
-    """The actions that keep ranks from training together with different code or settings. None if they agree."""
+    """The actions that stop ranks from training together with different code or settings. None if they agree."""
     if (unfit := _turn_away_unfit(job)) is not None:
         return unfit
     joins = job.membership.joins
