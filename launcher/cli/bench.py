@@ -37,7 +37,6 @@ BENCHMARKS: Final = {
         "erasure": Row("throughput.erasure:main", "erasure coding rates, against memcpy, pyeclib and zfec"),
     },
     "elastic": {
-        "shrink": Row("scale.shrink:main", "throughput after a rank is lost permanently, against torchft"),
         "stages": Row("recovery.fewer_stages:stages", "a torch pipeline with fewer stages, against a restart from DCP"),
     },
     "convergence": {

@@ -22,7 +22,7 @@ INSTALLED_BY = {
     "typing_extensions": "torch",
 }
 """Top-level modules that come with a distribution of another name."""
-LOOKUPS = ("importlib.import_module", "importlib.util.find_spec", "importlib.metadata.files")
+LOOKUPS = ("importlib.import_module", "importlib.util.find_spec", "importlib.metadata.distributions")
 FRAMEWORKS = {"accelerate", "lightning", "torchtitan", "transformers"}
 """The user brings these, and only their integrations and examples import them."""
 BASELINES = {"deepspeed", "lm_resiliency", "matplotlib", "torchft", "zfec"}
@@ -40,8 +40,9 @@ def modules_in(source: str) -> Iterator[str]:
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom) and not node.level:
             yield node.module
-        elif isinstance(node, ast.Call) and node.args and isinstance(node.args[0], ast.Constant):
-            yield from [node.args[0].value] if ast.unparse(node.func) in LOOKUPS else []
+        elif isinstance(node, ast.Call) and ast.unparse(node.func) in LOOKUPS:
+            given = [*node.args, *(keyword.value for keyword in node.keywords)][:1]
+            yield from (name.value for name in given if isinstance(name, ast.Constant))
 
 
 @cache

@@ -149,7 +149,9 @@ def test_a_warm_standby_prepares_a_wrapped_model_without_initializing_it(
     for name, value in {**variables, "RANK": "0", "WORLD_SIZE": "1"}.items():
         monkeypatch.setenv(name, value)
     seen: list[object] = []
-    monkeypatch.setattr(ProcessGroups, "installed", SimpleNamespace(in_setup=True, alone=True, end_setup=list))
+    groups = SimpleNamespace(in_setup=True, alone=True, end_setup=list, connect=seen.append)
+    monkeypatch.setattr(ProcessGroups, "installed", groups)
+    monkeypatch.setattr(startup, "_store_of_restart", lambda: "connects")
     monkeypatch.setattr(precompile, "repeat_call", lambda *_: seen.append(model[0].bias.clone().shape))
     monkeypatch.setattr(startup, "_await_promotion", lambda: seen.append("waits"))
     model = holdfast.build(net)
@@ -159,7 +161,7 @@ def test_a_warm_standby_prepares_a_wrapped_model_without_initializing_it(
     built = startup.end_setup([wrapper, torch.optim.AdamW(wrapper.parameters())], lambda: building.claim([wrapper]))
     release_reserved()
     assert len(built) == 1
-    assert seen == [(4,), "waits"]
+    assert seen == [(4,), "waits", "connects"]
 
 
 @pytest.mark.parametrize("make", [lambda: (net(), net()), lambda: nn.LazyLinear(2), lambda: net().to("meta")])

@@ -1,1 +1,0 @@
-"""Benchmarks of large jobs, on emulated ranks and devices."""
