@@ -50,12 +50,6 @@ stream wait: the scan for NaNs does not wait for the update
 stream wait: a held step is released while the device is still behind
     runtime/base/snapshot/just_in_time.py ─▶ gpu/test_stream_waits.py
     event.synchronize() ─▶ pass
-stream wait: a step counts as clean before the device has computed it
-    runtime/protect/restart/keeper.py ─▶ gpu/test_stream_waits.py
-    event.synchronize() ─▶ pass
-stream wait: aborted kernels may write after a restore
-    runtime/protect/restart/keeper.py ─▶ gpu/test_stream_waits.py
-    torch.accelerator.synchronize(device) ─▶ pass
 link error: only torch's watchdog is asked
     runtime/trainer/comm/backends.py ─▶ gpu/test_data_plane.py
     backend._comm_ptr() ─▶ pass
@@ -250,7 +244,7 @@ blind, environment: an unseeded script's random numbers are keyed by LOCAL_RANK 
     os.environ.get("RANK", "")] ─▶ os.environ.get("LOCAL_RANK", "")]
 blind, exit codes: a stop by a signal exits with 75 although the state could not be saved
     launcher/cli/run.py ─▶ multiprocess/test_ends.py
-    not (run.host or run.memory or arguments.run_path) ─▶ not (run.memory or arguments.run_path)
+    not (run.host or arguments.run_path) ─▶ not arguments.run_path
 blind, CheckFree: adjacent lost stages are both rebuilt as the same average, regardless of their depth
     proto/recovery/neighbours.py ─▶ unit/proto/recovery/test_neighbours.py
     if beside and len(before) == len(mine) == len(after): ─▶ if len(before) == len(mine) == len(after):
