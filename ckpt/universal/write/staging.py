@@ -144,6 +144,10 @@ class SlabProgress:
                 done.append((self.index, chunk, found))
         return done
 
+    def digested(self) -> Slab:
+        """The slab with the digests of its chunks."""
+        return replace(self.slab, digests=tuple(found or "" for found in self.digests))
+
     def settle(self, chunk: int, found: str) -> None:
         """Mark a chunk as finished with the digest `found`."""
         if self.digests[chunk] is None:
@@ -170,6 +174,7 @@ class StagedFiles:
         self._direct: list[DirectFile] = []
         self._progress: dict[tuple[str, str], list[SlabProgress]] = {}
         self._by_file: list[list[SlabProgress]] = []
+        self._unfinished: list[set[SlabProgress]] = []
         self._headers: list[bytes] = []
         self._packed: dict[int, Packed] = {}
         self._finishing: dict[int, Future[None]] = {}
@@ -198,8 +203,9 @@ class StagedFiles:
             self._open_files(journaled.packed if journaled is not None else {})
             if journaled is not None:
                 self._reuse_chunks(journaled.chunks)
-        for index, members in enumerate(self._by_file):
-            if index not in self._packed and all(member.left == 0 for member in members):
+        self._unfinished = [{member for member in members if member.left} for members in self._by_file]
+        for index, unfinished in enumerate(self._unfinished):
+            if index not in self._packed and not unfinished:
                 self._finish(index)
 
     def _claim(self) -> Journal:
@@ -392,9 +398,12 @@ class StagedFiles:
 
     def _settle(self, member: SlabProgress, done: list[tuple[int, int, str]], wanted: list[tuple[int, int]]) -> None:
         self.bytes_written += sum(last - first for first, last in wanted)
-        if done:
-            self._journal.chunks(done)
-            if member.left == 0 and all(other.left == 0 for other in self._by_file[member.file]):
+        if not done:
+            return
+        self._journal.chunks(done)
+        if member.left == 0:
+            self._unfinished[member.file].discard(member)
+            if not self._unfinished[member.file]:
                 self._finish(member.file)
 
     # ---- finished files -----------------------------------------------------------------------------------
@@ -407,7 +416,7 @@ class StagedFiles:
     def _finish_file(self, index: int) -> None:
         file = self.layout.files[index]
         if self._options.archive:
-            slabs = [replace(m.slab, digests=tuple(d or "" for d in m.digests)) for m in self._by_file[index]]
+            slabs = [member.digested() for member in self._by_file[index]]
             with explained(self.folder / file.path, "compressing a checkpoint"):
                 header, packed = compress_file(self._disk, self.folder, file, slabs, self._options.jobs)
                 with self._lock:
@@ -426,15 +435,14 @@ class StagedFiles:
                 )
         for future in self._finishing.values():
             future.result()
+        packed_slabs = {
+            member: packed_slab(member.slab, *place)
+            for index, packed in self._packed.items()
+            for member, place in zip(self._by_file[index], packed, strict=True)
+        }
         states: dict[tuple[str, str], TensorState] = {}
         for key, members in self._progress.items():
-            slabs = []
-            for member in members:
-                packed = self._packed.get(member.file)
-                if packed is None:
-                    slabs.append(replace(member.slab, digests=tuple(d or "" for d in member.digests)))
-                else:
-                    slabs.append(packed_slab(member.slab, *packed[self._by_file[member.file].index(member)]))
+            slabs = [packed_slabs.get(member) or member.digested() for member in members]
             states[key] = replace(self.layout.states[key], slabs=tuple(slabs))
         facts = {}
         for index, (file, header) in enumerate(zip(self.layout.files, self._headers, strict=True)):
