@@ -24,6 +24,7 @@ from ..universal.model_names import MODEL_NAMES, has_layer_numbers, under_model_
 from ..universal.open import is_ours, named_by_latest, open_checkpoint
 from ..universal.read import Reader
 from ..universal.retention import ITERATION, POINTER, committed, newest_step, read_latest
+from ..universal.stored_ties import with_copies_tied
 from ..universal.tools.adopt import default_home
 from ..universal.tools.metrics import step_of
 from ..universal.view import View
@@ -35,6 +36,7 @@ CACHE_BYTES_MIN: Final = 16 << 20
 """Bounds on a mapping's block cache. Permuted reads return to the same blocks repeatedly."""
 _SPELLING: Final = ("key_layout", "tag", "is_universal", "has_topics", "frozen", "lost_ties", "pickled")
 """What a reshard needs of the topic `source`, and the manifest of an earlier release lacks."""
+_STORE_TIES_ONCE: Final = ("hf", "trainer", "accelerate", "deepspeed")
 
 
 def resolve(text: str | Place, *, adopted: bool = True) -> tuple[Place, bool]:
@@ -190,6 +192,8 @@ def open_reader(
         from ..formats.frameworks.adapters import with_trained_names
 
         named = with_trained_names(named)
+        if getattr(arguments, "to", "").startswith(_STORE_TIES_ONCE) and not getattr(arguments, "layout", None):
+            named = with_copies_tied(named)
     if layer_numbers and has_layer_numbers(checkpoint):
         named = replace(checkpoint, metadata={**checkpoint.metadata, **named.metadata})
     if getattr(arguments, "weights_only", False):

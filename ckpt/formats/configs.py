@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any, Final
 
 from holdfast.proto.units import format_size
 
 from ..dtypes import TORCH_NAMES
 from ..remote.location import Place
-from ..universal.accounting import ADAPTER, CONFIGS, FRAMEWORK, framework_of
+from ..universal.accounting import ADAPTER, BASE_DIGESTS, CONFIGS, FRAMEWORK, framework_of
 from ..universal.disk import explained
 from ..universal.errors import CorruptError, UnsupportedError
 from ..universal.jsonio import parse_saved
@@ -56,7 +57,14 @@ def adapter_facts(checkpoint: Checkpoint) -> dict[str, Any]:
     lists = [facts.get(key, []) for key in ("trained", "resized")] if isinstance(facts, dict) else [None]
     if not all(isinstance(names, list) and all(isinstance(name, str) for name in names) for names in lists):
         raise CorruptError("the description of the adapter cannot be read", topic=ADAPTER)
+    digests = facts.get(BASE_DIGESTS, {})
+    if not isinstance(digests, dict) or not all(map(_has_ranges, digests.values())):
+        raise CorruptError("the digests of the adapter's base model cannot be read", topic=ADAPTER)
     return dict(facts)
+
+
+def _has_ranges(digests: object) -> bool:
+    return isinstance(digests, dict) and all(re.fullmatch(r"\d{1,18}:\d{1,18}", text) for text in digests)
 
 
 def is_peft_model(checkpoint: Checkpoint) -> bool:

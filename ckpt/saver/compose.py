@@ -32,6 +32,7 @@ from ..memory.table import ArenaEntry
 from ..model_parts import BY_RANK, REPLICA, StagePlace, different_parts
 from ..scheduler_state import scheduler_for
 from ..snapshot_metadata import MASTER, Origin, SnapshotMetadata, is_from_trainer
+from ..universal.accounting import ADAPTER, BASE_DIGESTS
 from ..universal.hyperparameters import Small, spelt
 from ..universal.model import ParamGroup, Role
 from ..universal.model_names import MODEL_NAMES
@@ -368,8 +369,19 @@ def _model_topics(shares: Sequence[Share]) -> dict[str, Any]:
     topics: dict[str, Any] = {}
     for text in reversed(dict.fromkeys(meta.get("model_topics", "{}") for meta in metas)):
         topics |= json.loads(text)
+    if BASE_DIGESTS in topics.get(ADAPTER, {}):
+        topics[ADAPTER][BASE_DIGESTS] = _base_digests(shares)
     config = next((meta["config"] for meta in metas if meta.get("config")), "")
     return topics | ({"model_config": json.loads(config)} if config else {})
+
+
+def _base_digests(shares: Sequence[Share]) -> dict[str, dict[str, str]]:
+    """Each rank of a sharded model has those of its own ranges."""
+    united: dict[str, dict[str, str]] = {}
+    for text in dict.fromkeys(share.meta.get("model_topics", "{}") for share in shares):
+        for name, ranges in json.loads(text).get(ADAPTER, {}).get(BASE_DIGESTS, {}).items():
+            united.setdefault(name, {}).update(ranges)
+    return united
 
 
 def plain(value: Any) -> Any:

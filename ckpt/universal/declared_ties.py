@@ -7,7 +7,7 @@ tensor's names, which follow from the model's class. Invariant: a stored tensor 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import replace
 from typing import Final
 
@@ -53,17 +53,23 @@ def architecture_of(checkpoint: Checkpoint) -> str:
     return str(names[0]) if isinstance(names, list) and names else ""
 
 
-def with_declared_ties(checkpoint: Checkpoint) -> Checkpoint:
-    """Add an alias for each tied name that transformers has omitted."""
-    architecture, tied = architecture_of(checkpoint), _is_tied(checkpoint)
-    names = {name for name, _ in checkpoint.states} if architecture else set()
+def declared_ties(checkpoint: Checkpoint, names: Collection[str]) -> dict[str, str]:
+    """Each name that the model's class ties to one of `names`, and that name."""
+    architecture = architecture_of(checkpoint)
+    is_tied = _is_tied(checkpoint)
     # transformers 4 shares the embedding of an encoder and a decoder even if the head is not tied.
-    omitted = {
+    return {
         alias: owner
         for classes, owner, alias in TIES
-        if owner in names and alias not in names and re.fullmatch(classes, architecture)
-        if tied or "embed_tokens" in alias
+        if owner in names and re.fullmatch(classes, architecture)
+        if is_tied or "embed_tokens" in alias
     }
+
+
+def with_declared_ties(checkpoint: Checkpoint) -> Checkpoint:
+    """Add an alias for each tied name that transformers has omitted."""
+    names = {name for name, _ in checkpoint.states} if architecture_of(checkpoint) else set()
+    omitted = {alias: owner for alias, owner in declared_ties(checkpoint, names).items() if alias not in names}
     return replace(checkpoint, aliases={**omitted, **checkpoint.aliases}) if omitted else checkpoint
 
 

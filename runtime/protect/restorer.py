@@ -125,6 +125,7 @@ class Restorer:
                 startup.check_fresh_start()
             for model in self._built:
                 model.initialize(self._state.replicated)
+            self._state.begin_training()
         else:
             self._own = OwnProgress()
             self._state.gather()

@@ -6,18 +6,22 @@ Invariant: the adapter includes every tensor that is known to differ from the pr
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any, Final
 
-from ...universal.accounting import ADAPTER, is_private
+import xxhash
+
+from ...universal.accounting import ADAPTER, BASE_DIGESTS, is_private
 from ...universal.errors import UsageError
 from ...universal.model import Checkpoint, Region, TensorState
 from ...universal.read import Reader
-from ...universal.view import View, is_optimizer
+from ...universal.view import View, blocks, is_optimizer
 from ..configs import ADAPTER_NAME, adapter_config, adapter_facts, adapter_name, is_peft_model
 
 EXTRACTED: Final = ("LORA", "IA3")
 """The PEFT methods that save the adapter's parameters unchanged. Other methods compute what they save."""
+_OF_MODEL: Final = ("weight", "buffer")
 _STATISTICS: Final = (".running_mean", ".running_var", ".num_batches_tracked")
 """Batch normalization updates these even in a frozen model."""
 _RANDOM_RESIDUAL: Final = r"pissa_niter_\d+"
@@ -66,12 +70,17 @@ class AdapterView(View):
                 supported=list(EXTRACTED),
                 next="`convert --to hf` writes all weights under the PeftModel's names",
             )
-        changed = {*facts.get("trained", ()), *facts.get("resized", ())}
+        changed = {
+            *facts.get("trained", ()),
+            *facts.get("resized", ()),
+            *_differing(reader, facts.get(BASE_DIGESTS, {})),
+        }
         prefix = "base_model.model." if facts.get("injected") else ""
         # PEFT's files repeat a tied tensor under each name, except for trainable tokens.
         tied = [(alias, owner) for alias, owner in source.aliases.items() if ".token_adapter." not in alias]
         named = [(tensor.name, tensor) for tensor in source.states.values()]
-        named += [(alias, t) for alias, owner in tied for name, t in named if name == owner and not is_optimizer(t)]
+        values = {name: tensor for name, tensor in named if tensor.state in _OF_MODEL}
+        named += [(alias, values[owner]) for alias, owner in tied if owner in values]
         self._sources: dict[tuple[str, str], str] = {}
         states, base = {}, set()
         for name, tensor in named:
@@ -100,6 +109,22 @@ class AdapterView(View):
 
     def fill(self, tensor: TensorState, region: Region, out: memoryview) -> None:
         self.sources[0].read(self._sources[tensor.key], tensor.state, region, out)
+
+
+def _differing(reader: Reader, digests: Mapping[str, Mapping[str, str]]) -> Iterator[str]:
+    """Yield the tensors that no longer have the digests with which the job began."""
+    for tensor in reader.checkpoint.states.values():
+        ranges = digests.get(tensor.name, {}) if tensor.state in _OF_MODEL else {}
+        if any(_digest(reader, tensor, text) != first for text, first in ranges.items()):
+            yield tensor.name
+
+
+def _digest(reader: Reader, tensor: TensorState, flat_range: str) -> str:
+    start, stop = map(int, flat_range.split(":"))
+    found = xxhash.xxh3_128()
+    for block in blocks(tensor, start, min(stop, tensor.elements)):
+        found.update(reader.read(*tensor.key, block))
+    return found.hexdigest()
 
 
 def _is_saved(name: str, adapter: str, config: dict[str, Any]) -> bool:

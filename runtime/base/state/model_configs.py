@@ -109,14 +109,17 @@ def _adapter_config(base: nn.Module, name: str, adapter: Any) -> dict[str, Any]:
 
 
 def _may_be_resized(base: Any, revision: str | None) -> bool:
-    """Whether the vocabulary differs from the pretrained model's, or that model's config cannot be found locally."""
+    """Whether the vocabulary differs from the pretrained model's. Its config need not be in the default cache."""
     path, size = vars(base).get("name_or_path"), _vocabulary_size(base.config)
     if not path or size is None:
         return False
+    revision = revision or getattr(base.config, "_commit_hash", None) or "main"
     with suppress(OSError, ValueError):
-        pretrained = type(base.config).from_pretrained(path, revision=revision or "main", local_files_only=True)
+        pretrained = type(base.config).from_pretrained(path, revision=revision, local_files_only=True)
         return _vocabulary_size(pretrained) != size
-    return True
+    # resize_token_embeddings() sets this attribute of the model. The modules inside keep their first size.
+    built = {vars(part)["vocab_size"] for part in base.modules() if part is not base and "vocab_size" in vars(part)}
+    return built != {size} if built else "vocab_size" in vars(base)
 
 
 def _vocabulary_size(config: Any) -> int | None:

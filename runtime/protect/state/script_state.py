@@ -44,6 +44,7 @@ from ...base.recovery.restaged import NamedSettings
 from ...base.repeat import launch
 from ...base.repeat.setup import remember
 from ...base.snapshot.mutation_check import Watch
+from ...base.state.base_weights import with_digests, with_stored_digests
 from ...base.state.dtensor import local_of, placement_of
 from ...base.state.extra_state import extra_state_of, load_extra_state
 from ...base.state.inspection import declared
@@ -123,6 +124,7 @@ class ScriptState:
             {name: objects[name] for name in objects if name not in (PIPELINE, SEPARATE, UNEVEN, *configs)}
         )
         self._configs: dict[str, str] = {}
+        self._first_topics = ""  # Those of a model with an adapter, with the digests of its base.
         if configs:
             from ...base.state.given_config import described
 
@@ -393,6 +395,13 @@ class ScriptState:
         shard = self._found.shards.get(name)
         return shard.region if shard is not None and shard.whole == shape else None
 
+    def begin_training(self) -> None:
+        """Call if no state was restored, once the weights are initialized."""
+        self._first_topics = with_digests(self._model_topics(), self.entries())
+
+    def _model_topics(self) -> str:
+        return (self._configs or self._named.configs).get("model_topics", "")
+
     def metadata(self) -> SnapshotMetadata:
         """Return all state that is not an entry."""
         configs = self._configs or self._named.current_configs()
@@ -416,7 +425,7 @@ class ScriptState:
         metadata["origin"]["settings"] = self._record
         metadata["origin"]["role"] = self.generators.record()
         metadata["origin"].update(launch.origin())
-        if topics := configs.get("model_topics"):
+        if topics := self._first_topics or configs.get("model_topics"):
             metadata["model_topics"] = topics
         if self._found.shards:
             metadata["sharding"] = self._sharding
@@ -529,6 +538,7 @@ class ScriptState:
             modules = list(zip(self._named.paths, self._named.modules, strict=True))
             metadata |= cast("SnapshotMetadata", settings.by_position(modules, list(self._found.by_name)))
         launch.restored(metadata["origin"])
+        self._first_topics = with_stored_digests(self._model_topics(), metadata.get("model_topics", ""))
         self._initial.restored = metadata["origin"]
         for record in [other for other in self.others.values() if isinstance(other, FrameworkRecord)]:
             record.stored_facts = json.loads(metadata.get("framework", {}).get("facts", "{}"))

@@ -7,6 +7,7 @@ and writes its weights and its validation loss to `LIST-N.pt`. The tests import 
 from __future__ import annotations
 
 import sys
+from functools import partial
 from pathlib import Path
 
 import peft
@@ -45,7 +46,7 @@ def model_of(root, source):
     lora = {"r": 2, "target_modules": ["q_proj", "up_proj"]}
     if source == "injected":
         model.add_adapter(peft.LoraConfig(**lora))
-    elif source == "resized":
+    elif source in ("resized", "merged"):
         model = peft.get_peft_model(model, peft.LoraConfig(**lora))
     elif source == "norms":
         config = peft.LoraConfig(**lora, use_dora=True, modules_to_save=["input_layernorm"])
@@ -61,11 +62,20 @@ def with_trainer(model, steps, **options):
     return trainer.state_dict(), losses[-1]
 
 
+@torch.no_grad()
+def merge_into_base(model):
+    """Start one adapter again, as ReLoRA does, and change a single frozen element behind autograd's back."""
+    layer = model.get_base_model().model.layers[0].self_attn.q_proj
+    layer.base_layer.weight += layer.get_delta_weight("default")
+    layer.reset_lora_parameters("default", True)
+    model.get_base_model().model.norm.weight.data[5] = 3
+
+
 def with_masters(model, steps):
     return with_trainer(model, steps, dtype=torch.bfloat16, master_weights=True)
 
 
-def with_protect(model, steps):
+def with_protect(model, steps, *, merges=False):
     """The optimizer also holds the frozen parameters. Only odd steps are validated."""
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.05)
     run = holdfast.protect(model, optimizer)
@@ -73,6 +83,8 @@ def with_protect(model, steps):
         model(input_ids=TOKENS, labels=TOKENS).loss.backward()
         optimizer.step()
         optimizer.zero_grad()
+        if merges and step == 1:
+            merge_into_base(model)
         if step % 2 == 0:
             loss = model(input_ids=TOKENS[:2], labels=TOKENS[:2]).loss.detach()
             run.commit(metrics={"val_loss": loss})
@@ -121,6 +133,7 @@ LOOPS = {
     "masters": with_masters,
     "norms": with_protect,
     "injected": with_protect,
+    "merged": partial(with_protect, merges=True),
     "transformers": with_transformers,
     "lightning": with_lightning,
 }
@@ -129,6 +142,7 @@ TRAININGS = {
     "protected": [
         *((source, steps) for source in ("norms", "transformers") for steps in (1, 3)),
         *((source, steps) for source in ("injected", "lightning") for steps in (1, 3, 4)),
+        ("merged", 3),
     ],
 }
 

@@ -176,6 +176,37 @@ def test_an_adapter_has_only_those_tensors_of_the_base_model_that_changed(root, 
     assert {name.split(".")[-2] for name in names} == base
 
 
+def test_an_adapter_has_exactly_the_frozen_weights_whose_values_the_script_has_changed(root, tmp_path):
+    last = saved(root, "merged", 3)
+    ckpt("export", last.path, tmp_path / "out")
+    names = {name for name in load_file(tmp_path / "out" / "adapter_model.safetensors") if ".lora_" not in name}
+    inner = {"layers.0.self_attn.q_proj.base_layer.weight", "norm.weight"}
+    assert names == {f"base_model.model.model.{name}" for name in inner}
+    loaded = peft.PeftModel.from_pretrained(base_of(root, "merged"), tmp_path / "out")
+    assert_logits(loaded, root, "merged", last.weights)
+
+
+@pytest.mark.parametrize("source", ["norms", "resized", "full"])
+def test_a_base_model_whose_folder_cannot_be_found_shows_whether_it_was_resized(root, source):
+    base = base_of(root, source)
+    base.name_or_path = str(root / "moved")
+    model = peft.get_peft_model(base, peft.LoraConfig(r=2, target_modules=["q_proj"]))
+    assert bool(json.loads(configs_of(model)["model_topics"])["adapter"]["resized"]) == (source == "resized")
+
+
+@pytest.mark.parametrize("differs", [False, True])
+def test_a_tie_that_is_stored_twice_is_written_once_unless_the_copies_differ(root, tmp_path, differs):
+    model = base_of(root, "llama")
+    weights = {name: tensor.clone() for name, tensor in model.state_dict().items()}
+    weights["lm_head.weight"][0, 0] += differs
+    save_whole(tmp_path / "job", weights, model_config=json.loads(configs_of(model)["config"]))
+    ckpt("export", tmp_path / "job", tmp_path / "out")
+    own = set(load_file(root / "llama" / "model.safetensors"))
+    assert set(load_file(tmp_path / "out" / "model.safetensors")) == own | ({"lm_head.weight"} if differs else set())
+    loaded = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "out").state_dict()
+    assert all(torch.equal(loaded[name], tensor) for name, tensor in weights.items())
+
+
 def test_transformers_and_auto_peft_model_find_the_base_model_of_an_added_adapter(root, tmp_path):
     last = saved(root, "injected", 3)
     ckpt("export", last.path, tmp_path / "out")
