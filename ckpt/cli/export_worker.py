@@ -38,7 +38,7 @@ RECORD: Final = ".holdfast/export.json"
 """In each model folder: its experiment, checkpoint and files. The checkpoint tools do not copy that subfolder."""
 NO_CONFIG: Final = (
     "it has only weights: from_pretrained() also needs the configuration, which a job records only if a model of "
-    "transformers or PEFT is its only protected module"
+    "transformers or PEFT has all of its parameters"
 )
 _HIDDEN: Final = ".holdfast-export-"
 

@@ -1,7 +1,7 @@
 """Decides whether transformers or PEFT would load the right model from a folder.
 
 Every command that writes such a folder passes it through as_folder(), in transfer.run(). A result that would load with
-wrong values is a UsageError, which --allow-lossy does not override.
+wrong values is refused, and --allow-lossy does not override that.
 """
 
 from __future__ import annotations
@@ -15,14 +15,15 @@ from ..formats.configs import GENERATION_CONFIG, MODEL_CONFIG, adapter_config, i
 from ..formats.frameworks.adapters import AdapterView
 from ..universal.accounting import AUTOEP, MISREAD, SAVED_NAMES, some
 from ..universal.declared_ties import architecture_of, lacks_tied_head
-from ..universal.errors import UsageError
+from ..universal.errors import LossyError, UsageError
 from ..universal.model import Checkpoint
 from ..universal.read import Reader
-from ..universal.saved_names.choice import as_saved
+from ..universal.saved_names.choice import as_saved, shapes_of
 from ..universal.saved_names.in_memory import as_state_dict, without_autoep
 from ..universal.saved_names.releases import is_saved_form, loading_release, obsolete_names
 from ..universal.view import View
 from .console import Console
+from .loader import is_in_doubt, verdict_on
 
 _TIED_BY_LOADER: Final = ("holdfast", "hf", "peft", "trainer")
 _GENERATES: Final = r"\w+(ForCausalLM|LMHeadModel|ForConditionalGeneration)"
@@ -32,9 +33,9 @@ _ADVICE: Final = "load the weights of `--to torch` into the model with load_stat
 
 
 def as_folder(reader: Reader, kind: str, options: Mapping[str, Any], console: Console, *, rename: bool) -> Reader:
-    """Return what to write as "hf" or "peft": for the latter, only the adapter. Raises UsageError.
+    """Return what to write as "hf" or "peft": for the latter, only the adapter. Raises UsageError or LossyError.
 
-    With `rename`, a model gets the names that save_pretrained() writes.
+    With `rename`, a model gets the names that save_pretrained() writes, and the loader must find all of its weights.
     """
     checkpoint = reader.checkpoint
     config, peft_model = adapter_config(checkpoint), is_peft_model(checkpoint)
@@ -58,20 +59,36 @@ def as_folder(reader: Reader, kind: str, options: Mapping[str, Any], console: Co
     if adapted and architecture_of(checkpoint):
         message = f"from_pretrained() would give the model's adapted layers random weights, and {_NO_CONFIG}"
         raise UsageError(message, next=_ADVICE)
-    if reader.checkpoint.topic(SAVED_NAMES):
-        console.note(
-            "the output has the names of state_dict(); from_pretrained() loads them, but other loaders may not"
-        )
+    if rename and not adapted and is_in_doubt(checkpoint):
+        _check_with_loader(reader.checkpoint, console)
+    for note in _notes(checkpoint, reader.checkpoint, adapted=adapted):
+        console.note(note)
+    return reader
+
+
+def _notes(checkpoint: Checkpoint, output: Checkpoint, *, adapted: bool) -> Iterator[str]:
+    if output.topic(SAVED_NAMES):
+        yield "the output has the names of state_dict(); from_pretrained() loads them, but other loaders may not"
     if adapted:
         why = (
             f"because {_NO_CONFIG}; {_ADVICE}"
-            if config is None
+            if adapter_config(checkpoint) is None
             else "so only load_state_dict() loads it; see --to peft"
         )
-        console.note(f"the output is the complete PeftModel, not an adapter folder, {why}")
+        yield f"the output is the complete PeftModel, not an adapter folder, {why}"
     elif missing := _missing_config(checkpoint):
-        console.note(missing)
-    return reader
+        yield missing
+
+
+def _check_with_loader(checkpoint: Checkpoint, console: Console) -> None:
+    verdict = verdict_on(checkpoint, shapes_of(checkpoint))
+    if verdict.unchecked:
+        console.note(f"the output is not checked against from_pretrained(), because {verdict.unchecked}")
+    if verdict.unloaded:
+        raise LossyError(
+            f"from_pretrained() would not load {some(verdict.unloaded)}: the source has no such names and shapes",
+            next=f"check that {MODEL_CONFIG} is this model's, choose the model with `export --module`, or {_ADVICE}",
+        )
 
 
 def under_loaders_names(reader: Reader, kind: str, console: Console, *, release: str | None = None) -> Reader:

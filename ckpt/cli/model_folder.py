@@ -1,4 +1,4 @@
-"""Prepares a checkpoint's index for a model folder: removes wrappers' prefixes, and names what was never saved. No I/O.
+"""Prepares a checkpoint's index for a model folder: removes wrappers' prefixes, and names what was never saved.
 
 from_pretrained() gives random values to every tensor that it does not find under the model's own name.
 """
@@ -11,13 +11,15 @@ from collections.abc import Collection, Iterator
 from dataclasses import replace
 from typing import Final
 
-from ..formats.configs import is_adapter
-from ..universal.accounting import FROZEN, framework_of, framework_parts, some, with_note
+from ..formats.configs import is_adapter, is_peft_model
+from ..universal.accounting import CONFIGS, FROZEN, HELD_MODELS, framework_of, framework_parts, with_note
 from ..universal.declared_ties import architecture_of
+from ..universal.errors import CorruptError
 from ..universal.model import Checkpoint
 from ..universal.model_names import renamed, unwrapped
 from ..universal.saved_names.choice import shapes_of
 from ..universal.saved_names.releases import is_saved_form
+from .loader import Shapes, Verdict, is_in_doubt, verdict_on
 
 _OUTER: Final = r"((module|_forward_module|_original_module)\.)*"
 """The attributes of DDP, DeepSpeed, AveragedModel and Lightning's wrappers. They count only if all names have them."""
@@ -28,13 +30,53 @@ _PLAIN_CLASSES: Final = (
     r"|\w*(T5|Bart)ForConditionalGeneration"
 )
 """The classes of transformers that never hold a complete model in one attribute."""
-_LAYER_COUNTS: Final = ("num_hidden_layers", "n_layer")
-_LAYERS_MAX: Final = 1 << 12
 
 
 def without_wrappers(checkpoint: Checkpoint) -> Checkpoint:
     """Return the checkpoint under the names of the model inside its wrappers, unless two names would become one."""
+    return _without_prefix(_sole_held_model(checkpoint))
+
+
+def with_config_of(chosen: Checkpoint, source: Checkpoint, module: str) -> Checkpoint:
+    """Describe what --module has chosen: by the job's record of that model, or else as a possible part of the model."""
+    held = source.topic(HELD_MODELS)
+    if held and shapes_of(chosen).keys() <= shapes_of(source).keys():  # It is the wrapper, or a copy of that.
+        return chosen
+    if paths := [path for path in held if f".{module}".endswith(f".{path}")]:
+        return _described(chosen, held[max(paths, key=len)])
+    is_described = bool(held) or "model_config" in chosen.metadata
+    return replace(chosen, metadata={**chosen.metadata, HELD_MODELS: {}}) if is_described else chosen
+
+
+def _described(checkpoint: Checkpoint, topics: object) -> Checkpoint:
+    if not isinstance(topics, dict):
+        raise CorruptError("the description of a model cannot be read", topic=HELD_MODELS)
+    others = {topic: value for topic, value in checkpoint.metadata.items() if topic not in CONFIGS}
+    return replace(checkpoint, metadata=others | {topic: topics[topic] for topic in CONFIGS if topic in topics})
+
+
+def _sole_held_model(checkpoint: Checkpoint) -> Checkpoint:
+    """Return a job's wrapper as the model that it holds, unless it has further parameters. Its own buffers stay."""
+    if len(held := checkpoint.topic(HELD_MODELS)) != 1:
+        return checkpoint
+    [(path, topics)] = held.items()
+    prefix = f"{path}."
     names = [*shapes_of(checkpoint), *checkpoint.aliases]
+    outside = {name for name in names if not unwrapped(name).startswith(prefix)}
+    # A wrapper may also refer to a part of its model.
+    owners = {checkpoint.aliases.get(name, name) for name in outside} & outside
+    if any(tensor.name in owners and tensor.role in ("param", "frozen") for tensor in checkpoint.states.values()):
+        return checkpoint
+    table = {name: unwrapped(name).removeprefix(prefix) for name in names}
+    if len(outside) == len(names) or len(set(table.values())) < len(table):
+        return checkpoint
+    found = _described(renamed(checkpoint, lambda name: table.get(name, name)), topics)
+    return with_note(found, f"a wrapper's prefix is removed: the model is its attribute {path}")
+
+
+def _without_prefix(checkpoint: Checkpoint) -> Checkpoint:
+    shapes = shapes_of(checkpoint)
+    names = [*shapes, *checkpoint.aliases]
     further = [str(model["prefix"]) for model in framework_parts(checkpoint, "models") if model.get("prefix")]
     models: dict[str, list[str]] = {}
     for name in names:
@@ -44,6 +86,8 @@ def without_wrappers(checkpoint: Checkpoint) -> Checkpoint:
         inner = {name: unwrapped(name.removeprefix(model)) for name in own}
         wrapped = [name for name in inner.values() if name != _AVERAGED]
         prefix = ("" if model else _holder(checkpoint, wrapped)) or _outer_prefix(wrapped)
+        if not model and is_in_doubt(checkpoint):
+            prefix = _loaders_prefix(checkpoint, {inner[name]: shapes[name] for name in own if name in shapes}, prefix)
         table |= {name: model + bare.removeprefix(prefix) for name, bare in inner.items()}
     changed = [name for name in names if table[name] != name]
     if not changed or len(set(table.values())) < len(table):
@@ -59,8 +103,23 @@ def _outer_prefix(names: list[str]) -> str:
     return match[0] if (match := re.match(_OUTER, common)) else ""
 
 
+def _loaders_prefix(checkpoint: Checkpoint, shapes: Shapes, known: str) -> str:
+    """Return the shortest common prefix from `known` on without which the loader finds the model, or else `known`."""
+    common = os.path.commonprefix([name for name in shapes if name != _AVERAGED])  # noqa: RUF071 - these are not paths
+    prefixes = [common[: dot.end()] for dot in re.finditer(r"\.", common) if dot.end() > len(known)]
+    if not prefixes or is_peft_model(checkpoint):
+        return known
+    for prefix in (known, *prefixes):
+        if verdict_on(checkpoint, {name.removeprefix(prefix): shape for name, shape in shapes.items()}) == Verdict():
+            return prefix
+    return known
+
+
 def _holder(checkpoint: Checkpoint, names: list[str]) -> str:
-    """Return the attribute under which a LightningModule or the like holds the model of config.json, and no other."""
+    """Return the attribute under which a LightningModule or the like holds the model of config.json, and no other.
+
+    It knows only common models, but needs no transformers.
+    """
     config = checkpoint.topic("model_config")
     if (
         is_saved_form(checkpoint)
@@ -80,9 +139,9 @@ def folder_notes(checkpoint: Checkpoint) -> Iterator[str]:
     shapes = shapes_of(checkpoint)
     if is_adapter(checkpoint):
         return
-    if not is_saved_form(checkpoint) and (held := _held_models(shapes)):
+    if held := sorted(checkpoint.topic(HELD_MODELS)) or ([] if is_saved_form(checkpoint) else _held_models(shapes)):
         options = " or ".join(f"--module {prefix.removesuffix('.')}" for prefix in held)
-        yield f"a language model is inside another module; to export it alone for from_pretrained(), pass {options}"
+        yield f"the model is inside another module; to export it alone for from_pretrained(), pass {options}"
     elif copies := _copies(shapes):
         yield f"the output also has a copy of the model; to export one alone, pass --module {' or '.join(copies)}"
     elif holder := _possible_holder(checkpoint, shapes):
@@ -96,8 +155,6 @@ def folder_notes(checkpoint: Checkpoint) -> Iterator[str]:
         yield f"the source was saved without its frozen parameters, if the model has any; {advice}"
     elif adapted and not any(".base_layer." in name for name in shapes):
         yield f"the source has an adapter, but not the parameters of its base model; {advice}"
-    elif lacking := list(_lacking(checkpoint, shapes)):
-        yield f"the source has no parameters for {some(lacking)}, which config.json describes; {advice}"
 
 
 def _copies(names: Collection[str]) -> list[str]:
@@ -118,10 +175,10 @@ def _copies(names: Collection[str]) -> list[str]:
 
 
 def _possible_holder(checkpoint: Checkpoint, names: Collection[str]) -> str:
-    """Return the attribute that has all tensors, in a checkpoint of Lightning or with a config.json."""
+    """Return the attribute that has all tensors, in a checkpoint of Lightning or with a doubtful config.json."""
     tops = {name.partition(".")[0] for name in (*names, *checkpoint.aliases) if "." in name}
-    is_described = framework_of(checkpoint) == "lightning" or bool(checkpoint.topic("model_config"))
-    return tops.pop() if len(tops) == 1 and is_described and not is_saved_form(checkpoint) else ""
+    is_described = framework_of(checkpoint) == "lightning" or is_in_doubt(checkpoint)
+    return tops.pop() if len(tops) == 1 and is_described else ""
 
 
 def _held_models(names: Collection[str]) -> list[str]:
@@ -130,16 +187,3 @@ def _held_models(names: Collection[str]) -> list[str]:
     prefixes = {name.removesuffix(end) for name in names for end in ends if f".{name}".endswith(f".{end}")}
     own = ("", "language_model.", "base_model.model.")
     return [] if prefixes.intersection(own) else sorted(prefix.removesuffix("base_model.model.") for prefix in prefixes)
-
-
-def _lacking(checkpoint: Checkpoint, shapes: dict[str, tuple[int, ...]]) -> Iterator[str]:
-    """Yield the parts of a model that a script has filtered out of its state dict, as far as the config shows."""
-    config = checkpoint.topic("model_config")
-    if is_saved_form(checkpoint):
-        return
-    if "vocab_size" in config and not any("emb" in name or "wte" in name or "shared" in name for name in shapes):
-        yield "the embedding"
-    count = next((config[key] for key in _LAYER_COUNTS if type(config.get(key)) is int), 0)
-    numbers = {part for name in shapes for part in name.split(".") if part.isdecimal()}
-    if "num_hidden_groups" not in config:  # ALBERT's layers share their parameters.
-        yield from (f"layer {index}" for index in range(min(count, _LAYERS_MAX)) if str(index) not in numbers)

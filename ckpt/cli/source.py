@@ -150,9 +150,10 @@ def record_step(console: Console, checkpoint: Checkpoint, path: str | Place) -> 
 def _for_folder(checkpoint: Checkpoint, arguments: argparse.Namespace, *, unwrap: bool) -> Checkpoint:
     """Apply --module, and remove the wrappers' prefixes if the target is a model folder."""
     if module := getattr(arguments, "module", None):
+        from .model_folder import with_config_of
         from .modules import chosen_module
 
-        checkpoint = chosen_module(checkpoint, module)
+        checkpoint = with_config_of(chosen_module(checkpoint, module), checkpoint, module)
     kind = getattr(arguments, "to", "").partition(":")[0]
     # A Trainer that was given a wrapped model needs its own names back.
     is_folder = kind in ("hf", "peft") or (kind == "trainer" and framework_of(checkpoint) != kind)

@@ -44,7 +44,10 @@ SAVED_NAMES: Final = "saved_names"
 As a key of the topic `source`, it says that they have been applied."""
 AUTOEP: Final = "autoep"
 """Key of the topic `source`: the blocks of experts that have the names which DeepSpeed's AutoEP gave them."""
-CONFIGS: Final = ("model_config", "adapter_config", "generation_config", ADAPTER, MISREAD, SAVED_NAMES)
+HELD_MODELS: Final = "held_models"
+"""Topic of a job whose module is not itself a model of transformers or PEFT: the CONFIGS of each that it holds, by its
+path. It is empty if "model_config" describes a model of which the tensors may be only a part."""
+CONFIGS: Final = ("model_config", "adapter_config", "generation_config", ADAPTER, MISREAD, SAVED_NAMES, HELD_MODELS)
 """The topics that describe the model. Every target stores them, and every command passes them on."""
 FROZEN: Final = "frozen"
 """Key of the topic `source`: whether DeepSpeed has "listed" the frozen parameters or "excluded" them, if that shows."""

@@ -10,6 +10,8 @@ from typing import Any
 import torch
 from torch import nn
 
+from holdfast.ckpt.universal.accounting import HELD_MODELS
+
 from .model_configs import configs_of
 
 
@@ -26,7 +28,7 @@ def described(configs: Sequence[Any], modules: Iterable[nn.Module]) -> dict[str,
         values = json.loads(config.to_json_string())
         values.pop("_attn_implementation_autoset", None)
         found["config"] = json.dumps(values | ({"dtype": str(dtype).removeprefix("torch.")} if dtype else {}))
-        topics = _topics(config) | topics
+        topics = _topics(config) | topics | {HELD_MODELS: {}}
     return found | ({"model_topics": json.dumps(topics)} if topics else {})
 
 

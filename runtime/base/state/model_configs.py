@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any, Final
 
 from torch import Tensor, nn
 
-from holdfast.ckpt.universal.accounting import MISREAD, SAVED_NAMES
+from holdfast.ckpt.universal.accounting import HELD_MODELS, MISREAD, SAVED_NAMES
 from holdfast.ckpt.universal.model_names import unwrapped
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
@@ -53,6 +53,25 @@ def configs_of(model: nn.Module) -> dict[str, str]:
         topics["generation_config"] = {key: value for key, value in settings.items() if key != "compile_config"}
     found = {"config": json.dumps(config, default=_json_value) if config else ""}
     return found | ({"model_topics": json.dumps(topics, default=_json_value)} if topics else {})
+
+
+def with_held_models(configs: dict[str, str], modules: Mapping[str, nn.Module]) -> dict[str, str]:
+    """Add the outermost models of transformers or PEFT below the top. `modules` has all by path, parents first."""
+    held: dict[str, Any] = {}
+    for path, module in modules.items():
+        if not _is_pretrained(module) or path.startswith(tuple(f"{outer}." for outer in held)):
+            continue
+        if not path:
+            return configs
+        with suppress(TypeError, ValueError):  # Only an export needs a configuration that JSON can hold.
+            own = configs_of(module)
+            held[path] = {"model_config": json.loads(own["config"]), **json.loads(own.get("model_topics", "{}"))}
+    topics = json.loads(configs.get("model_topics", "{}")) | {HELD_MODELS: held}
+    return configs | {"model_topics": json.dumps(topics)} if held else configs
+
+
+def _is_pretrained(module: nn.Module) -> bool:
+    return any(kind.__name__ in ("PreTrainedModel", "PeftModel") for kind in type(module).__mro__)
 
 
 def with_problem_type(configs: dict[str, str], model: nn.Module) -> dict[str, str]:

@@ -26,7 +26,7 @@ def saved_names(model: Any, own: Mapping[str, torch.Tensor]) -> dict[str, Any]:
     return _traced(weakref.ref(model), tuple((name, complete_shape(tensor)) for name, tensor in own.items()))
 
 
-@lru_cache(maxsize=1)  # protect() describes a model whenever a tensor is replaced, and many experts take seconds
+@lru_cache(maxsize=8)  # protect() describes a model whenever a tensor is replaced, and many experts take seconds
 def _traced(model: weakref.ref[Any], own: tuple[tuple[str, tuple[int, ...]], ...]) -> dict[str, Any]:
     TRANSFORMERS.require(SAVED_NAMES)
     from transformers.core_model_loading import revert_weight_conversion

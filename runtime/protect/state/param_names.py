@@ -22,7 +22,7 @@ from holdfast.ckpt.universal.model_names import WRAPPED
 from holdfast.proto.errors import ConfigError
 
 from ...base import torch_compat
-from ...base.state.model_configs import configs_of, with_problem_type
+from ...base.state.model_configs import configs_of, with_held_models, with_problem_type
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +56,7 @@ class Named:
     flattened: list[nn.Module] = field(default_factory=list)
     """The FSDP1 wrappers whose parameters are flat tensors or shards of them."""
     configs: dict[str, str] = field(default_factory=lambda: {"config": ""})
-    """The configuration of a Hugging Face model that is the only module, so that an export is such a model too."""
+    """The configurations of the Hugging Face models among the modules, so that an export is such a model too."""
 
     def current_configs(self) -> dict[str, str]:
         """Bring `configs` up to date, and return it."""
@@ -99,6 +99,8 @@ def named(modules: Mapping[str, nn.Module], stages: Mapping[str, Mapping[str, st
                         found.ties.append((known, name))
                     elif tensor is not None or held is not kept:
                         _add(places, name, Registered(held, key), is_checked=bool(stages))
+    if not stages:
+        found.configs = with_held_models(found.configs, dict(zip(found.paths, found.modules, strict=True)))
     return found
 
 

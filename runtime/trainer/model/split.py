@@ -14,10 +14,11 @@ from typing import Any, Final, Protocol
 import torch
 from torch import nn
 
+from holdfast.ckpt.universal.model_names import unwrapped
 from holdfast.proto.errors import ConfigError, is_device_error
 
 from ...base.state.extra_state import load_extra_state
-from ...base.state.model_configs import configs_of
+from ...base.state.model_configs import configs_of, with_held_models
 from ..comm.activations import Tensors
 from ..layers.state import ModelState, is_out_of_memory, one_line
 from ..parallel.tensor_group import TensorGroup
@@ -310,7 +311,8 @@ def _describe(parts: ModelParts, saved: SavedNames) -> dict[str, Any]:
     topic: dict[str, Any] = {"aliases": {name: first[id(t)] for name, t in named if first[id(t)] != name}}
     if saved.renamed:  # One string is quick to encode in every step.
         topic["renamed"] = "\n".join(f"{name}\t{key}" for name, key in saved.renamed.items())
-    return {"parameter_order": "\n".join(parts.parameters), "model": topic, **configs_of(model)}
+    configs = with_held_models(configs_of(model), {unwrapped(path): part for path, part in model.named_modules()})
+    return {"parameter_order": "\n".join(parts.parameters), "model": topic, **configs}
 
 
 def _check(model: nn.Module) -> None:

@@ -374,7 +374,7 @@ def test_an_average_that_a_job_protects_is_a_second_module(host, tmp_path):
     assert_same_weights(type(other).from_pretrained("out"), other)
 
 
-def test_parameters_that_were_never_saved_are_mentioned(capsys):
+def test_parameters_that_were_never_saved_are_mentioned_or_refused(capsys):
     save_as_deepspeed("best")
     assert ckpt("export saved out") == 0
     assert "without its frozen parameters" in capsys.readouterr().err
@@ -382,8 +382,8 @@ def test_parameters_that_were_never_saved_are_mentioned(capsys):
     last = {name: tensor for name, tensor in model.state_dict().items() if ".1." in name}
     dcp.save({"model": last}, checkpoint_id="partial", no_dist=True)
     model.config.save_pretrained("partial")
-    assert ckpt("export partial last") == 0
-    assert "no parameters for the embedding, layer 0," in capsys.readouterr().err
+    assert ckpt("export partial last") == 7
+    assert "would not load model.embed_tokens.weight, model.layers.0." in capsys.readouterr().err
 
 
 # ---- the latest checkpoint ----------------------------------------------------------------------------------

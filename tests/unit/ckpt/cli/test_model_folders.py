@@ -1,0 +1,157 @@
+"""A model folder has what from_pretrained() needs, or is refused. transformers is the oracle."""
+
+import json
+import sys
+from pathlib import Path
+
+import peft
+import pytest
+import torch
+import torch.distributed.checkpoint as dcp
+import transformers
+from safetensors.torch import load_file
+
+from holdfast.ckpt.cli import loader, main
+
+from support import keeping
+from support.pretrained import assert_same_weights, randomized, state_of
+
+pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is")
+SIZES = {"vocab_size": 16, "hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2}
+EXPERTS = {"num_key_value_heads": 2, "num_local_experts": 2}
+ROBERTA = "RobertaForSequenceClassification"
+
+
+@pytest.fixture(autouse=True)
+def _in_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def ckpt(line):
+    return main(line.split() + ["--no-sync"] * (not line.startswith("diff")))
+
+
+def tiny(name=ROBERTA, **more):
+    kind = getattr(transformers, name)
+    return randomized(kind(kind.config_class(**SIZES, **more, architectures=[name])))
+
+
+def save_in_dcp(model, prefix="", *, without="?", **config):
+    weights = {prefix + name: tensor for name, tensor in model.state_dict().items() if without not in name}
+    dcp.save({"model": weights}, checkpoint_id="saved", no_dist=True)
+    Path("saved/config.json").write_text(json.dumps(json.loads(model.config.to_json_string()) | config))
+
+
+def save_as_job(module, host):
+    state = state_of(module)
+    state.step = 1
+    keeping.Keeper(state, 0, 1, host.manager_socket).keep()
+    return keeping.save(host.manager_socket, 1, 1, Path.cwd())
+
+
+def assert_loads(model, folder="out"):
+    assert_same_weights(type(model).from_pretrained(folder), model)
+
+
+@pytest.mark.parametrize(
+    ("name", "more", "prefix"),
+    [
+        (ROBERTA, {}, "model."),
+        ("RobertaForMaskedLM", {}, "module.task.net."),
+        ("BertModel", {}, "encoder."),
+        ("MixtralForCausalLM", EXPERTS, "net."),
+    ],
+)
+def test_the_loader_decides_which_prefix_is_a_wrappers(name, more, prefix, capsys):
+    save_in_dcp(model := tiny(name, **more), prefix)
+    assert ckpt("export saved out") == ckpt("merge saved saved --out merged --to hf") == 0
+    assert "not checked" not in capsys.readouterr().err
+    assert_loads(model)
+    assert_loads(model, "merged")
+    assert name == "MixtralForCausalLM" or ckpt("diff saved out --weights-only") == 0
+
+
+@pytest.mark.parametrize(
+    "fault", [{"without": "out_proj"}, {"intermediate_size": 4}, {"architectures": ["RobertaForMaskedLM"]}]
+)
+@pytest.mark.parametrize("command", ["export saved out", "merge saved saved --to hf --out out"])
+def test_a_folder_that_would_get_random_weights_is_refused(command, fault, capsys):
+    save_in_dcp(tiny(), "model.", **fault)
+    assert ckpt(f"{command} --allow-lossy") == 7
+    assert "from_pretrained() would not load" in capsys.readouterr().err
+    assert not Path("out").exists()
+
+
+def test_a_part_of_a_saved_model_is_not_passed_off_as_the_model():
+    tiny().save_pretrained("saved")
+    assert ckpt("export saved out --module roberta") == 7
+
+
+@pytest.mark.parametrize(
+    ("config", "why"),
+    [
+        ({"auto_map": {"AutoConfig": "own.Config"}}, "the checkpoint's own code"),
+        ({"architectures": ["pipeline"]}, "has no model pipeline"),
+        ({"num_attention_heads": 3}, "cannot build the model"),
+        ({}, "transformers is not installed"),
+    ],
+)
+def test_a_check_that_is_impossible_is_reported(config, why, capsys, monkeypatch):
+    save_in_dcp(tiny(), **config)
+    Path("saved/own.py").write_text("raise SystemExit('it has run')")
+    if not config:
+        monkeypatch.setitem(sys.modules, "transformers", None)
+    assert ckpt("export saved out") == 0
+    assert why in capsys.readouterr().err
+
+
+def test_a_saved_folder_and_a_jobs_own_model_need_no_check(host, monkeypatch):
+    monkeypatch.setattr(loader, "find_spec", lambda name: pytest.fail("nothing is in doubt"))
+    (model := tiny()).save_pretrained("saved")
+    assert ckpt("export saved out") == ckpt(f"export {save_as_job(model, host)} other") == 0
+
+
+@pytest.mark.parametrize(("name", "more"), [(ROBERTA, {}), ("MixtralForCausalLM", EXPERTS)])
+def test_a_job_records_the_model_inside_its_wrapper(name, more, host):
+    wrapper = torch.nn.ModuleDict({"model": (model := tiny(name, **more))})
+    wrapper.config = model.config
+    saved = save_as_job(wrapper, host)
+    assert ckpt(f"export {saved} out") == ckpt(f"diff {saved} out --weights-only") == 0
+    assert_loads(model)
+    model.save_pretrained("expected")
+    assert load_file("out/model.safetensors").keys() == load_file("expected/model.safetensors").keys()
+    assert ckpt(f"convert {saved} file.pt --to torch --allow-lossy") == ckpt("export file.pt again --module model") == 0
+    wrapper.load_state_dict(torch.load("file.pt")["model"])
+    assert_loads(model, "again")
+
+
+def test_each_model_of_a_wrapper_is_exported_with_its_own_configuration(host, capsys):
+    models = {"teacher": tiny("BertModel"), "student": tiny()}
+    saved = save_as_job(torch.nn.ModuleDict(models), host)
+    assert ckpt(f"export {saved} both") == 0
+    assert "--module student or --module teacher" in capsys.readouterr().err
+    assert not Path("both/config.json").exists()
+    for key, model in models.items():
+        assert ckpt(f"export {saved} {key} --module {key}") == 0
+        assert_loads(model, key)
+
+
+@pytest.mark.parametrize("is_trained", [True, False])
+def test_a_wrapper_with_parameters_of_its_own_is_not_the_model(is_trained, host):
+    other = torch.nn.Linear(8, 2) if is_trained else torch.nn.CrossEntropyLoss(torch.rand(2))
+    saved = save_as_job(torch.nn.ModuleDict({"model": (model := tiny()), "other": other}), host)
+    assert ckpt(f"export {saved} out") == 0
+    assert "other.weight" in load_file("out/model.safetensors")
+    assert Path("out/config.json").exists() != is_trained
+    if not is_trained:
+        assert_loads(model)
+
+
+def test_an_adapter_inside_a_wrapper_is_exported_for_peft(host):
+    tiny("LlamaForCausalLM").save_pretrained("base")
+    config = peft.LoraConfig(r=2, target_modules=["up_proj"], init_lora_weights=False)
+    model = peft.get_peft_model(transformers.LlamaForCausalLM.from_pretrained("base"), config)
+    assert ckpt(f"export {save_as_job(torch.nn.ModuleDict({'net': model}), host)} out") == 0
+    assert_same_weights(
+        peft.PeftModel.from_pretrained(transformers.LlamaForCausalLM.from_pretrained("base"), "out"), model
+    )
