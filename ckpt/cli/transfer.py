@@ -56,6 +56,8 @@ from .source import parameter_names
 from .url_target import scratch_of, stream_holdfast, writing
 
 HOLDFAST = "holdfast"
+_STREAMED_FILES_BYTES = 64 << 20
+"""Copied files are uploaded from memory."""
 _PLAIN = {"safetensors": "hf", "transformers": "hf", "torch": "torch"}
 
 
@@ -143,8 +145,9 @@ def run(reader: Reader, job: Transfer, arguments: argparse.Namespace, console: C
 
 
 def _is_streamed(source: Checkpoint, job: Transfer, arguments: argparse.Namespace) -> bool:
-    """Whether the output needs no local copy. The saver's uploader has no tiles, copied files or memory limit."""
-    plain = not (source.opaque or arguments.tile or arguments.max_memory)
+    """Whether the output needs no local copy. The saver's uploader has no tiles or memory limit."""
+    is_bulky = sum(span.nbytes for span in source.opaque.values()) > _STREAMED_FILES_BYTES
+    plain = not (is_bulky or arguments.tile or arguments.max_memory)
     return isinstance(job.target, Location) and job.spec == HOLDFAST and plain
 
 

@@ -44,7 +44,8 @@ def stream_holdfast(reader: Reader, target: Location, details: Details, *, archi
     attempt = object_commit.new_id()
     try:
         payload = upload.upload_payload(target, parts, checkpoint_id=attempt, archive=archive)
-        object_commit.commit(payload, details, archive=archive)
+        files = {name: bytes(reader.opaque(name)) for name in reader.checkpoint.opaque}
+        object_commit.commit(payload, details, archive=archive, opaque=files)
     except BaseException as error:
         try:
             with within(CLEAN_UP_S):

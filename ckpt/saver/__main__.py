@@ -40,7 +40,7 @@ from .multihost import MultiHostSaver
 from .ownership import Claim
 from .service import Options, Saver
 from .shared_page import SaverPage
-from .step_selection import COMPRESSIONS, folder_of
+from .step_selection import COMPRESSIONS, companions_in, folder_of
 
 log = logging.getLogger("holdfast.saver")
 
@@ -136,6 +136,7 @@ def main(argv: Sequence[str]) -> int:
         trainer=arguments.trainer,
         archive=arguments.compression == "zstd",
         hash_seed=arguments.hash_seed,
+        companions=companions_in(Path(arguments.page).parent, arguments.trainer),
     )
 
     def report(news: dict[str, Any]) -> None:
@@ -168,8 +169,7 @@ def main(argv: Sequence[str]) -> int:
     if arguments.export_dir:
         from .exporter import Exporter
 
-        local = Path(arguments.page).parent
-        saver.exporter = Exporter(Path(arguments.dir), arguments.export_dir, arguments.trainer, local, report)
+        saver.exporter = Exporter(Path(arguments.dir), arguments.export_dir, arguments.trainer, report)
     return 0 if _run(saver, arguments) else 1
 
 

@@ -1,6 +1,6 @@
 """Has a child process write a model folder for each checkpoint, oldest first (`holdfast run --export-dir`).
 
-    a rank saves the tokenizer ──▶ companions() ──▶ each checkpoint ──▶ add() ──▶ cli/export_worker.py ──▶ model folder
+    each checkpoint ──▶ add() ──▶ cli/export_worker.py ──▶ model folder
 
 Only the child touches the model folders, so their storage cannot block a checkpoint. It inherits the saver's priority,
 and exits with the saver. The host that commits a checkpoint exports it, and completes the earlier ones.
@@ -25,11 +25,8 @@ from typing import Any, Final
 
 from ..remote.location import Place
 from ..universal.errors import CheckpointError
-from ..universal.model import safe_path
-from ..universal.open import open_checkpoint
-from ..universal.read import Reader
 from .interval import Interval
-from .step_selection import committed_steps, companions_in, folder_of, next_due
+from .step_selection import committed_steps, folder_of, next_due
 
 WORKER: Final = (sys.executable, "-m", "holdfast.ckpt.cli.export_worker")
 BACKLOG: Final = 3
@@ -53,8 +50,6 @@ class Exporter:
     checkpoints: Path
     exports: Path
     trainer: int
-    local: Path
-    """The host's private folder, in which a rank saves the tokenizer."""
     report: Callable[[dict[str, Any]], None]
     has_written: bool = False
     _queue: Queue[Path] = field(default_factory=Queue)
@@ -70,19 +65,6 @@ class Exporter:
     _has_begun: bool = False
     _is_closed: bool = False
     _child: subprocess.Popen[bytes] | None = None
-
-    def companions(self) -> dict[str, bytes]:
-        """The tokenizer's files for the next checkpoint: those that a rank has saved, or else the last checkpoint's."""
-        folder = companions_in(self.local, self.trainer)
-        with contextlib.suppress(OSError, CheckpointError):  # A checkpoint is worth more than these files.
-            if paths := [path for path in sorted(folder.rglob("*")) if path.is_file()]:
-                files = {path.relative_to(folder).as_posix(): path.read_bytes() for path in paths}
-                return {name: data for name, data in files.items() if safe_path(name)}
-            for last in committed_steps(folder_of(self.checkpoints, self.trainer), newest=1).values():
-                if (last / "state" / "opaque").is_dir():
-                    with Reader(open_checkpoint(last)) as reader:
-                        return {name: bytes(reader.opaque(name)) for name in reader.checkpoint.opaque}
-        return {}
 
     def begin(self) -> None:
         """Queue all checkpoints of this trainer and earlier ones."""

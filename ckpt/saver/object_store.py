@@ -6,7 +6,7 @@ import contextlib
 import json
 import logging
 import os
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from ..remote.location import Location, Place
 from ..remote.retry import within
@@ -36,7 +36,14 @@ def _is_users(place: Location) -> bool:
 class ObjectStore:
     """See CheckpointStore. `publish` is called with the steps that are found committed."""
 
-    def __init__(self, folder: Location, archive: bool, publish: Callable[[Iterable[int]], None]) -> None:
+    def __init__(
+        self,
+        folder: Location,
+        archive: bool,
+        publish: Callable[[Iterable[int]], None],
+        companions: Callable[[], Mapping[str, bytes]] = dict,
+    ) -> None:
+        self._companions = companions
         self._folder = folder
         self._archive = archive
         self._publish = publish
@@ -113,7 +120,7 @@ class ObjectStore:
         return self._commit(step, Checkpoint(target, "holdfast", layout.states, id=attempt.id, files=files), details)
 
     def _commit(self, step: int, payload: Checkpoint, details: Details) -> Checkpoint:
-        checkpoint = commit(payload, details, archive=self._archive)
+        checkpoint = commit(payload, details, archive=self._archive, opaque=self._companions())
         self._known = {**self._known, step: payload.root}
         self._publish([step])
         return checkpoint

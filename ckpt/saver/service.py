@@ -42,6 +42,7 @@ from ..universal.objects import read_range
 from ..universal.retention import Candidate, leftovers, plan_prune, prune, write_latest
 from ..universal.spared import spared
 from ..universal.write.writer import Details
+from .companions import companions
 from .compose import Composed, compose
 from .disk_space import is_disk_full, plan_early_prune
 from .experiment import Experiment, ExperimentRecord
@@ -103,6 +104,8 @@ class Options:
     grace_s: float = math.inf
     """The time that a stopped job has for its final checkpoint."""
     hash_seed: int = 0
+    companions: Path | None = None
+    """The folder in which a rank saves the files that each checkpoint carries."""
 
 
 class Saver:
@@ -133,9 +136,8 @@ class Saver:
         self._divided: dict[int, Collection[int]] = {}
         """Maps a partition number to its ranks, as recorded in their snapshots."""
         publish = partial(page.add_checkpoints, options.trainer)
-        self._store = store_at(
-            options.folder, self._disk, archive=options.archive, publish=publish, companions=self._companions
-        )
+        files = partial(companions, options.companions, options.folder)
+        self._store = store_at(options.folder, self._disk, archive=options.archive, publish=publish, companions=files)
         self._record = ExperimentRecord(
             folder=options.folder if options.trainer == 1 else options.folder.parent,
             keep=options.keep,
@@ -200,9 +202,6 @@ class Saver:
         if self.exporter.has_written and (steps := self._store.steps()):
             self._tidy(max(steps))
         return missing
-
-    def _companions(self) -> dict[str, bytes]:
-        return {} if self.exporter is None else self.exporter.companions()
 
     def _schedule(self, buffers: tuple[BufferInfo, ...]) -> None:
         """Update the due step. If a write may outlast the grace period, the first is early, in order to measure it."""

@@ -68,5 +68,5 @@ def store_at(
 ) -> CheckpointStore:
     """The store for a path or URL. `archive` compresses the tensors. See the two stores for the other arguments."""
     if isinstance(folder, Location):
-        return ObjectStore(folder, archive, publish)
+        return ObjectStore(folder, archive, publish, companions)
     return LocalStore(folder, disk or Disk(), archive, publish, companions)

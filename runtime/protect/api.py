@@ -201,7 +201,7 @@ def protect(
             Python, and tensors that change in place, are accepted too. In checkpoints each is named after its class.
             With each `PipelineStage` or `Stage` in place of its module, a pipeline can resume with other stages.
             If its stages are parts of a transformers model, add that model's `config` for the export.
-            A tokenizer or processor of transformers is not state, but goes into the model folders of `--export-dir`.
+            A tokenizer or processor of transformers is not state, but goes into checkpoints and their model folders.
         every: Steps between snapshots. A failure repeats the steps since the last one. "auto" chooses the interval with
             the best expected goodput, and lets surviving replicas snapshot the last step after a failure.
             `holdfast run --snapshot-every` overrides it.

@@ -98,7 +98,7 @@ def start_loop(
     turn = Turn(disk or CheckpointRequest())
     try:
         assembly = _Assembly(turn, registered, early, checked_every(every), by_script=by_script)
-        for_export(tokenizers, turn.session.trainer)
+        for_export(tokenizers, turn.session.trainer, objects.values())
         assembly.keep_batch(accumulation, kept_batch)
         assembly.add_snapshots()
         assembly.add_recovery(updates or count_in_loop(assembly.state), skip=skip)

@@ -239,7 +239,7 @@ class Trainer:
             Modify them only inside layers, the loss or the dataset, not between steps. A DataLoader's workers see only
             copies of them.
         device: "cpu" or "cuda". Defaults to a GPU if the host has one.
-        tokenizer: A tokenizer or processor with `save_pretrained()`, for the model folders of `--export-dir`.
+        tokenizer: A tokenizer or processor with `save_pretrained()`, for the checkpoints and their model folders.
         neighbours: Parameters of `holdfast run --recovery neighbours`. See docs/guides/neighbours.md.
         **unknown: Always an error. It is accepted only to report a misspelt argument as a ConfigError.
 
@@ -314,7 +314,7 @@ class Trainer:
             _check_libraries()
             config = _make_config(arguments)
             self._session.check_faults()
-            for_export([config.tokenizer], self._session.trainer)
+            for_export([config.tokenizer], self._session.trainer, [config.model])
             self._worker = Worker(config, self._session) if replay is None else ReplayWorker(config, replay)
             if (split_model := self._worker.engine.model) is not None:
                 split_model.guard.before_takeover = partial(_end_loop, weakref.ref(self._session))

@@ -14,6 +14,7 @@ from holdfast.ckpt.remote.location import Place
 from holdfast.ckpt.saver.exporter import Exporter
 from holdfast.ckpt.saver.service import Options, Saver
 from holdfast.ckpt.saver.shared_page import SaverPage
+from holdfast.ckpt.saver.step_selection import companions_in
 from holdfast.ckpt.universal.disk import Disk
 
 from .fake_manager import FakeManager, origin
@@ -76,12 +77,13 @@ class Run:
         if isinstance(folder, Path):
             folder.mkdir(exist_ok=True)
         chosen = {"every": 10, "keep": 3, "keep_best": 0, "world_size": 2, "start": -1, "job": "j", **options}
+        if exports is not None:
+            chosen["companions"] = companions_in(exports.parent, 1)
         self.news: list[dict[str, Any]] = []
         self.page = page
         self.saver = Saver(fake_manager.connect, page, Options(folder=folder, **chosen), self.news.append, disk)  # type: ignore[arg-type, return-value]
         if exports is not None:
-            local = exports.parent
-            self.saver.exporter = Exporter(Path(folder), exports, trainer=1, local=local, report=self.news.append)
+            self.saver.exporter = Exporter(Path(folder), exports, trainer=1, report=self.news.append)
             fake_manager.savers.callback(self.saver.exporter.close)
         self.saved: list[bool] = []
         self.thread = threading.Thread(target=lambda: self.saved.append(self.saver.run()))

@@ -22,6 +22,7 @@ import contextlib
 import os
 import re
 from collections.abc import Collection, Mapping
+from dataclasses import replace
 from typing import Final
 
 from ...remote.location import Location
@@ -31,13 +32,14 @@ from ..errors import CorruptError, UsageError
 from ..jsonio import parse_canonical
 from ..layout import FileLayout
 from ..manifest import COMMIT, MANIFEST, MARK, commit_bytes, encode, topics
-from ..model import Checkpoint, FileFacts
+from ..model import Checkpoint, FileFacts, Span
 from ..retention import committed, remove_objects
 from .writer import WEIGHT_INDEX, Details, described, small_files
 
 _STAGED: Final = ".staged/"
+_OPAQUE: Final = "state/opaque/"
 _TAGGED: Final = re.compile(r"\.staged/.*\.([0-9a-f]{16})\Z|.*\.([0-9a-f]{16})-\d+\.safetensors\Z")
-_SMALL: Final = re.compile(rf"{COMMIT}|{MANIFEST}|{MARK}|{WEIGHT_INDEX}|state/\w+\.json")
+_SMALL: Final = re.compile(rf"{COMMIT}|{MANIFEST}|{MARK}|{WEIGHT_INDEX}|state/\w+\.json|{_OPAQUE}.+")
 
 
 def new_id() -> str:
@@ -57,8 +59,12 @@ def has_other_objects(paths: Collection[str]) -> bool:
     return bool(others) and (len(others) == len(paths) or not all(map(_SMALL.fullmatch, others)))
 
 
-def commit(payload: Checkpoint, details: Details, *, archive: bool = False) -> Checkpoint:
+def commit(
+    payload: Checkpoint, details: Details, *, archive: bool = False, opaque: Mapping[str, bytes] | None = None
+) -> Checkpoint:
     """Turn uploaded files into a checkpoint. `payload` has the prefix, the id, the tensors and the files.
+
+    `opaque` has further small files by name, such as a tokenizer's.
 
     Raises:
         UsageError: Another attempt has won, or the files were removed because a later step is committed.
@@ -67,8 +73,10 @@ def commit(payload: Checkpoint, details: Details, *, archive: bool = False) -> C
     target = payload.root
     assert isinstance(target, Location)
     small = small_files(details, FileLayout((), payload.states), payload.files, archive=archive)
+    spans = {name: Span(_OPAQUE + name, 0, len(data)) for name, data in (opaque or {}).items()}
+    small |= {_OPAQUE + name: data for name, data in (opaque or {}).items()}
     facts = {path: FileFacts(len(data), digest(data)) for path, data in small.items()}
-    checkpoint = described(payload, details, {**payload.files, **facts})
+    checkpoint = described(replace(payload, opaque=spans), details, {**payload.files, **facts})
     manifest = encode(checkpoint, parents=details.parents)
     with explained(target, "committing a checkpoint"):
         if not (target / COMMIT).is_file():

@@ -40,6 +40,9 @@ def configs_of(model: nn.Module) -> dict[str, str]:
         config = json.loads(vars(base)["config"].to_json_string())
         config.pop("_attn_implementation_autoset", None)  # With it, transformers 4.51 loads with eager attention.
         config["architectures"] = [_class_name(base)]
+        for kind in _own_classes(base):
+            entry = {kind._auto_class: f"{kind.__module__.rpartition('.')[2]}.{kind.__name__}"}
+            config["auto_map"] = (config.get("auto_map") or {}) | entry
         if dtype := next((p.dtype for p in model.parameters() if p.is_floating_point()), None):
             config["dtype"] = str(dtype).removeprefix("torch.")
         # Only an export needs this, so a release of transformers with other internals must not stop the job.
@@ -98,12 +101,26 @@ def is_tokenizer(value: object) -> bool:
     return not classes.isdisjoint(_PROCESSING)
 
 
-def for_export(tokenizers: Iterable[object], trainer: int) -> None:
-    """Under --export-dir, have the checkpoints of the script's trainer carry those that are not None."""
-    if env.EXPORT_DIR in os.environ and (given := [tokenizer for tokenizer in tokenizers if tokenizer is not None]):
-        from .tokenizer import save_tokenizers
+def for_export(tokenizers: Iterable[object], trainer: int, models: Iterable[object] = ()) -> None:
+    """Have the checkpoints of the script's trainer carry the tokenizers that are not None, and its models' own code."""
+    if os.environ.get("LOCAL_RANK") != "0" or env.SETUP_RECORDS not in os.environ:
+        return
+    given = [tokenizer for tokenizer in tokenizers if tokenizer is not None]
+    roots = [model for model in models if isinstance(model, nn.Module)]
+    classes = {kind for root in roots for part in root.modules() for kind in _own_classes(part)}
+    if given or classes:
+        from .tokenizer import save_companions
 
-        save_tokenizers(given, trainer)
+        save_companions(given, classes, trainer)
+
+
+def _own_classes(model: nn.Module) -> list[Any]:
+    """The classes of a model and its configuration whose code save_pretrained() copies. An adapter has none."""
+    if not hasattr(type(model), "_auto_class") or "peft_config" in vars(model):
+        return []
+    own = next(kind for kind in type(model).__mro__ if not kind.__module__.startswith("torch.distributed."))
+    classes = (type(vars(model).get("config")), own)
+    return [kind for kind in classes if getattr(kind, "_auto_class", None) and kind.__module__ != "__main__"]
 
 
 def named_tensors(model: nn.Module) -> dict[str, Tensor]:

@@ -1,6 +1,8 @@
 """A model folder has what from_pretrained() needs, or is refused. transformers is the oracle."""
 
+import importlib
 import json
+import shutil
 import sys
 from pathlib import Path
 
@@ -12,6 +14,9 @@ import transformers
 from safetensors.torch import load_file
 
 from holdfast.ckpt.cli import loader, main
+from holdfast.ckpt.saver.step_selection import companions_in
+from holdfast.proto import env
+from holdfast.runtime.base.state.model_configs import for_export
 
 from support import keeping
 from support.pretrained import assert_same_weights, randomized, state_of
@@ -155,3 +160,45 @@ def test_an_adapter_inside_a_wrapper_is_exported_for_peft(host):
     assert_same_weights(
         peft.PeftModel.from_pretrained(transformers.LlamaForCausalLM.from_pretrained("base"), "out"), model
     )
+
+
+OWN_CODE = {
+    "own_settings.py": """
+import transformers
+class Settings(transformers.PretrainedConfig):
+    model_type = "own"
+""",
+    "own_layers.py": "import torch\ndef layer(): return torch.nn.Linear(2, 2)",
+    "own_network.py": """
+import transformers
+from .own_layers import layer
+from .own_settings import Settings
+class Network(transformers.PreTrainedModel):
+    config_class = Settings
+    def __init__(self, config):
+        super().__init__(config)
+        self.layer = layer()
+        self.post_init()
+""",
+}
+
+
+def test_a_jobs_folder_has_the_models_own_code_as_save_pretrained_writes_it(host, tmp_path, monkeypatch):
+    Path("own_package").mkdir()
+    for name, text in OWN_CODE.items():
+        Path("own_package", name).write_text(text)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setenv("LOCAL_RANK", "0")
+    monkeypatch.setenv(env.SETUP_RECORDS, str(tmp_path))
+    code = importlib.import_module("own_package.own_network")
+    code.Settings.register_for_auto_class()
+    code.Network.register_for_auto_class("AutoModel")
+    wrapper = torch.nn.ModuleDict({"model": code.Network(code.Settings())})
+    for_export([], 1, [wrapper])
+    saved = save_as_job(wrapper, host)
+    shutil.copytree(companions_in(tmp_path, 1), saved, dirs_exist_ok=True)  # as the saver adds them
+    assert ckpt(f"export {saved} out") == 0
+    wrapper.model.save_pretrained("expected")
+    files = [{path.name: path.read_bytes() for path in Path(folder).iterdir()} for folder in ("out", "expected")]
+    assert files[0].keys() == files[1].keys() >= OWN_CODE.keys()
+    assert json.loads(files[0]["config.json"]) == json.loads(files[1]["config.json"])

@@ -41,7 +41,9 @@ def test_the_checkpoint_of_several_hosts_is_an_ordinary_one_in_a_local_folder(
     s3: Moto, team: Any, runs: Path, tmp_path: Path, remote: bool, archive: bool
 ) -> None:
     folder = s3.root / "run" if remote else runs
-    hosts = team(None, None, folder=folder, archive=archive)
+    (tmp_path / "files/templates").mkdir(parents=True)
+    (tmp_path / "files/templates/tools.jinja").write_text("a template")
+    hosts = team(None, None, folder=folder, archive=archive, companions=tmp_path / "files")
     keep(hosts, 0, 10)
     await_(lambda: hosts[0].news)
     assert [host.end() for host in hosts] == [["checkpoint_written 10"], []]
@@ -50,6 +52,8 @@ def test_the_checkpoint_of_several_hosts_is_an_ordinary_one_in_a_local_folder(
     local = download(s3.root / "run/step-00000010", tmp_path / "copy") if remote else path
     for place in (path, local):
         check(place, 10, ["0.w", "1.w"])
+        with Reader(open_checkpoint(place)) as reader:
+            assert bytes(reader.opaque("templates/tools.jinja")) == b"a template"
     found = open_checkpoint(path)
     assert {slab.codec for one in found.states.values() for slab in one.slabs} == {"zstd-planes" if archive else "raw"}
     assert ("weights/model.safetensors.index.json" in found.files) != archive

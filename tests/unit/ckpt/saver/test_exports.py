@@ -140,11 +140,11 @@ def test_a_checkpoint_that_meets_the_quota_gets_the_space_of_the_running_export(
 
 def test_only_the_host_that_commits_exports(team, runs, tmp_path, gate):
     gate.set()
-    hosts = team(None, None)
     (files := companions_in(tmp_path, 1)).mkdir()
+    hosts = team(None, None, companions=files)
     (files / "tokenizer.json").write_text("{}")
     for host in hosts:
-        host.saver.exporter = Exporter(runs, tmp_path / "models", trainer=1, local=tmp_path, report=host.news.append)
+        host.saver.exporter = Exporter(runs, tmp_path / "models", trainer=1, report=host.news.append)
     saver_hosts.keep(hosts, 0, 10)
     saver_hosts.await_(lambda: events(hosts[0].news, "export_written"), hosts[0].news)
     assert [host.end() for host in hosts] == [["checkpoint_written 10", "export_written 10"], []]
@@ -163,7 +163,7 @@ def test_a_new_saver_completes_the_folders_of_all_trainers_and_removes_only_its_
     others = [".holdfast-export-mine", ".step-00000020.tmp-0123456789ab", "notes"]
     for name in (*others, ".holdfast-export-0123456789abcdef/new"):
         (models / name).mkdir(parents=True)
-    exporter = Exporter(run, models, trainer=2, local=tmp_path, report=news.append)
+    exporter = Exporter(run, models, trainer=2, report=news.append)
     exporter.begin()
     exporter.wait()
     exporter.close()
@@ -197,7 +197,7 @@ def test_the_folder_of_another_experiment_stays_and_the_model_gets_another_name(
     for value in (2, 3):
         export(checkpoint(run, 10, value))
         assert [value_in(path) for path in sorted(target.parent.iterdir())] == [1, value]
-    exporter = Exporter(run, target.parent, trainer=1, local=tmp_path, report=[].append)
+    exporter = Exporter(run, target.parent, trainer=1, report=[].append)
     exporter.begin()
     assert exporter.finish() == f"{target} is not this experiment's, so its last model is in {target}-2"
 
@@ -265,14 +265,13 @@ class Tokenizer:
             raise self.error
 
 
-def test_a_tokenizer_is_saved_only_on_request_as_a_copy_and_its_failure_only_warns(tmp_path, monkeypatch, capsys):
+def test_a_tokenizer_is_saved_as_a_copy_and_its_failure_only_warns(tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("LOCAL_RANK", "0")
     monkeypatch.setenv(env.SETUP_RECORDS, str(tmp_path))
-    for_export([tokenizer := Tokenizer()], 1)
+    for_export([None], 1)
     assert os.listdir(tmp_path) == []
-    monkeypatch.setenv(env.EXPORT_DIR, "models")
     for_export([Tokenizer(TypeError("not serializable"))], 1)
     assert "not serializable" in capsys.readouterr().err
     assert not companions_in(tmp_path, 1).exists()
-    for_export([tokenizer], 1)
+    for_export([tokenizer := Tokenizer()], 1)
     assert (os.listdir(companions_in(tmp_path, 1)), tokenizer.saves) == (["tokenizer.json"], 0)
