@@ -11,8 +11,18 @@ from collections.abc import Collection, Iterator
 from dataclasses import replace
 from typing import Final
 
-from ..formats.configs import is_adapter, is_peft_model
-from ..universal.accounting import CONFIGS, FROZEN, HELD_MODELS, framework_of, framework_parts, with_note
+from ..formats.configs import adapter_facts, is_adapter, is_peft_model
+from ..formats.frameworks.adapters import with_trained_names
+from ..universal.accounting import (
+    ADAPTER,
+    BASE_DIGESTS,
+    CONFIGS,
+    FROZEN,
+    HELD_MODELS,
+    framework_of,
+    framework_parts,
+    with_note,
+)
 from ..universal.declared_ties import architecture_of
 from ..universal.errors import CorruptError
 from ..universal.model import Checkpoint
@@ -43,23 +53,30 @@ def with_config_of(chosen: Checkpoint, source: Checkpoint, module: str) -> Check
     if held and shapes_of(chosen).keys() <= shapes_of(source).keys():  # It is the wrapper, or a copy of that.
         return chosen
     if paths := [path for path in held if f".{module}".endswith(f".{path}")]:
-        return _described(chosen, held[max(paths, key=len)])
+        return _described(chosen, with_trained_names(source), max(paths, key=len))
     is_described = bool(held) or "model_config" in chosen.metadata
     return replace(chosen, metadata={**chosen.metadata, HELD_MODELS: {}}) if is_described else chosen
 
 
-def _described(checkpoint: Checkpoint, topics: object) -> Checkpoint:
-    if not isinstance(topics, dict):
+def _described(model: Checkpoint, wrapper: Checkpoint, path: str) -> Checkpoint:
+    """Give a model the topics that its wrapper has for it. An adapter's base is recorded under the wrapper's names."""
+    if not isinstance(own := wrapper.topic(HELD_MODELS)[path], dict):
         raise CorruptError("the description of a model cannot be read", topic=HELD_MODELS)
-    others = {topic: value for topic, value in checkpoint.metadata.items() if topic not in CONFIGS}
-    return replace(checkpoint, metadata=others | {topic: topics[topic] for topic in CONFIGS if topic in topics})
+    topics = {topic: own[topic] for topic in CONFIGS if topic in own}
+    facts = adapter_facts(wrapper) if isinstance(topics.get(ADAPTER), dict) else {}
+    for key in facts.keys() & {"trained", BASE_DIGESTS}:
+        inner = {name.removeprefix(f"{path}."): name for name in facts[key] if name.startswith(f"{path}.")}
+        value = [*inner] if key == "trained" else {name: facts[key][outer] for name, outer in inner.items()}
+        topics[ADAPTER] = {**topics[ADAPTER], key: value}
+    others = {topic: value for topic, value in model.metadata.items() if topic not in CONFIGS}
+    return replace(model, metadata=others | topics)
 
 
 def _sole_held_model(checkpoint: Checkpoint) -> Checkpoint:
     """Return a job's wrapper as the model that it holds, unless it has further parameters. Its own buffers stay."""
     if len(held := checkpoint.topic(HELD_MODELS)) != 1:
         return checkpoint
-    [(path, topics)] = held.items()
+    [path] = held
     prefix = f"{path}."
     names = [*shapes_of(checkpoint), *checkpoint.aliases]
     outside = {name for name in names if not unwrapped(name).startswith(prefix)}
@@ -70,7 +87,7 @@ def _sole_held_model(checkpoint: Checkpoint) -> Checkpoint:
     table = {name: unwrapped(name).removeprefix(prefix) for name in names}
     if len(outside) == len(names) or len(set(table.values())) < len(table):
         return checkpoint
-    found = _described(renamed(checkpoint, lambda name: table.get(name, name)), topics)
+    found = _described(renamed(checkpoint, lambda name: table.get(name, name)), checkpoint, path)
     return with_note(found, f"a wrapper's prefix is removed: the model is its attribute {path}")
 
 

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import xxhash
 
-from ...universal.accounting import ADAPTER, BASE_DIGESTS, is_private
+from ...universal.accounting import ADAPTER, BASE_DIGESTS, HELD_MODELS, is_private
 from ...universal.errors import UsageError
 from ...universal.model import Checkpoint, Region, TensorState
 from ...universal.read import Reader
@@ -31,7 +31,8 @@ _RANDOM_RESIDUAL: Final = r"pissa_niter_\d+"
 def with_trained_names(checkpoint: Checkpoint) -> Checkpoint:
     """Record which tensors of a model with an adapter were trained, while its optimizer still shows that."""
     facts = adapter_facts(checkpoint)
-    if "trained" in facts or adapter_config(checkpoint) is None or not is_peft_model(checkpoint):
+    is_held = {ADAPTER, HELD_MODELS} <= checkpoint.metadata.keys()
+    if "trained" in facts or not (is_held or (adapter_config(checkpoint) is not None and is_peft_model(checkpoint))):
         return checkpoint
     tensors = checkpoint.states.values()
     if checkpoint.groups:

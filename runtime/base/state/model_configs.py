@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from torch import Tensor, nn
 
-from holdfast.ckpt.universal.accounting import HELD_MODELS, MISREAD, SAVED_NAMES
+from holdfast.ckpt.universal.accounting import ADAPTER, HELD_MODELS, MISREAD, SAVED_NAMES
 from holdfast.ckpt.universal.model_names import unwrapped
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
@@ -70,6 +70,8 @@ def with_held_models(configs: dict[str, str], modules: Mapping[str, nn.Module]) 
             own = configs_of(module)
             held[path] = {"model_config": json.loads(own["config"]), **json.loads(own.get("model_topics", "{}"))}
     topics = json.loads(configs.get("model_topics", "{}")) | {HELD_MODELS: held}
+    if any(ADAPTER in own for own in held.values()):  # The digests of the base go there, under the wrapper's names.
+        topics.setdefault(ADAPTER, {})
     return configs | {"model_topics": json.dumps(topics)} if held else configs
 
 

@@ -17,6 +17,7 @@ from holdfast.ckpt.cli import loader, main
 from holdfast.ckpt.saver.step_selection import companions_in
 from holdfast.proto import env
 from holdfast.runtime.base.state.model_configs import for_export
+from holdfast.runtime.protect.state.script_state import ScriptState
 
 from support import keeping
 from support.pretrained import assert_same_weights, randomized, state_of
@@ -48,7 +49,10 @@ def save_in_dcp(model, prefix="", *, without="?", **config):
 
 
 def save_as_job(module, host):
-    state = state_of(module)
+    return save_state(state_of(module), host)
+
+
+def save_state(state, host):
     state.step = 1
     keeping.Keeper(state, 0, 1, host.manager_socket).keep()
     return keeping.save(host.manager_socket, 1, 1, Path.cwd())
@@ -152,14 +156,25 @@ def test_a_wrapper_with_parameters_of_its_own_is_not_the_model(is_trained, host)
         assert_loads(model)
 
 
-def test_an_adapter_inside_a_wrapper_is_exported_for_peft(host):
+@pytest.mark.parametrize("options", ["", "--module net"])
+def test_an_adapter_inside_a_wrapper_is_exported_with_what_has_changed_in_its_base(options, host):
     tiny("LlamaForCausalLM").save_pretrained("base")
     config = peft.LoraConfig(r=2, target_modules=["up_proj"], init_lora_weights=False)
     model = peft.get_peft_model(transformers.LlamaForCausalLM.from_pretrained("base"), config)
-    assert ckpt(f"export {save_as_job(torch.nn.ModuleDict({'net': model}), host)} out") == 0
-    assert_same_weights(
-        peft.PeftModel.from_pretrained(transformers.LlamaForCausalLM.from_pretrained("base"), "out"), model
-    )
+    norm = model.get_base_model().model.norm.weight.requires_grad_()
+    optimizer = torch.optim.SGD([weight for weight in model.parameters() if weight.requires_grad], lr=1)
+    objects = {"model": torch.nn.ModuleDict({"net": model}), "optimizer": optimizer}
+    state = ScriptState(objects, rank=0, world_size=1, device=torch.device("cpu"))
+    state.begin_training()
+    norm.data += 1
+    model.get_base_model().lm_head.weight.data += 1
+    saved = save_state(state, host)
+    assert ckpt(f"merge {saved} {saved} --out merged") == 0
+    for source, out in ((saved, "out"), ("merged", "other")):
+        assert ckpt(f"export {source} {out} {options}") == 0
+        assert len(load_file(f"{out}/adapter_model.safetensors")) == 4
+        base = transformers.LlamaForCausalLM.from_pretrained("base")
+        assert_same_weights(peft.PeftModel.from_pretrained(base, out), model)
 
 
 OWN_CODE = {
