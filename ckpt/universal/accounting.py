@@ -273,9 +273,10 @@ def values_of(checkpoint: Checkpoint) -> dict[str, Any]:
 
 
 def texts_of(checkpoint: Checkpoint) -> dict[str, str]:
-    """Return the job's values that can be stored in a safetensors header: its printable strings."""
+    """Return the job's values that can be stored in a safetensors header: its strings that UTF-8 can encode."""
     own = checkpoint.topic("client")
-    return {key: value for key, value in own.items() if isinstance(value, str) and (key + value).isprintable()}
+    texts = {key: value for key, value in own.items() if isinstance(value, str)}
+    return {key: text for key, text in texts.items() if not re.search("[\ud800-\udfff]", key + text)}
 
 
 def topics_of(checkpoint: Checkpoint) -> dict[str, Any]:

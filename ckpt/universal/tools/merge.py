@@ -37,7 +37,7 @@ from ..model import Checkpoint, Region, TensorState
 from ..read import Reader
 from ..view import View, blocks, is_optimizer
 from .adapters import adapter_conflicts
-from .merge_base import base_of, differing_files, unaveraged, unmerged_weights
+from .merge_base import base_of, differing_files, loader_conflicts, unaveraged, unmerged_weights
 from .merge_inputs import lone_tensors
 
 IntPolicy = Literal["equal", "max", "min", "heaviest"]
@@ -89,6 +89,7 @@ class Merged(View):
         """Index of the source of everything that is not averaged."""
         rest = unaveraged(every[self.base], every, moments=moments)
         self.differing_files: Final = differing_files(sources)
+        conflicts += loader_conflicts(sources, self.differing_files)
         self.losses: Final = (*conflicts, *unmerged_weights(every, self.differing_files))
         names = {name for name, _ in states}
         merged = replace(

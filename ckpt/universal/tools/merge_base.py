@@ -6,12 +6,14 @@ the sources. Training state (scheduler, RNG, loop counters) is taken only togeth
 
 from __future__ import annotations
 
+import json
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import PurePosixPath
 from typing import Any, Final
 
-from ..accounting import ADAPTER, CONFIGS, FRAMEWORK, UNREAD, framework_of, notes_of, some
+from ..accounting import ADAPTER, CONFIGS, FRAMEWORK, UNREAD, framework_of, notes_of, some, texts_of
 from ..errors import MappingError
 from ..file_kinds import ALL_KINDS, kinds_of
 from ..inventory import without
@@ -21,6 +23,17 @@ from .diff import same_file
 from .metrics import step_of
 
 _WEIGHT_SUFFIXES: Final = (".safetensors", ".bin", ".pt", ".pth")
+_LOADED_TEXTS: Final = ("lora_adapter_metadata",)
+"""The keys of a safetensors header that configure a loader: diffusers reads a LoRA's rank and alpha there."""
+_PROCESSING: Final = (
+    r"(.*/)?(tokenizer(_config)?\.json|vocab\.(json|txt)|merges\.txt|added_tokens\.json|special_tokens_map\.json"
+    r"|.*\.(model|spm|tiktoken|jinja)|chat_template\.json|.*processor_config\.json)"
+)
+_INCIDENTAL: Final = (
+    r"padding|truncation|(padding|truncation)_\w+|pad_to_multiple_of|pad_token_type_id|max_length|stride"
+)
+_OF_ORIGIN: Final = r"is_local|local_files_only|_?name_or_path|\w+_file|(\w+\.)?(\w+_version|base_model_name_or_path)"
+"""Keys in which a tokenizer remembers its last call, and those that say where a configuration came from."""
 
 
 def base_of(every: Sequence[Checkpoint], weights: Sequence[float]) -> int:
@@ -41,6 +54,11 @@ def unaveraged(base: Checkpoint, every: Sequence[Checkpoint], *, moments: bool) 
     rest = without(base, {"tensors"} if resumable else ALL_KINDS - {"companion"})
     topics = (*CONFIGS, FRAMEWORK, "client", "scheduler") if framework_of(base) else CONFIGS
     metadata = {topic: rest.metadata[topic] for topic in topics if topic in rest.metadata}
+    has_headers = base.topic("source").get("framework") == "safetensors" or not texts_of(base).keys().isdisjoint(
+        _LOADED_TEXTS
+    )
+    if has_headers and not framework_of(base) and (texts := _texts([base, *every])):
+        metadata["client"] = texts
     if ADAPTER in metadata:
         metadata[ADAPTER] = _adapter_facts(metadata[ADAPTER], every)
     if isinstance(base.metadata.get("source"), dict):
@@ -67,6 +85,13 @@ def unaveraged(base: Checkpoint, every: Sequence[Checkpoint], *, moments: bool) 
         opaque={**others, **rest.opaque},
         skipped={name: why for one in every for name, why in one.skipped.items() if not name.startswith("../")},
     )
+
+
+def _texts(every: Sequence[Checkpoint]) -> dict[str, str]:
+    """The entries of the first checkpoint's headers that a loader reads, or that all others have too."""
+    first, *others = map(texts_of, every)
+    shared = {key: text for key, text in first.items() if all(other.get(key) == text for other in others)}
+    return shared | {key: first[key] for key in _LOADED_TEXTS if key in first}
 
 
 def _adapter_facts(base: Mapping[str, Any], every: Sequence[Checkpoint]) -> dict[str, Any]:
@@ -115,6 +140,33 @@ def differing_files(sources: Sequence[Reader]) -> list[str]:
         if not all(same_file(first, other, name) for other in others):
             found.append(name)
     return found
+
+
+def loader_conflicts(sources: Sequence[Reader], differing: Sequence[str]) -> Iterator[str]:
+    """Describe what gives the sources' weights different meanings, for which a merge needs --allow-lossy."""
+    every = [reader.checkpoint for reader in sources]
+    has_code = any("auto_map" in one.topic("model_config") for one in every)
+    variants = {key: [texts_of(one).get(key, "").encode() for one in every] for key in _LOADED_TEXTS}
+    for name in differing:
+        if re.fullmatch(_PROCESSING, name) or (has_code and name.endswith(".py")):
+            variants[name] = [bytes(reader.opaque(name)) for reader in sources if name in reader.checkpoint.opaque]
+    if names := [name for name, contents in variants.items() if len(set(map(_meaning, contents))) > 1]:
+        yield f"the checkpoints have different tokenizers, code or settings, and only one is kept: {some(names)}"
+
+
+def _meaning(content: bytes) -> bytes:
+    """Return JSON without its layout and incidental keys, and anything else unchanged."""
+    try:
+        items = json.loads(content).items()
+    except (ValueError, AttributeError, RecursionError):
+        return content
+    # The keys of a vocabulary are words, and its values are numbers.
+    is_vocabulary = all(type(value) is int for _, value in items)
+    kept = {key: value for key, value in items if is_vocabulary or not re.fullmatch(f"{_INCIDENTAL}|{_OF_ORIGIN}", key)}
+    sets = {
+        key: sorted(value, key=str) for key, value in kept.items() if key.endswith("_modules") and type(value) is list
+    }
+    return json.dumps(kept | sets, sort_keys=True).encode()
 
 
 def unmerged_weights(every: Sequence[Checkpoint], differing: Sequence[str]) -> Iterator[str]:

@@ -218,7 +218,7 @@ def test_a_merge_takes_companion_files_from_the_newest_and_names_what_differs(sa
     (old / "LICENSE").write_text("only here")
     edit_json(old / "config.json", rms_norm_eps=0.5)
     for index, order in enumerate(([old, new], [new, old])):
-        notes = ckpt("merge", *order, "--out", tmp_path / str(index), "--to", "hf")["notes"]
+        notes = ckpt("merge", *order, "--out", tmp_path / str(index), "--to", "hf", "--allow-lossy")["notes"]
         assert any("rms_norm_eps, vocab.txt" in note for note in notes)
         assert [(tmp_path / str(index) / name).read_text() for name in ("vocab.txt", "LICENSE")] == [
             new.name,

@@ -11,7 +11,8 @@ import pytest
 import torch
 import torch.distributed.checkpoint as dcp
 import transformers
-from safetensors.torch import load_file
+from safetensors import safe_open
+from safetensors.torch import load_file, save_file
 
 from holdfast.ckpt.cli import loader, main
 from holdfast.ckpt.saver.step_selection import companions_in
@@ -217,3 +218,41 @@ def test_a_jobs_folder_has_the_models_own_code_as_save_pretrained_writes_it(host
     files = [{path.name: path.read_bytes() for path in Path(folder).iterdir()} for folder in ("out", "expected")]
     assert files[0].keys() == files[1].keys() >= OWN_CODE.keys()
     assert json.loads(files[0]["config.json"]) == json.loads(files[1]["config.json"])
+
+
+def save_lora(folder, stem, *, alpha=4, modules=("to_q", "to_k")):
+    """Write the header as diffusers does."""
+    text = json.dumps({"unet.lora_alpha": alpha, "unet.target_modules": modules}, indent=2, sort_keys=True)
+    Path(folder).mkdir()
+    weights = {"unet.to_q.lora_A.weight": torch.rand(2, 4), "unet.to_q.lora_B.weight": torch.rand(4, 2)}
+    save_file(weights, f"{folder}/{stem}.safetensors", {"format": "pt", "lora_adapter_metadata": text})
+    return text
+
+
+@pytest.mark.parametrize("stem", ["pytorch_lora_weights", "style"])
+def test_the_settings_in_a_header_survive_and_must_agree_in_a_merge(stem):
+    texts = [save_lora("a", stem), save_lora("b", stem, modules=("to_k", "to_q"))]
+    save_lora("c", stem, alpha=8)
+    assert ckpt("export a exported") == ckpt("merge a b --out merged --to hf") == 0
+    assert ckpt("merge a b --out between") == ckpt("merge between a --out again --to hf") == 0
+    for folder in ("exported", "merged", "again"):
+        [path] = Path(folder).glob("*.safetensors")
+        with safe_open(path, "pt") as file:
+            assert file.metadata()["lora_adapter_metadata"] in texts
+    assert ckpt("merge a c --out refused --to hf") == 7
+
+
+@pytest.mark.parametrize(("change", "code"), [("last call", 0), ("readme", 0), ("words", 7), ("code", 7)])
+def test_a_merge_refuses_sources_whose_tokenizers_or_code_differ(change, code):
+    tokenizer = transformers.GPT2Tokenizer(vocab={"<|endoftext|>": 0, "a": 1, "b": 2}, merges=[])
+    for folder in "ab":
+        tiny(auto_map={"AutoModel": "own.Model"}).save_pretrained(folder)
+        Path(folder, "own.py").write_text(folder * (change == "code"))
+        Path(folder, "README.md").write_text(folder * (change == "readme"))
+        tokenizer.save_pretrained(folder)
+        if change == "words":
+            tokenizer.add_tokens(["c"])
+        if change == "last call":
+            tokenizer("ab", truncation=True, max_length=1)
+    assert ckpt("merge a b --out out --to hf") == code
+    assert code or transformers.GPT2Tokenizer.from_pretrained("out")("ba").input_ids == [2, 1]
