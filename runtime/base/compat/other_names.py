@@ -39,5 +39,7 @@ OTHER_NAMES: Final = {
     "fsspec: its asynchronous methods, without which a bucket is refused": "_call _call_s3",
     "wandb: changing the configuration of a resumed run, or else a warning": "_sanitize",
     "TRL: the metrics since the last log entry, or else a warning": "_metrics _stored_metrics",
+    "transformers: the own code of a model, which save_pretrained() copies": "_auto_class",
+    "transformers: checking a model folder, or else a note": "_keys_to_ignore_on_load_missing",
 }
 """Library and purpose -> names, separated by spaces. The code that uses such a name checks it."""
