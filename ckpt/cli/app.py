@@ -8,6 +8,7 @@ traceback.
 from __future__ import annotations
 
 import importlib
+import shlex
 import sys
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
@@ -15,7 +16,7 @@ from typing import Any, Final
 from holdfast.proto.errors import HoldfastError
 from holdfast.proto.inputs.terminal import discard, printable
 
-from ..universal.errors import CheckpointError, UsageError
+from ..universal.errors import CheckpointError, CorruptError, IncompleteError, UsageError
 from ..universal.lfs_hint import naming_lfs_pointers
 from ..util.gc_pause import uncollected
 from .arguments import Parser, make_parser, parse_paths
@@ -113,10 +114,20 @@ def _run(verb: str, argv: list[str]) -> int:
         module.add(parser)
         arguments = parser.parse_args(argv)
     refuse_ignored(parser, verb, argv, arguments)
+    given = getattr(arguments, "source", None)
     sources = parse_paths(arguments)
     console = Console(json=arguments.json, verb=verb, progress=not arguments.no_progress)
-    with naming_lfs_pointers(sources):
-        code: int = module.run(arguments, console)
+    try:
+        with naming_lfs_pointers(sources):
+            code: int = module.run(arguments, console)
+    except (CorruptError, IncompleteError) as error:
+        from .source import earlier_checkpoint
+
+        if given in argv and not getattr(arguments, "keep_last", None) and (earlier := earlier_checkpoint(given)):
+            argv[argv.index(given)] = str(earlier)
+            command = shlex.join(["holdfast", "ckpt", verb, *argv])
+            error.fields["next"] = f"restore the newest checkpoint, or take an earlier one: {command}"
+        raise
     return code
 
 

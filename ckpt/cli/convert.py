@@ -5,7 +5,8 @@
     export    writes only the weights, as a Hugging Face or PEFT folder for transformers, vLLM and others
 
 A conversion that would lose state lists the losses and fails unless --allow-lossy is given. `export` is meant to omit
-the optimizer, so that does not count as a loss, but a second module does.
+the optimizer, so that does not count as a loss, but a second module that the format declares does. The other verbs
+drop a module only with --drop-modules, because nearly every conversion of a job needs --allow-lossy.
 """
 
 from __future__ import annotations
@@ -72,6 +73,9 @@ def add(parser: Parser) -> None:
             metavar="FILE",
             help="file of parameter names in optimizer order, for checkpoints that index optimizer state by number",
         )
+    parser.add_argument(
+        "--drop-modules", action="store_true", help="accept the loss of weights besides the model's, such as an average"
+    )
     add_layout(parser)
     add_writing(parser)
 
@@ -79,6 +83,7 @@ def add(parser: Parser) -> None:
 def run(arguments: argparse.Namespace, console: Console) -> int:
     export = console.verb == "export"
     spec = arguments.to
+    arguments.drop_modules |= export and arguments.allow_lossy
     given = (
         {"dtype": arguments.dtype, "file_bytes": arguments.shard_size, "masters": arguments.masters} if export else {}
     )

@@ -194,7 +194,7 @@ def _check_room(source: Path, model: Path, *, was_full: bool) -> None:
 def _command(source: Path, target: Path, *options: str) -> dict[str, Any]:
     """Return the result of `holdfast ckpt export` with the notes that it has printed, or raise its error."""
     with contextlib.redirect_stdout(io.StringIO()) as result, contextlib.redirect_stderr(io.StringIO()) as errors:
-        code = app.main(["export", str(source), str(target), "--json", *options])
+        code = app.main(["export", str(source), str(target), "--json", "--drop-modules", *options])
     if code:
         raise HoldfastError(errors.getvalue().splitlines()[-1].replace(": error: ", ": ", 1))
     notes = [line.partition(": note: ")[2] for line in errors.getvalue().splitlines() if ": note: " in line]

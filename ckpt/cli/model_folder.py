@@ -167,6 +167,8 @@ def folder_notes(checkpoint: Checkpoint) -> Iterator[str]:
             f"from_pretrained() needs an export with --module {holder}"
         )
     advice = "load the output over the model that the training started from"
+    if _may_lack_frozen(checkpoint):
+        yield f"DeepSpeed does not record exclude_frozen_parameters below ZeRO-2; if the job has passed it, {advice}"
     adapted = {name.partition(".lora_")[0] for name in shapes if ".lora_" in name and "base_model." in name}
     if checkpoint.topic("source").get(FROZEN) == "excluded":
         yield f"the source was saved without its frozen parameters, if the model has any; {advice}"
@@ -189,6 +191,14 @@ def _copies(names: Collection[str]) -> list[str]:
         if not is_layer and (own == remainder or own in others.values()):
             copies.append(top)
     return copies
+
+
+def _may_lack_frozen(checkpoint: Checkpoint) -> bool:
+    """Whether neither DeepSpeed's files nor a config.json show if frozen parameters were excluded."""
+    source = checkpoint.topic("source")
+    if source.get("framework") != "deepspeed" or source.get("stage") not in (0, 1) or FROZEN in source:
+        return False
+    return not (checkpoint.topic("model_config") or any(one.role == "frozen" for one in checkpoint.states.values()))
 
 
 def _possible_holder(checkpoint: Checkpoint, names: Collection[str]) -> str:

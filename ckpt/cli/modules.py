@@ -2,6 +2,9 @@
 
 Readers keep such a module among the job's own values. Only the index changes here: no tensor is read.
 
+A *declared* module is one that the format itself calls a module. Any other only looks like one, which is enough to
+name it, choose it and carry it along, but not to refuse an export.
+
 Invariant: a tensor is in the model, in one of other_modules(), or listed with the values that are left out.
 """
 
@@ -16,7 +19,22 @@ from typing import Any, Final
 
 from ..formats.builder import CLIENT
 from ..formats.configs import ADAPTER_CONFIG, GENERATION_CONFIG, MODEL_CONFIG
-from ..universal.accounting import CONFIGS, FRAMEWORK, SLOTS, framework_parts, is_private, is_unnamed, some, with_note
+from ..universal.accounting import (
+    AVERAGE,
+    CONFIGS,
+    FRAMEWORK,
+    SLOTS,
+    UNAVERAGED,
+    Keeps,
+    copied,
+    framework_of,
+    framework_parts,
+    is_private,
+    is_unnamed,
+    kept,
+    some,
+    with_note,
+)
 from ..universal.errors import UsageError, ignoring_faults
 from ..universal.model import Checkpoint, TensorState
 from ..universal.model_names import renamed, unwrapped
@@ -32,7 +50,7 @@ WHOLE: Final = "."
 """The name by which --module chooses a model that has no key."""
 _CUSTOM: Final = r"(custom_checkpoint_\d+)\.pkl"
 """The file of an object that is registered with Accelerate."""
-_STRUCTURE: Final = ("$tuple", "_modules", "_parameters", "_buffers")
+_STRUCTURE: Final = ("$tuple", "$value", "_modules", "_parameters", "_buffers")
 """Keys that are no part of a tensor's name."""
 
 
@@ -47,26 +65,21 @@ def other_modules(checkpoint: Checkpoint) -> dict[str, Module]:
 
 
 def _is_module(tensors: Module, trained: Counter[tuple[int, ...]]) -> bool:
-    """Whether they have the names of a state dict, or the shapes of most trained weights, as an average's list has.
+    """Whether they have a layer's matrix, or the shapes of most trained weights, as an average's list has.
 
     A batch, a statistic or a loss's class weights have neither. Scalars, such as a norm of each weight, do not count.
     """
     floats = {name: tensor for name, tensor in tensors.items() if "F" in tensor.dtype and tensor.shape}
-    for name, tensor in floats.items():
-        if name.endswith((".weight", ".bias")) or (name == "weight" and len(tensor.shape) > 1):
-            return True
+    if any(name.rpartition(".")[2] == "weight" and len(tensor.shape) > 1 for name, tensor in floats.items()):
+        return True
     matching = (Counter(tensor.shape for tensor in floats.values()) & trained).total()
     return matching > max(2, trained.total() / 2)
 
 
 def _saved_tensors(checkpoint: Checkpoint) -> Found:
     yield from _inside(checkpoint.topic("client"), (), checkpoint)
-    if SLOTS in checkpoint.metadata and any(state == "extra" for _, state in checkpoint.states):
-        from ..formats.frameworks.job_state import ranks_of
-
-        with Reader(checkpoint) as reader:
-            ranks = ranks_of(reader)
-        for rank in reversed(ranks):  # An object may be on one rank only, and otherwise rank 0 decides.
+    if any(state == "extra" for _, state in checkpoint.states):
+        for rank in reversed(_ranks(checkpoint)):  # An object may be on one rank only, and otherwise rank 0 decides.
             yield from _inside(rank.get("user"), (), checkpoint)
     for name, span in checkpoint.opaque.items():
         if (custom := re.fullmatch(_CUSTOM, name)) and isinstance(checkpoint.root, Path):
@@ -74,6 +87,15 @@ def _saved_tensors(checkpoint: Checkpoint) -> Found:
 
             with ignoring_faults():  # The file is then named among those that are left out.
                 yield from _inside(read_torch(checkpoint.root, span.file), (custom[1],), checkpoint)
+
+
+def _ranks(checkpoint: Checkpoint) -> list[Any]:
+    if SLOTS not in checkpoint.metadata:
+        return []
+    from ..formats.frameworks.job_state import ranks_of
+
+    with Reader(checkpoint) as reader:
+        return ranks_of(reader)
 
 
 def _inside(value: Any, path: tuple[str, ...], checkpoint: Checkpoint) -> Found:
@@ -107,13 +129,51 @@ def _is_optimizer(value: Mapping[Any, Any]) -> bool:
     return any(str(key).partition(".")[0] == "param_groups" for key in value)
 
 
-def dropped_modules(checkpoint: Checkpoint) -> list[str]:
-    """Describe the loss if only the model's weights are written."""
-    if not (modules := other_modules(checkpoint)):
+def protected_copies(checkpoint: Checkpoint) -> tuple[str, dict[str, Module]]:
+    """Return the name of the only module that a job has trained, and the copies of it that it has protected too.
+
+    The result is ("", {}) unless the job has such copies, and no further module with parameters.
+    """
+    tops = {name.partition(".")[0] for group in checkpoint.groups for name in group.params}
+    ranks = _ranks(checkpoint) if len(tops) == 1 else []
+    paths = {path for meta in ranks if "pipeline" not in meta for path in meta.get("paths", [""])[0].split("\n")}
+    if "" in paths or not tops & paths:
+        return "", {}
+    (trained,) = tops
+    weights = {tensor.name: tensor for tensor in checkpoint.states.values() if tensor.state == "weight"}
+    weights |= {alias: weights[owner] for alias, owner in checkpoint.aliases.items() if owner in weights}
+    modules: dict[str, Module] = {}
+    for name, tensor in weights.items():
+        label, _, inner = name.partition(".")
+        modules.setdefault(label, {})[_bare(inner)] = tensor
+    model = modules.pop(trained, {})
+    return (trained, modules) if modules and all(one.keys() == model.keys() for one in modules.values()) else ("", {})
+
+
+def lost_modules(checkpoint: Checkpoint, keeps: Keeps, *, only_declared: bool = False) -> list[str]:
+    """Describe the modules besides the model that a target has no place for."""
+    trained, lost = ("", {}) if keeps.optimizer else protected_copies(checkpoint)
+    if others := other_modules(checkpoint):
+        written = {tensor.key for tensor in kept(checkpoint, keeps)}
+        files = {name.removesuffix(".pkl") for name in copied(checkpoint, keeps)}
+        for key, module in others.items():
+            is_kept = key.partition(".")[0] in files or all(tensor.key in written for tensor in module.values())
+            if not is_kept and (not only_declared or _is_declared(checkpoint, key)):
+                lost[key] = module
+    if not lost:
         return []
-    listed = some(f"{key} ({len(module)} tensors)" for key, module in modules.items())
-    advice = f"`export --module NAME` writes one of them, and `--module {_model_key(checkpoint) or WHOLE}` the model"
+    listed = some(f"{key} ({len(module)} tensors)" for key, module in lost.items())
+    model = trained or _model_key(checkpoint) or WHOLE
+    advice = f"`export --module NAME` writes one of them, and `--module {model}` the model"
     return [f"weights besides the model's are left out: {listed}; {advice}"]
+
+
+def _is_declared(checkpoint: Checkpoint, key: str) -> bool:
+    """Whether it is a pickled module, or the average of a callback of Lightning."""
+    match checkpoint.topic("client").get(key):
+        case {"$object": _, "state": {"_modules": _}}:
+            return True
+    return key in (AVERAGE, UNAVERAGED) or (SLOTS in checkpoint.metadata and key.startswith("trainer.averages."))
 
 
 def with_other_modules(checkpoint: Checkpoint) -> Checkpoint:
@@ -135,6 +195,8 @@ def chosen_module(checkpoint: Checkpoint, key: str) -> Checkpoint:
         UsageError: No module has this key.
     """
     own = _model_key(checkpoint)
+    if own == UNAVERAGED:  # The file has the average under "state_dict".
+        key = re.sub(r"^state_dict(?=\.|$)", AVERAGE, key)
     others = other_modules(checkpoint)
     # DCP's reader takes every tensor below a key such as "app" for the model's.
     paths = checkpoint.topic("source").get("key_layout", {}).get("elsewhere", {}).get("weight", {})
@@ -176,6 +238,8 @@ def _model_key(checkpoint: Checkpoint) -> str:
             return ".".join(map(str, path))
         case {"keys": {"model": str(key)}}:
             return key
+    if framework_of(checkpoint) == "lightning" and AVERAGE in checkpoint.topic("client"):
+        return UNAVERAGED
     return {"deepspeed": "module", "lightning": "state_dict"}.get(str(source.get("framework")), "")
 
 

@@ -7,6 +7,7 @@ Holdfast's format.
 from __future__ import annotations
 
 import argparse
+from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
@@ -23,7 +24,7 @@ from ..universal.model import Checkpoint
 from ..universal.model_names import MODEL_NAMES, has_layer_numbers, under_model_names
 from ..universal.open import is_ours, named_by_latest, open_checkpoint
 from ..universal.read import Reader
-from ..universal.retention import ITERATION, POINTER, committed, newest_step, read_latest
+from ..universal.retention import ITERATION, POINTER, committed, committed_steps, newest_step, read_latest
 from ..universal.stored_ties import with_copies_tied
 from ..universal.tools.adopt import default_home
 from ..universal.tools.metrics import step_of
@@ -144,12 +145,45 @@ def record_step(console: Console, checkpoint: Checkpoint, path: str | Place) -> 
     """Have the result name the checkpoint that `path` has resolved to, and its step."""
     place = place_of(path)
     is_inside = checkpoint.root.resolve().parent == place.resolve() != checkpoint.root.resolve()
-    console.reading(place / checkpoint.root.name if is_inside else place, step_of(checkpoint))
+    console.reading(place / checkpoint.root.name if is_inside else place, _step_of(checkpoint))
+
+
+def _step_of(checkpoint: Checkpoint) -> float | None:
+    """Return the step that a resume would take, or None if the counters do not show one."""
+    if (step := step_of(checkpoint)) is None or checkpoint.topic("trainer"):
+        return step
+    from ..formats.resuming import saved_step
+
+    with suppress(UsageError):
+        return saved_step(checkpoint).step
+    return None
+
+
+def earlier_checkpoint(text: str) -> Place | None:
+    """Return the checkpoint of a run folder that a resume would try if the newest is damaged."""
+    with ignoring_faults():
+        for path in reversed([*committed_steps(place_of(text)).values()][:-1]):
+            with ignoring_faults():
+                open_checkpoint(path)
+                return path
+    return None
+
+
+def _module_of(checkpoint: Checkpoint, arguments: argparse.Namespace) -> str:
+    """Return the module that the user has chosen, or the trained one if a model folder may drop its copies."""
+    from .modules import WHOLE, protected_copies
+
+    module = getattr(arguments, "module", None) or ""
+    is_folder = getattr(arguments, "to", "").partition(":")[0] in ("hf", "peft") and not arguments.layout
+    may_drop = is_folder and getattr(arguments, "drop_modules", False)
+    if module == WHOLE or (not module and may_drop and (arguments.allow_lossy or hasattr(arguments, "module"))):
+        return protected_copies(checkpoint)[0] or module
+    return module
 
 
 def _for_folder(checkpoint: Checkpoint, arguments: argparse.Namespace, *, unwrap: bool) -> Checkpoint:
     """Apply --module, and remove the wrappers' prefixes if the target is a model folder."""
-    if module := getattr(arguments, "module", None):
+    if module := _module_of(checkpoint, arguments):
         from .model_folder import with_config_of
         from .modules import chosen_module
 

@@ -37,7 +37,7 @@ from ..universal.accounting import (
 from ..universal.disk import Disk, Unsynced
 from ..universal.dtype_conversion import float_dtype
 from ..universal.duplicate_check import agree
-from ..universal.errors import CorruptError, UsageError
+from ..universal.errors import CorruptError, LossyError, UsageError
 from ..universal.file_kinds import SECOND_COPY
 from ..universal.files import scratch
 from ..universal.manifest import TOPIC
@@ -50,7 +50,7 @@ from ..universal.write.writer import Details, Writer
 from .console import Console
 from .loadable import as_folder, under_loaders_names, unnamed_ties
 from .model_folder import folder_notes
-from .modules import dropped_modules
+from .modules import lost_modules, other_modules
 from .second_copies import second_copies
 from .source import parameter_names
 from .url_target import scratch_of, stream_holdfast, writing
@@ -58,6 +58,7 @@ from .url_target import scratch_of, stream_holdfast, writing
 HOLDFAST = "holdfast"
 _STREAMED_FILES_BYTES = 64 << 20
 """Copied files are uploaded from memory."""
+_DROP_ADVICE = "pass --drop-modules to accept the loss of these weights, and --allow-lossy for any other"
 _PLAIN = {"safetensors": "hf", "transformers": "hf", "torch": "torch"}
 
 
@@ -83,14 +84,15 @@ def run(reader: Reader, job: Transfer, arguments: argparse.Namespace, console: C
         reader = under_loaders_names(reader, kind, console, release=getattr(arguments, "transformers", None))
     modules = []
     if kind in ("hf", "peft"):
-        modules = dropped_modules(reader.checkpoint)
+        modules = _lost_modules(reader.checkpoint, kind, job, arguments, console)
         for note in folder_notes(reader.checkpoint) if kind == "hf" and not arguments.layout else ():
             console.note(note)
         reader = as_folder(reader, kind, options, console, rename=not arguments.layout)
     elif kind != HOLDFAST:
         from ..formats.frameworks.from_job import for_target
 
-        reader = for_target(reader, kind, order=parameter_names(arguments))
+        reader = for_target(reader, kind, order=parameter_names(arguments), modules=other_modules(reader.checkpoint))
+        modules = _lost_modules(reader.checkpoint, kind, job, arguments, console)
     native = job.spec.partition(",")[0]
     # Only these targets get a dtype here, because the others also keep the master copies.
     dtype = float_dtype(options["dtype"]) if kind in ("hf", "peft") and options.get("dtype") else ""
@@ -126,10 +128,9 @@ def run(reader: Reader, job: Transfer, arguments: argparse.Namespace, console: C
         from ..formats.deepspeed.universal_write import default_form_note
 
         console.note(default_form_note())
-    damaged = reader.checkpoint.topic("source").get("damaged")
-    if damaged and isinstance(damaged, dict) and not (arguments.allow_lossy or wanted.weights_only):
-        advice = "restore it, or pass --allow-lossy to omit it"
-        raise CorruptError("a file of the training state is damaged", file=next(iter(damaged)), next=advice)
+    _refuse_damage(reader.checkpoint, may_omit=arguments.allow_lossy or wanted.weights_only)
+    if modules and hasattr(arguments, "drop_modules"):
+        raise LossyError("; ".join(found.losses), target=kind, next=_DROP_ADVICE)
     check(found, job.target, allow_lossy=arguments.allow_lossy, max_memory=arguments.max_memory)
     with contextlib.ExitStack() as stack:
         local = None if streamed else stack.enter_context(writing(job.target, console, jobs))
@@ -142,6 +143,27 @@ def run(reader: Reader, job: Transfer, arguments: argparse.Namespace, console: C
     copies = [f"copied: {some(files)}"] if files else []
     console.result({**value, **job.report}, [*lost, *copies, text])
     return 0
+
+
+def _lost_modules(
+    source: Checkpoint, kind: str, job: Transfer, arguments: argparse.Namespace, console: Console
+) -> list[str]:
+    """Return the losses of modules that need consent. A request for weights alone only names the undeclared ones."""
+    lost = lost_modules(source, keeps_of(kind))
+    if not lost:
+        return []
+    needs_consent = not job.wanted.weights_only or lost_modules(source, keeps_of(kind), only_declared=True)
+    if needs_consent and not getattr(arguments, "drop_modules", False):
+        return lost
+    console.note(lost[0])
+    return []
+
+
+def _refuse_damage(source: Checkpoint, *, may_omit: bool) -> None:
+    damaged = source.topic("source").get("damaged")
+    if damaged and isinstance(damaged, dict) and not may_omit:
+        advice = "restore it, or pass --allow-lossy to omit it"
+        raise CorruptError("a file of the training state is damaged", file=next(iter(damaged)), next=advice)
 
 
 def _is_streamed(source: Checkpoint, job: Transfer, arguments: argparse.Namespace) -> bool:

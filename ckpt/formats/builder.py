@@ -19,18 +19,27 @@ from pathlib import Path
 from typing import Any, Final
 
 from ..dtypes import ITEM_BYTES
-from ..universal.accounting import FRAMEWORK, some
+from ..universal.accounting import FRAMEWORK, PICKLED_AS, some
 from ..universal.errors import CorruptError
 from ..universal.geometry import lengths_of, slab_tiles, validate
 from ..universal.hyperparameters import Small, spelt
 from ..universal.model import Checkpoint, Kept, ParamGroup, Role, Slab, TensorState
-from .pickles.inert import Instance
+from .pickles.inert import Defaulted, Global, Instance, Ordered, PathText, Size
 from .torch_files.read import Storage, Stored, every_tensor, explain, opened, plain
 
 CLIENT: Final = "$client/"
 """Name prefix for tensors that belong to no parameter, such as RNG state. The rest is their path in the metadata."""
 TOPICS: Final = "holdfast"
 """The key under which Holdfast stores its metadata topics in a framework's file (see objects.client_values)."""
+TYPES: Final[Mapping[type, str]] = {
+    Size: "torch.Size",
+    PathText: "pathlib.PosixPath",
+    set: "builtins.set",
+    frozenset: "builtins.frozenset",
+}
+"""The types that JSON lacks, and their names under PICKLED_AS."""
+FACTORIES: Final = ("int", "float", "bool", "str", "list", "tuple", "dict", "set")
+"""The built-in types that a defaultdict may be written with."""
 
 
 @dataclass(slots=True)
@@ -109,8 +118,16 @@ class Builder:
     def split_client(self, value: Any, path: str = "", *, tuples: bool = False) -> Any:
         """Convert `value` to JSON. Its tensors become opaque tensors of the checkpoint, so their data is preserved.
 
-        With `tuples`, tuples are marked as such, for values that a program will load again.
+        With `tuples`, the types that JSON lacks are marked, for values that a program will load again.
         """
+        found = self._spelled(value, path, tuples=tuples)
+        if tuples and isinstance(value, Ordered):
+            return {**found, PICKLED_AS: list(found)}
+        if not tuples or not (kind := _type_of(value)):
+            return found
+        return {**found, PICKLED_AS: kind} if isinstance(value, dict) else {"$value": found, PICKLED_AS: kind}
+
+    def _spelled(self, value: Any, path: str, *, tuples: bool) -> Any:
         if isinstance(value, Storage):
             value = value.as_tensor()
         if isinstance(value, Stored):
@@ -118,6 +135,11 @@ class Builder:
         if isinstance(value, (dict, set, frozenset)):
             for place, tensor in every_tensor([key for key in value if not isinstance(key, str)], f"{path}.$key"):
                 self._opaque(CLIENT + place, tensor)
+        if isinstance(value, (set, frozenset)):
+            members = (
+                plain(one) if isinstance(one, Instance) else self.split_client(one, tuples=tuples) for one in value
+            )
+            return sorted(members, key=repr)
         if isinstance(value, dict):
             pairs = ((key if isinstance(key, str) else f"$key:{key!r}", item) for key, item in value.items())
             return {
@@ -181,6 +203,17 @@ class Builder:
         if any(other != first for other in others):
             raise CorruptError("one optimizer group has two different sets of hyper-parameters", group=index)
         return first
+
+
+def _type_of(value: Any) -> str | dict[str, str]:
+    """Return the mark of a value's type, or "". A type that cannot be written is marked as an object: a loss."""
+    match value:
+        case Defaulted(factory=Global("builtins" | "__builtin__", name)):
+            name = {"long": "int", "unicode": "str"}.get(name, name)
+            return f"defaultdict:{name}" if name in FACTORIES else {"$global": "collections.defaultdict"}
+        case Defaulted():
+            return {"$global": "collections.defaultdict"}
+    return TYPES.get(type(value), "")
 
 
 def _as_boxes(slab: Slab, shape: tuple[int, ...]) -> list[Slab]:

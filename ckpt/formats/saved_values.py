@@ -13,7 +13,7 @@ from ..universal.accounting import is_data_object
 from ..universal.dtype_conversion import NUMPY, convert
 from ..universal.model import Checkpoint, TensorState
 from ..universal.read import Reader
-from .pickles.pickling import Ordered
+from .pickles.inert import Ordered
 from .torch_files.objects import from_json
 from .torch_files.optimizer import is_optimizer_state
 from .torch_files.state_dict import join, nested

@@ -51,6 +51,15 @@ CONFIGS: Final = ("model_config", "adapter_config", "generation_config", ADAPTER
 """The topics that describe the model. Every target stores them, and every command passes them on."""
 FROZEN: Final = "frozen"
 """Key of the topic `source`: whether DeepSpeed has "listed" the frozen parameters or "excluded" them, if that shows."""
+UNAVERAGED: Final = "current_model_state"
+"""Where Lightning's WeightAveraging saves the trained weights, because it puts the average in their place."""
+AVERAGE: Final = "averaged_model_state"
+"""The key of that average among the job's values. The trained weights are the checkpoint's model."""
+AVERAGING: Final = "averaging_state"
+"""The key of the rest of that callback's AveragedModel."""
+PICKLED_AS: Final = "$pickled_as"
+"""Key that names a type which JSON lacks, beside the items of a dictionary, or beside any other value's "$value".
+An OrderedDict has the list of its keys there, because a stored topic's keys are sorted."""
 DCP: Final = "torch.distributed.checkpoint"
 UNNAMED: Final = "$optimizer"
 """Prefix of the placeholder name of a parameter that an optimizer identifies only by its index."""
@@ -358,7 +367,9 @@ def _parts(value: Any, *, deep: bool = True) -> Iterator[tuple[str, dict[str, An
         pairs = item.items() if isinstance(item, dict) else enumerate(item)
         for key, inner in pairs:
             if isinstance(inner, (dict, list)):
-                waiting.append((at if key == "$tuple" else f"{at}.{key}" if at else str(key), inner))
+                waiting.append(
+                    (at if key in ("$tuple", "$value", PICKLED_AS) else f"{at}.{key}" if at else str(key), inner)
+                )
 
 
 def notes_of(checkpoint: Checkpoint) -> list[str]:

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final, Literal
 
 from ..remote.location import Location, Place
-from .accounting import FRAMEWORK, framework_of, optimizer_keys, tensors_in, values_of
+from .accounting import AVERAGE, AVERAGING, FRAMEWORK, framework_of, optimizer_keys, tensors_in, values_of
 from .disk import explained
 from .errors import UsageError
 from .file_kinds import OTHER_CHECKPOINT, TOOL_FOLDER, FileKind, kinds_of
@@ -41,6 +41,7 @@ _INDEXES: Final[Mapping[str, str]] = {
 _LIGHTNING: Final[Mapping[FileKind, tuple[str, ...]]] = {
     "scheduler": ("lr_schedulers",),
     "training": ("loops", "callbacks"),
+    "tensors": (AVERAGE, AVERAGING),
 }
 
 

@@ -20,7 +20,7 @@ from typing import Final
 from holdfast.ckpt.formats.builder import CLIENT
 from holdfast.ckpt.formats.saved_values import key_of
 from holdfast.ckpt.snapshot_metadata import MASTER, SnapshotMetadata, is_from_trainer
-from holdfast.ckpt.universal.accounting import is_of_job, is_unnamed
+from holdfast.ckpt.universal.accounting import UNAVERAGED, is_of_job, is_unnamed
 from holdfast.ckpt.universal.model import Checkpoint, TensorState
 from holdfast.ckpt.universal.model_names import WRAPPED, renamings, unwrapped
 
@@ -31,8 +31,6 @@ from .choice import Chooser
 
 TOP: Final = "."
 """The key of the tensors whose names have no prefix."""
-UNAVERAGED: Final = "current_model_state"
-"""Where Lightning's WeightAveraging saves the trained weights, because it puts the average in their place."""
 _INSERTED: Final = frozenset(
     (*WRAPPED, "module", "_forward_module", "default", "modules_to_save", "_modules", "_parameters", "_buffers")
 )
@@ -167,7 +165,7 @@ class _Search:
             chooser = replace(chooser, given={**shared, **chooser.given})
         keys = chooser.assign(
             {label: list(found) for label, found in under.items()},
-            dict.fromkeys(trained, (UNAVERAGED,)),
+            dict.fromkeys(trained, (UNAVERAGED,)),  # A stored conversion may have the average as its model.
             {label: [key for key in found if optimized & {*found[key].values()}] for label, found in trained.items()},
             dict.fromkeys(trained, main),
             {label: [key for key in found if self._is_in_model(found[key])] for label, found in trained.items()},

@@ -16,12 +16,12 @@ from holdfast.ckpt.formats.saved_values import key_of, number_in, saved_dictiona
 from holdfast.ckpt.formats.torch_files.objects import from_json
 from holdfast.ckpt.formats.torch_files.optimizer import is_optimizer_state, is_trainable
 from holdfast.ckpt.snapshot_metadata import MASTER, SnapshotMetadata, is_from_trainer
-from holdfast.ckpt.universal.accounting import framework_parts, is_unnamed
+from holdfast.ckpt.universal.accounting import UNAVERAGED, framework_parts, is_unnamed
 from holdfast.ckpt.universal.model import Checkpoint, TensorState
 
 from ..base.state.script import ScriptSetup
 from .choice import NONE, Chooser
-from .names import UNAVERAGED, Matched, value_of
+from .names import Matched, value_of
 
 
 @dataclass(slots=True)

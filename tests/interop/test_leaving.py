@@ -17,7 +17,7 @@ from holdfast.ckpt.cli import main
 from holdfast.ckpt.formats.frameworks import from_job
 
 from support import stacks, warm
-from support.jobs import DEADLINE_S
+from support.jobs import DEADLINE_S, execute
 
 pytestmark = pytest.mark.slow("jobs that import the frameworks")
 SCRIPT = Path(__file__).parent / "fixtures" / "continued.py"
@@ -96,6 +96,21 @@ def test_lightning_loads_the_module_and_continues_from_the_end_of_an_epoch(ranks
     file = convert(tmp_path, 5, "within.ckpt", "lightning")
     assert "within an epoch" in "".join(capsys.readouterr())
     assert continued(tmp_path, ranks, "lightning", file).keys() == after(unbroken, 5).keys()
+
+
+@pytest.mark.long
+def test_a_jobs_average_is_where_lightning_saves_it(tmp_path):
+    command = [sys.executable, "-m", "holdfast.launcher.cli", "run", "--standbys", "0", *SAVING]
+    ended = execute(tmp_path, [*command, str(SCRIPT.with_name("lightning_average.py"))])
+    assert ended.code == 0, ended.err
+    own = torch.load(tmp_path / "own" / "step=10.ckpt")
+    found = torch.load(convert(tmp_path, 10, "ours.ckpt", "lightning"))
+    for key in ("state_dict", "current_model_state", "averaging_state"):
+        torch.testing.assert_close(found[key], own[key], rtol=0, atol=0)
+    found = torch.load(convert(tmp_path, 10, "ours.pt", "torch"))
+    torch.testing.assert_close(found["averaged_model_state"], own["state_dict"], rtol=0, atol=0)
+    convert(tmp_path, 10, "folder", "accelerate", code=7)
+    assert main(["export", str(tmp_path / "run"), str(tmp_path / "folder")]) == 7
 
 
 @pytest.fixture(scope="module")

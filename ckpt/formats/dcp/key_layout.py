@@ -63,7 +63,7 @@ class KeyLayout:
     unsplit: Sequence[str] = ()
     """The keys of containers that are stored as one value."""
     sets: Sequence[str] = ()
-    """The keys of sets, which the metadata has as lists."""
+    """The keys of sets that the metadata has as lists without a mark of their type."""
     streams: Sequence[str] = ()
     """The keys of BytesIO objects, which the metadata has as bytes."""
     folders: Mapping[str, str] = field(default_factory=dict)

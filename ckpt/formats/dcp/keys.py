@@ -22,6 +22,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, Literal
 
 from ...universal.model import Role
+from ..pickles.inert import with_items
 from ..torch_files.optimizer import unwrapped
 from ..torch_files.read import plain
 
@@ -256,7 +257,7 @@ def _listed(value: Any) -> Any:
     """Turn dictionaries with the keys 0, 1, 2, ... back into the lists that DCP flattened."""
     if not isinstance(value, dict):
         return value
-    items = {key: _listed(item) for key, item in value.items()}
+    items = with_items(value, ((key, _listed(item)) for key, item in value.items()))
     return [items[at] for at in range(len(items))] if items and set(items) == set(range(len(items))) else items
 
 

@@ -33,7 +33,7 @@ from ...universal.hyperparameters import Small, numbers
 from ...universal.model import Box, BoxFilter, Checkpoint, Kept, Slab, Span
 from ..builder import CLIENT, TOPICS, Builder, small_in
 from ..ledger import explain_bytes
-from ..pickles.inert import Instance
+from ..pickles.inert import Instance, with_items
 from ..torch_files.optimizer import GUESSED, owners_of
 from ..torch_files.read import Stored, inner_tensors, opened, read_region
 from . import megatron
@@ -193,7 +193,7 @@ def _taken(fd: int, value: Any, *, tensors: bool) -> Any:
     if isinstance(value, Instance) and (value.cls.module, value.cls.name) in BOXES:
         return value.state[0] if isinstance(value.state, tuple) and value.state else b""
     if isinstance(value, dict):
-        return {key: _taken(fd, item, tensors=tensors) for key, item in value.items()}
+        return with_items(value, ((key, _taken(fd, item, tensors=tensors)) for key, item in value.items()))
     if isinstance(value, (list, tuple)):
         return type(value)(_taken(fd, item, tensors=tensors) for item in value)
     return value
@@ -280,7 +280,6 @@ def _key_layout(found: DcpContents) -> KeyLayout:
         optimizers=found.optimizers or [OptimizerKeys()],
         step_dtype=next((plan.tensors[key][0] if key in plan.tensors else "" for key in steps), "F32"),
         unsplit=[key for key in plan.values if _has_dictionary(found.values[key])],
-        sets=[key for key in plan.values if isinstance(found.values[key], (set, frozenset))],
         streams=found.streams,
         folders=plan.folders,
         ranks=len({Path(file).name.removeprefix("__").partition("_")[0] for file in files}) or 1,

@@ -147,8 +147,8 @@ def _groups(checkpoint: Checkpoint, layout: KeyLayout) -> Iterator[Item]:
 
 def _leaves(path: Path_, value: Any, unsplit: Collection[str] = ()) -> Iterator[Item]:
     """Flatten a value as DCP does: always dictionaries, lists only if they hold tensors or dicts, never tuples."""
-    if isinstance(value, Construct) and value.cls.name == "Counter" and value.args:
-        value = value.args[0]
+    if _is_mapping(value) and ".".join(map(str, path)) not in unsplit:
+        value = value.args[-1]
     if isinstance(value, Tensor):
         yield Item(path, 0, value, value.shape, full_box(value.shape))
     elif path and (_is_leaf(value) or value == {} or ".".join(map(str, path)) in unsplit):
@@ -160,8 +160,14 @@ def _leaves(path: Path_, value: Any, unsplit: Collection[str] = ()) -> Iterator[
             yield from _leaves((*path, key), item, unsplit)
 
 
+def _is_mapping(value: Any) -> bool:
+    return isinstance(value, Construct) and value.cls.name in ("Counter", "defaultdict") and bool(value.args)
+
+
 def _is_leaf(value: Any) -> bool:
-    return not isinstance(value, (dict, Tensor)) and not (isinstance(value, list) and not all(map(_is_leaf, value)))
+    if isinstance(value, list):
+        return all(map(_is_leaf, value))
+    return not (isinstance(value, (dict, Tensor)) or _is_mapping(value))
 
 
 def _chunks(reader: Reader, path: Path_, tensor: TensorState, dp: int, dim: int) -> Iterator[Item]:

@@ -195,10 +195,10 @@ class Opened:
 def detect(path: Path) -> bool:
     """Whether the folder, or the tag that its `latest` names, contains files with DeepSpeed's names."""
     folder = folder_of(path) if path.is_dir() else path
-    if not folder.is_dir() or (folder / "zero").is_dir():
+    if not folder.is_dir():
         return False
     files = classify(listed(folder))
-    return bool(files.model or files.model3)
+    return bool(files.model or files.model3) and bool(files.optim or not (folder / "zero").is_dir())
 
 
 def open(path: Path) -> Checkpoint:

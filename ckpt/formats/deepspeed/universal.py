@@ -13,8 +13,8 @@ Invariant: every parameter that the model lists has an fp32 state. Otherwise the
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -30,6 +30,8 @@ ZERO: Final = "zero"
 LATEST: Final = "latest_universal"
 GLOBAL_STATE: Final = "optimizer_state.pt"
 SUB_GROUPS: Final = "zero3_sub_group_params"
+NATIVE_TAG: Final = "native_tag"
+"""Key in GLOBAL_STATE and the topic `source`: the job's own tag, if it ends like that of a universal checkpoint."""
 
 
 def detect(path: Path) -> bool:
@@ -40,8 +42,18 @@ def detect(path: Path) -> bool:
 def _is_outdated(path: Path) -> bool:
     """A job that has resumed from a universal checkpoint saves native ones, and updates only `latest`."""
     native = folder_of(path)
-    steps = [re.fullmatch(r"\D*(\d+)(_universal)?", folder.name) for folder in (native, folder_of(path, LATEST))]
-    return native != path and native.is_dir() and bool(steps[0] and steps[1] and int(steps[0][1]) > int(steps[1][1]))
+    universal = folder_of(path, LATEST)
+    if classify(listed(universal)).optim:  # The job has saved under the same tag.
+        return True
+    return native not in (path, universal) and native.is_dir() and _saved_steps(native) > _saved_steps(universal)
+
+
+def _saved_steps(folder: Path) -> int:
+    files = classify(listed(folder))
+    match read_torch(folder, files.first(), names=NAMES) if files.model or files.model3 else None:
+        case {"global_steps": int(steps)}:
+            return steps
+    return 0
 
 
 def open(path: Path) -> Checkpoint:
@@ -64,7 +76,8 @@ def open(path: Path) -> Checkpoint:
     for rank, model in () if stage3 else opened.models.items():
         add_module(opened.builders[rank], model, models[rank])
         add_frozen_replicas(opened.builders[rank], model)
-    found = _states(opened, read_torch(root, f"{ZERO}/{GLOBAL_STATE}", names=NAMES))
+    optimizer = read_torch(root, f"{ZERO}/{GLOBAL_STATE}", names=NAMES)
+    found = _states(opened, optimizer)
     for (rank, mp), file in sorted(files.model3.items()):
         model = opened.read(file)
         if stage3:
@@ -76,7 +89,10 @@ def open(path: Path) -> Checkpoint:
             explain([model.get(key) for key in main if key != "module"])
     opened.layers = layers_of(opened)
     _untrained(opened)
-    return finished(opened, found, "deepspeed:universal")
+    checkpoint = finished(opened, found, "deepspeed:universal")
+    if optimizer.get(NATIVE_TAG) != (source := checkpoint.topic("source"))["tag"]:
+        return checkpoint
+    return replace(checkpoint, metadata={**checkpoint.metadata, "source": {**source, NATIVE_TAG: source["tag"]}})
 
 
 def _untrained(opened: Opened) -> None:

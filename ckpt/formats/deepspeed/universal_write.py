@@ -37,7 +37,7 @@ from .experts import LOCAL
 from .layout import TargetWorld
 from .tp_rules import Rules
 from .tp_split import INFO
-from .universal import GLOBAL_STATE, LATEST, SUB_GROUPS, ZERO
+from .universal import GLOBAL_STATE, LATEST, NATIVE_TAG, SUB_GROUPS, ZERO
 from .write import (
     SUB_GROUP,
     WRITTEN_AS,
@@ -170,6 +170,8 @@ def _global_state(job: DeepSpeedTarget, folder: Path, *, is_mixed: bool) -> None
         "ds_version": WRITTEN_AS,
         "param_groups": groups,
     }
+    if (tag := tag_of(checkpoint)).endswith("_universal"):
+        value[NATIVE_TAG] = tag
     if job.stage == 3 or is_mixed:
         value["optimizer_state_dict"] = {"state": state, "param_groups": groups}
     if job.stage == 3:

@@ -30,8 +30,8 @@ from ...universal.errors import UsageError
 from ...universal.model import Checkpoint, safe_path
 from ...universal.read import Reader
 from ...universal.write.output import Folder
-from ..pickles.inert import Global
-from ..pickles.pickling import Construct, Ordered, size
+from ..pickles.inert import Global, Ordered
+from ..pickles.pickling import Construct, size
 from ..streams import MASTER, copy_files, value_of
 from ..torch_files.objects import client_values, from_json, tensor_of
 from ..torch_files.state_dict import hyper_of
@@ -42,6 +42,7 @@ from .modules import KNOWN
 from .muon import MOMENTUM, has_whole_matrices
 from .tp_rules import info_for
 from .tp_split import INFO
+from .universal import NATIVE_TAG
 
 STAGE: Final = Global("deepspeed.runtime.zero.config", "ZeroStageEnum")
 FRAGMENT: Final = Global("deepspeed.utils.tensor_fragment", "fragment_address")
@@ -143,9 +144,9 @@ def tag_of(checkpoint: Checkpoint) -> str:
     """Return the source's tag, which Accelerate and Lightning ask for by name, or else DeepSpeed's default."""
     source = checkpoint.topic("source")
     tag = str(source.get("tag", ""))
-    return (
-        tag.removesuffix("_universal") if source.get("is_universal") else tag
-    ) or f"global_step{steps_done(checkpoint)}"
+    if source.get("is_universal") and NATIVE_TAG not in source:
+        tag = tag.removesuffix("_universal")
+    return tag or f"global_step{steps_done(checkpoint)}"
 
 
 def steps_done(checkpoint: Checkpoint) -> int:

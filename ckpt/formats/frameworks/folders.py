@@ -100,7 +100,8 @@ def open(path: Path) -> Checkpoint:
     names, builder = _listed(path), Builder()
     form = _format(path, names)
     files = [name for name in _FIRST_MODEL if name in names][:1]
-    further = _series(names, "model{}.safetensors", "pytorch_model{}.bin", start=1) if form == "accelerate" else []
+    is_training = form in ("accelerate", "trainer")  # A conversion between the two has the files of both.
+    further = _series(names, "model{}.safetensors", "pytorch_model{}.bin", start=1) if is_training else []
     weights = _Weights(builder, path)
     for index, file in enumerate(files + further):
         weights.add(file, numbered("model", index) if index else "")
@@ -119,7 +120,7 @@ def open(path: Path) -> Checkpoint:
     optimizers = OptimizerCollector(builder, path, compare, by_decay=form == "trainer")
     kinds, saved = kinds_of(names), _series(names, "optimizer{}.pt", "optimizer{}.bin")
     small, damaged = _training_state(path, [*saved, *(name for name in names if kinds[name] in ("scheduler", "rng"))])
-    _add_optimizers(optimizers, saved, small)
+    _add_optimizers(optimizers, saved, small, under_fsdp=form == "trainer" and FSDP_MODEL in names)
     # These come after the optimizers, whose files do not show which subfolder's model they trained.
     for name, file in _submodels(path).items() if form in ("accelerate", "diffusers") else ():
         weights.add(file, name)
@@ -196,12 +197,14 @@ class _Weights:
                 self.unread.append(f"entries of {shard} that are not tensors: {some(map(str, left))}")
 
 
-def _add_optimizers(optimizers: OptimizerCollector, files: list[str], values: Mapping[str, Any]) -> None:
+def _add_optimizers(
+    optimizers: OptimizerCollector, files: list[str], values: Mapping[str, Any], *, under_fsdp: bool
+) -> None:
     """Convert the files if all are optimizer state dicts. Otherwise they are copied, which keeps their numbering."""
     if all(is_optimizer_state(values.get(file)) for file in files):
         for file in files:
             optimizers.add(values[file], file)
-            if optimizers.by_decay and file.endswith(".bin"):  # transformers' Trainer uses this name under FSDP
+            if under_fsdp and file.endswith(".bin"):  # transformers' Trainer uses this name under FSDP
                 optimizers.entries[-1]["fsdp"] = True
             optimizers.builder.parsed.append(file)
     elif readable := [file for file in files if file in values]:

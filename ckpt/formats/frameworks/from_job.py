@@ -1,6 +1,7 @@
 """Presents a job's checkpoint as if the target's framework had saved it, so that training continues without Holdfast.
 
-    any job                  the scheduler; the parameter order by which optimizers load their state
+    any job                  the scheduler; the parameter order by which optimizers load their state; objects that
+                             hold weights, such as an average
     transformers' Trainer    trainer_state.json, RNG states and the loss scale (trainer_files.py)
     Lightning                loops, callbacks and hyperparameters (lightning_values.py)
 
@@ -9,7 +10,7 @@ All of it comes from the ranks' own state, so checkpoints of earlier releases ar
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 from functools import cmp_to_key
 from itertools import pairwise
@@ -17,14 +18,15 @@ from typing import Any, Final
 
 from ...scheduler_state import scheduler_for
 from ...snapshot_metadata import is_from_trainer
-from ...universal.accounting import notes_of
+from ...universal.accounting import keeps_of, notes_of, topics_of
 from ...universal.errors import MappingError, UsageError
 from ...universal.model import Checkpoint, ParamGroup, Region, Span, TensorState
 from ...universal.model_names import unwrapped
 from ...universal.read import Reader
 from ...universal.view import View
+from ..torch_files.objects import unused
 from .job_state import Additions, is_scheduler, ranks_of
-from .lightning_values import add_lightning_values, is_lightning_job
+from .lightning_values import add_lightning_values, callback_values, is_lightning_job
 from .parameter_order import by_name
 from .trainer_files import add_trainer_files, is_trainer_job
 
@@ -65,13 +67,14 @@ class TranslatedJob(View):
         return iter([self._found.files[name]]) if name in self._found.files else super().opaque_blocks(name)
 
 
-def for_target(reader: Reader, kind: str, order: Sequence[str] = ()) -> Reader:
+def for_target(reader: Reader, kind: str, order: Sequence[str] = (), modules: Collection[str] = ()) -> Reader:
     """Return a reader of what target `kind` needs. It is `reader` itself unless a job wrote the checkpoint.
 
     Args:
         reader: The checkpoint, under the model's own names.
         kind: The target format.
         order: The model's parameter names, for a checkpoint that does not record their order.
+        modules: The keys of the weights inside the job's other objects.
 
     Raises:
         UsageError: The target's owner would load the output wrongly.
@@ -93,12 +96,25 @@ def for_target(reader: Reader, kind: str, order: Sequence[str] = ()) -> Reader:
         add_lightning_values(first, found)
     elif len(schedulers := [state for state in first["user"].values() if is_scheduler(state)]) == 1:
         found.topics["scheduler"] = found.spelled(schedulers[0])
+    if modules and keeps_of(kind).values and "client" not in found.topics:
+        taken = {"model", "optim", "optimizer", "scheduler", *topics_of(reader.checkpoint)}
+        values = {unused(label, taken): state for label, state in _holders(ranks, modules).items()}
+        found.topics["client"] = {**reader.checkpoint.topic("client"), **found.spelled(values)}
     if kind in ("trainer", "lightning") and first.get("framework", {}).get("modules", 1) > 1:
         raise UsageError(
             "the job protected modules besides the trainer's model, so the framework would not recognize their names",
             next="use --to torch, and load each module's part yourself",
         )
     return TranslatedJob(reader, groups, found)
+
+
+def _holders(ranks: Sequence[Any], modules: Collection[str]) -> dict[str, Any]:
+    """Return the state of each object that has one of the modules, from the first rank that has the object."""
+    states = {label: state for meta in reversed(ranks) for label, state in meta.get("user", {}).items()}
+    found = {label: states[label] for label in states if any(f"{key}.".startswith(f"{label}.") for key in modules)}
+    if "trainer" in found and is_lightning_job(ranks[0]):
+        found |= callback_values(found.pop("trainer"))
+    return found
 
 
 def _respell_scheduler(checkpoint: Checkpoint, ranks: Sequence[Any], found: Additions) -> None:

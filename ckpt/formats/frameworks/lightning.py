@@ -1,7 +1,7 @@
 """Lightning's .ckpt files: one torch.save dictionary with the weights, a list of optimizers, and the loop state.
 
-In hyperparameters, paths become strings and sets become lists. Objects beyond plain data, tensors, numpy values, dtypes
-and Namespace become text. That includes Hydra's configurations, which load_from_checkpoint() then needs again.
+Objects beyond plain data, paths, tensors, numpy values, dtypes and Namespace become text. That includes Hydra's
+configurations, which load_from_checkpoint() then needs again.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any, Final
 
-from ...universal.accounting import FRAMEWORK, framework_of, optimizer_keys, topics_of
+from ...universal.accounting import AVERAGE, FRAMEWORK, UNAVERAGED, framework_of, optimizer_keys, topics_of
 from ...universal.disk import Disk
 from ...universal.errors import UsageError
 from ...universal.model import Checkpoint, Kept
@@ -36,7 +36,8 @@ def open(path: Path) -> Checkpoint:
     value = read_torch(path.parent, path.name)
     if not (isinstance(value, dict) and VERSION in value and isinstance(value.get("state_dict"), dict)):
         return state_dict.checkpoint_of(path, value)
-    builder, rest = Builder(), dict(value)
+    builder = Builder()
+    rest = state_dict.with_trained_model(value, "state_dict")
     if left := state_dict.add_model(builder, rest.pop("state_dict")):
         rest["state_dict"] = left
     optimizers = OptimizerCollector(builder, path.parent, by_position([name for name, _ in builder.facts]))
@@ -82,6 +83,9 @@ def write(reader: Reader, target: Path, *, masters: bool = False, disk: Disk | N
         value["lr_schedulers"] = [*first, *more.pop("lr_schedulers", ())]
     if left := state_dict.join(value, more):
         value[unused("client", value)] = left
+    if AVERAGE in value:
+        value[UNAVERAGED] = value["state_dict"]
+        value["state_dict"] = value.pop(AVERAGE)
     progress = checkpoint.metadata.get("trainer") or {}
     value = {"epoch": 0, "global_step": progress.get("step", 0), VERSION: WRITTEN_VERSION, **value}
     derived = (FRAMEWORK, "trainer") if framework_of(checkpoint) == "lightning" else (FRAMEWORK,)

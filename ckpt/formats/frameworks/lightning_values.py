@@ -7,7 +7,7 @@ from itertools import accumulate, pairwise
 from typing import Any, Final
 
 from ...memory.history import expanded
-from ...universal.accounting import FRAMEWORK
+from ...universal.accounting import AVERAGE, AVERAGING, FRAMEWORK
 from .job_state import Additions, facts_of, is_scheduler
 from .optimizers import numbered
 
@@ -41,7 +41,7 @@ def add_lightning_values(meta: Any, found: Additions) -> None:
         "epoch": loop["epoch_progress"]["current"]["processed"],
         "global_step": _global_step(own["loops"]),
         "loops": {"fit_loop": loop},
-        "callbacks": {key: state for key, state in own["callbacks"].items() if state},
+        **callback_values(own),
         **{key: user[label] for key, label in facts.get("states", {}).items() if user.get(label)},
         **_from_hooks(user.get("checkpoint hooks", {}), found),
     }
@@ -53,6 +53,17 @@ def add_lightning_values(meta: Any, found: Additions) -> None:
     found.topics[FRAMEWORK] = {"name": "lightning", "optimizers": optimizers}
     found.notes += [] if facts else [_NO_HYPERPARAMETERS]
     found.losses += [f"{name} is not plain data, and was not recorded" for name in facts.get("unrecorded", ())]
+
+
+def callback_values(own: Any) -> dict[str, Any]:
+    """Return the callbacks' states, and the average that WeightAveraging saves apart from its state."""
+    values = {"callbacks": {key: state for key, state in own["callbacks"].items() if state}}
+    averages = zip(own.get("average_names", ()), own.get("averages", ()), strict=False)
+    if state := next((state for name, state in averages if name.endswith(" _average_model")), None):
+        inner = {name: name.removeprefix("module.") for name in state if name.startswith("module.")}
+        values[AVERAGE] = {bare: state[name] for name, bare in inner.items()}
+        values[AVERAGING] = {name: value for name, value in state.items() if name not in inner}
+    return values
 
 
 def _global_step(loops: Any) -> int:

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
-from ...universal.accounting import FRAMEWORK, UNNAMED, framework_parts, notes_of
+from ...universal.accounting import FRAMEWORK, PICKLED_AS, UNNAMED, framework_parts, notes_of
 from ...universal.errors import MappingError, UsageError
 from ...universal.hyperparameters import Small, spelt
 from ...universal.model import Checkpoint, ParamGroup
@@ -79,7 +79,7 @@ def _with_unmatched_optimizer(checkpoint: Checkpoint) -> Checkpoint:
     if not (key := main_optimizer([key for key, item in client.items() if is_optimizer_state(item)])):
         return checkpoint
     rest = dict(client.pop(key))
-    numbered = dict(rest.pop("state"))
+    numbered = {index: state for index, state in rest.pop("state").items() if index != PICKLED_AS}
     states = dict(checkpoint.states)
     steps: dict[str, float] = {}
     groups: list[ParamGroup] = []

@@ -11,9 +11,10 @@ Invariant: a key is a scalar, a short tuple of scalars, or an Instance (hashed b
 
 from __future__ import annotations
 
+import copy
 import re
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import PurePosixPath
 from typing import Any, Final
@@ -65,8 +66,46 @@ class Key(Instance):
         return repr(self.args[0])
 
 
+class Ordered(dict[Any, Any]):
+    """A collections.OrderedDict."""
+
+    __slots__ = ()
+
+
+class Defaulted(dict[Any, Any]):
+    """A collections.defaultdict."""
+
+    factory: Any = None
+
+
+class Size(tuple[Any, ...]):
+    """A torch.Size."""
+
+    __slots__ = ()
+
+
+class PathText(str):
+    """A pathlib.PosixPath."""
+
+    __slots__ = ()
+
+
+def with_items(value: dict[Any, Any], items: Iterable[tuple[Any, Any]]) -> dict[Any, Any]:
+    """Return a dictionary of the type of `value` with other items."""
+    made = copy.copy(value)
+    made.clear()
+    made.update(items)
+    return made
+
+
+def _defaulted(args: tuple[Any, ...]) -> object:
+    made = Defaulted(args[1] if len(args) > 1 and isinstance(args[1], dict) else ())
+    made.factory = args[0] if args else None
+    return made
+
+
 def _ordered(args: tuple[Any, ...]) -> object:
-    made: dict[Any, Any] = {}
+    made = Ordered()
     if args:
         if len(args) != 1 or not isinstance(args[0], (list, tuple)):
             raise CorruptError("an OrderedDict in the pickle is not built from a list of pairs")
@@ -83,8 +122,8 @@ def _sequence(args: tuple[Any, ...]) -> tuple[Any, ...]:
     return tuple(args[0]) if args else ()
 
 
-def _set(args: tuple[Any, ...]) -> object:
-    return frozenset(key_of(item) for item in _sequence(args))
+def _set(args: tuple[Any, ...]) -> set[Any]:
+    return {key_of(item) for item in _sequence(args)}
 
 
 def _latin1(args: tuple[Any, ...]) -> object:
@@ -106,17 +145,17 @@ def _bytes(args: tuple[Any, ...]) -> object:
 def _path(args: tuple[Any, ...]) -> object:
     if not all(isinstance(part, str) for part in args):
         raise CorruptError("a path in the pickle is not built from strings")
-    return str(PurePosixPath(*args))
+    return PathText(PurePosixPath(*args))
 
 
 PLAIN: Final[Mapping[tuple[str, str], Make]] = {
     ("collections", "OrderedDict"): _ordered,
-    ("collections", "defaultdict"): lambda args: {},
-    ("torch", "Size"): _sequence,
+    ("collections", "defaultdict"): _defaulted,
+    ("torch", "Size"): lambda args: Size(_sequence(args)),
     ("builtins", "set"): _set,
-    ("builtins", "frozenset"): _set,
+    ("builtins", "frozenset"): lambda args: frozenset(_set(args)),
     ("__builtin__", "set"): _set,
-    ("__builtin__", "frozenset"): _set,
+    ("__builtin__", "frozenset"): lambda args: frozenset(_set(args)),
     ("builtins", "list"): lambda args: list(_sequence(args)),
     ("__builtin__", "list"): lambda args: list(_sequence(args)),
     ("builtins", "bytes"): _bytes,

@@ -18,17 +18,13 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from ...universal.errors import UsageError
-from .inert import Global
+from .inert import Global, Ordered
 
 BATCH: Final = 1000
 """The number of items per batch, as in Python's own pickler."""
 
 ORDERED: Final = Global("collections", "OrderedDict")
 SIZE: Final = Global("torch", "Size")
-
-
-class Ordered(dict[Any, Any]):
-    """A dict that becomes a collections.OrderedDict."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from ...universal.errors import UnsupportedError
-from .inert import MODULE_PARTS, Global, Instance
+from .inert import MODULE_PARTS, Global, Instance, PathText, with_items
 
 DEPTH_MAX: Final = 200
 NODES_MAX: Final = 50_000_000
@@ -21,7 +21,7 @@ SMALL_NODES: Final = 1_000_000
 """The number of nodes, in addition to one per input byte, that the fast check may visit or a cycle may copy."""
 CYCLE: Final = Global("holdfast", "CyclicReference")
 _CONTAINERS: Final = (dict, list, tuple, set, frozenset, Instance)
-_LEAVES: Final = frozenset((str, int, float, bool, bytes, type(None), Global))
+_LEAVES: Final = frozenset((str, int, float, bool, bytes, type(None), Global, PathText))
 """The types other than containers, storages and tensors."""
 
 
@@ -160,7 +160,7 @@ class _Unroller:
 def _rebuilt(value: Any, children: list[Any]) -> Any:
     """The inverse of _children()."""
     if isinstance(value, dict):
-        return dict(zip(children[: len(value)], children[len(value) :], strict=True))
+        return with_items(value, zip(children[: len(value)], children[len(value) :], strict=True))
     if isinstance(value, Instance):
         args, state, items = children
         return type(value)(value.cls, args if isinstance(args, tuple) else (args,), state, items)

@@ -27,7 +27,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 
 from ...universal.errors import CheckpointError, CorruptError, UnsafeError, UnsupportedError
-from .inert import CHEAP_KEYS, PLAIN, Global, Instance, Make, key_of
+from .inert import CHEAP_KEYS, PLAIN, Defaulted, Global, Instance, Make, Ordered, PathText, Size, key_of
 from .trees import as_tree
 
 Persistent = Callable[[object], object]
@@ -37,7 +37,9 @@ BYTES_MAX: Final = 1 << 30
 INTEGER_BYTES_MAX: Final = 1024
 WHY_MAX: Final = 300
 COPIES_BYTES: Final = 1 << 26
-ITEM: Final[Mapping[type, int]] = {str: 1, bytes: 1, list: 8, tuple: 8, dict: 8}
+ITEM: Final[Mapping[type, int]] = {
+    str: 1, bytes: 1, PathText: 1, list: 8, tuple: 8, dict: 8, Size: 8, Ordered: 8, Defaulted: 8,
+}  # fmt: skip
 """The approximate bytes per item that a copy of each type takes."""
 MALFORMED: Final = (pickle.UnpicklingError, EOFError, AttributeError, LookupError, TypeError, ValueError, OverflowError)
 """The exceptions that unpickling malformed data can raise."""

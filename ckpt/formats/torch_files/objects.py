@@ -15,11 +15,11 @@ from collections.abc import Collection
 from functools import partial
 from typing import Any, Final
 
-from ...universal.accounting import is_data_object, topics_of
+from ...universal.accounting import PICKLED_AS, is_data_object, topics_of
 from ...universal.model import TensorState
 from ...universal.read import Reader
-from ..builder import TOPICS
-from ..pickles.inert import Global
+from ..builder import FACTORIES, TOPICS, TYPES
+from ..pickles.inert import Global, Ordered
 from ..pickles.pickling import Construct
 from ..streams import stream
 from .write import Tensor
@@ -63,7 +63,7 @@ def unused(name: str, taken: Collection[Any]) -> str:
 
 
 def from_json(value: Any, reader: Reader | None = None, *, data_objects: bool = False) -> Any:
-    """Restore the objects in a JSON value, taking tensors from `reader`.
+    """Restore the objects in a JSON value, taking tensors from `reader`. Without it, PICKLED_AS is ignored.
 
     `data_objects` also restores what accounting.is_data_object() accepts, for a file that goes back to its framework.
     """
@@ -72,6 +72,9 @@ def from_json(value: Any, reader: Reader | None = None, *, data_objects: bool = 
         return [inner(item) for item in value]
     if not isinstance(value, dict):
         return value
+    if PICKLED_AS in value:
+        bare = inner(value.get("$value", {key: item for key, item in value.items() if key != PICKLED_AS}))
+        return bare if reader is None else _typed(bare, value[PICKLED_AS])
     if value.keys() == {"$bytes"} and isinstance(value["$bytes"], str):
         return bytes.fromhex(value["$bytes"])
     if value.keys() == {"$tuple"} and isinstance(value["$tuple"], list):
@@ -91,6 +94,17 @@ def from_json(value: Any, reader: Reader | None = None, *, data_objects: bool = 
             return Construct(cls, (dict(inner(value["items"])),))
         return Construct(cls, args, state, new=cls.name in _BY_NEW)
     return {_key(key): inner(item) for key, item in value.items()}
+
+
+def _typed(value: Any, kind: Any) -> Any:
+    if isinstance(kind, list) and isinstance(value, dict):
+        keys = (_key(str(key)) for key in kind)
+        return Ordered({key: value[key] for key in keys if key in value} | value)
+    if kind in TYPES.values():
+        return Construct(Global(*kind.split(".")), (value,))
+    if (factory := str(kind).removeprefix("defaultdict:")) in FACTORIES:
+        return Construct(Global("collections", "defaultdict"), (Global("builtins", factory), value))
+    return value
 
 
 def _key(key: str) -> Any:

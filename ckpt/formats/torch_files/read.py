@@ -27,7 +27,7 @@ from ...universal.disk import explained
 from ...universal.errors import CorruptError, UnsafeError, UnsupportedError
 from ...universal.model import ELEMENTS_MAX, Box, Flat, Slab, Span, check_dimensions
 from ..ledger import explain_bytes, record
-from ..pickles.inert import STANDARD, Data, Global, Instance, Make
+from ..pickles.inert import STANDARD, Data, Global, Instance, Make, PathText
 from ..pickles.unpickle import loads
 from .containers import Sequential, Zipped, is_sequence, refuse_other_formats
 from .zipfiles import Archive
@@ -409,7 +409,7 @@ def number(root: Path, value: Any) -> int | float | None:
 def plain(value: Any) -> Any:
     """Convert `value` to JSON values. Stored and other stand-ins become {"$...": description}."""
     if value is None or isinstance(value, (bool, int, float, str)):
-        return value
+        return str(value) if isinstance(value, PathText) else value
     if isinstance(value, dict):
         return {key if isinstance(key, str) else f"$key:{key!r}": plain(item) for key, item in value.items()}
     if isinstance(value, (list, tuple)):

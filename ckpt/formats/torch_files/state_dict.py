@@ -18,6 +18,7 @@ from functools import reduce
 from pathlib import Path
 from typing import Any, Final
 
+from ...universal.accounting import AVERAGE, UNAVERAGED
 from ...universal.disk import Disk
 from ...universal.errors import MappingError, UsageError
 from ...universal.hyperparameters import restored
@@ -25,8 +26,7 @@ from ...universal.model import Checkpoint, Kept, ParamGroup, TensorState
 from ...universal.read import Reader
 from ...universal.write.output import Folder
 from ..builder import Builder
-from ..pickles.inert import MODULE_PARTS, Instance
-from ..pickles.pickling import Ordered
+from ..pickles.inert import MODULE_PARTS, Instance, Ordered
 from ..streams import master_of, parameters, value_of
 from .objects import client_values, from_json, tensor_of, unused
 from .optimizer import BUFFERS, GUESSED, is_optimizer_state, match_optimizer
@@ -61,9 +61,9 @@ def checkpoint_of(path: Path, value: Any) -> Checkpoint:
         raise UsageError("the file has one rank's shards of a model", file=path.name, next=advice)
     builder = Builder()
     keys = {"model": next((key for key in MODELS if _has_tensors(value.get(key))), "")}
-    rest = dict(value)
+    rest = with_trained_model(value, keys["model"])
     if keys["model"]:
-        nesting = _nesting(value[keys["model"]])
+        nesting = _nesting(rest[keys["model"]])
         if left := add_model(builder, rest.pop(keys["model"])):
             rest[keys["model"]] = left
     else:
@@ -95,6 +95,15 @@ def checkpoint_of(path: Path, value: Any) -> Checkpoint:
     source = {"framework": "torch", "version": "", "mesh": {}, "keys": {word: key for word, key in keys.items() if key}}
     metadata["source"] = {**source, **({"notes": notes} if notes else {}), **({"nesting": nesting} if nesting else {})}
     return builder.checkpoint(path.parent, "torch", metadata=metadata, completeness=kept)
+
+
+def with_trained_model(value: Mapping[Any, Any], key: str) -> dict[Any, Any]:
+    """Return a file's entries with the trained weights under `key`, even if an average was saved in their place."""
+    found = dict(value)
+    if key and _has_tensors(found.get(UNAVERAGED)):
+        found[AVERAGE] = found[key]
+        found[key] = found.pop(UNAVERAGED)
+    return found
 
 
 def main_optimizer(keys: Sequence[str]) -> str:

@@ -25,8 +25,8 @@ from ...dtypes import ITEM_BYTES, TORCH_NAMES
 from ...universal.disk import Disk, explained
 from ...universal.errors import CorruptError, UsageError
 from ...universal.geometry import row_major
-from ..pickles.inert import Global
-from ..pickles.pickling import Construct, Ordered, Persistent, dumps
+from ..pickles.inert import Global, Ordered
+from ..pickles.pickling import Construct, Persistent, dumps
 from .read import STORAGES
 from .zipfiles import CENTRAL, END, END64, FULL16, FULL32, LOCAL, LOCATOR64
 

@@ -64,6 +64,7 @@ OPTIONS = {
     **dict.fromkeys(["--json", "--no-progress", "--dry-run", "--resume", "--allow-lossy", "--no-sync"], ""),
     **dict.fromkeys(["--no-verify", "--archive", "--tile", "--tensors", "--quick", "--full", "--digest"], ""),
     **dict.fromkeys(["--masters", "--weights-only", "--tensors-only", "--common", "--all", "--maximize"], ""),
+    "--drop-modules": "",
     "--abs": "100",
     "--best": "max",
     "--beta": "0.3",
@@ -99,7 +100,7 @@ OPTIONS = {
     "--world": "4",
 }
 """A value for each option that differs from its default and from those in MODES."""
-HONOURED_IDLY = {"--allow-lossy", "--no-progress", "--no-verify", "--full"}
+HONOURED_IDLY = {"--allow-lossy", "--drop-modules", "--no-progress", "--no-verify", "--full"}
 """Permissions and defaults, which are satisfied even if nothing is lost, drawn or checksummed."""
 NOTHING_TO_ACT_ON = {
     ("reshard", "folder out --to accelerate", "--param-names"): "checked, and the states keep their numbers anyway",

@@ -4,7 +4,9 @@ import copy
 import io
 import json
 import re
+import shutil
 from argparse import Namespace
+from collections import OrderedDict, defaultdict
 from importlib import metadata
 from pathlib import Path
 
@@ -120,7 +122,7 @@ def test_the_options_of_a_target_replace_the_keys_of_the_source():
     assert comparable(everything_in("out")[1]) == comparable({"net": state[0], "adam": state[1]})
 
 
-def save_as_deepspeed(tag, *, tied=False, **changes):
+def save_as_deepspeed(tag, *, tied=False, stage=2, **changes):
     """Save a layer whose weight is frozen, as ZeRO-2 does with exclude_frozen_parameters."""
     bias = torch.rand(2, requires_grad=True)
     optimizer = torch.optim.AdamW([bias])
@@ -130,10 +132,11 @@ def save_as_deepspeed(tag, *, tied=False, **changes):
     model |= {"param_shapes": [{"bias": bias.shape}], "shared_params": {"head": "weight"} if tied else {}}
     model |= {"frozen_param_shapes": None, "frozen_param_fragments": None, "global_steps": 1, "position": (3, 4)}
     states = {"base_optimizer_state": optimizer.state_dict(), "single_partition_of_fp32_groups": [bias.detach()]}
-    Path("saved", tag).mkdir(parents=True)
+    Path("saved", tag).mkdir(parents=True, exist_ok=True)
     torch.save(model | changes, f"saved/{tag}/mp_rank_00_model_states.pt")
     torch.save(
-        {"optimizer_state_dict": states | {"zero_stage": 2}}, f"saved/{tag}/zero_pp_rank_0_mp_rank_00_optim_states.pt"
+        {"optimizer_state_dict": states | {"zero_stage": stage}},
+        f"saved/{tag}/zero_pp_rank_0_mp_rank_00_optim_states.pt",
     )
     Path("saved/latest").write_text(tag)
 
@@ -154,13 +157,55 @@ def test_a_frozen_tensor_that_zero3_cannot_load_is_dropped_only_with_consent(cap
     assert "are left out: head" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize(("tag", "universal"), [("best", "best"), ("global_step7", "global_step7_universal")])
+@pytest.mark.parametrize(
+    ("tag", "universal"),
+    [("best", "best"), ("global_step7", "global_step7_universal"), ("my_universal", "my_universal")],
+)
 def test_a_tag_survives_deepspeeds_universal_format(tag, universal):
     save_as_deepspeed(tag, tied=True)
     assert ckpt("convert saved between --to deepspeed-universal:zero2") == 0
     assert ckpt("reshard between out --to deepspeed:zero2") == 0
     assert [Path(name).read_text() for name in ("between/latest_universal", "out/latest")] == [universal, tag]
     assert torch.load(f"out/{tag}/mp_rank_00_model_states.pt")["frozen_param_fragments"] is None
+
+
+TYPED = {
+    "shape": torch.Size([2, 3]),
+    "seen": {(1, 2)},
+    "fixed": frozenset([3]),
+    "path": Path("a/b"),
+    "inner": (OrderedDict(b=[torch.Size([1])], a={4}), defaultdict(int, c=1), defaultdict(list, {5: [6]})),
+}
+
+
+@pytest.mark.parametrize("direct", [True, False])
+def test_a_value_keeps_its_type_in_a_reshard(direct):
+    save_as_deepspeed("best", **TYPED)
+    reshard("deepspeed:zero2,dp=2", direct=direct)
+    assert ckpt("convert out file --to torch --allow-lossy") == ckpt("convert file first --to dcp") == 0
+    assert ckpt("reshard first second --to dcp:dp=2") == 0
+    files = [torch.load(path, weights_only=False) for path in ("out/best/mp_rank_00_model_states.pt", "file")]
+    for found in (*files, everything_in("second")[1]):
+        assert repr({key: found[key] for key in TYPED}) == repr(TYPED)
+
+
+def test_a_dictionary_whose_default_cannot_be_written_is_a_loss(capsys):
+    save_as_deepspeed("best", counts=defaultdict(Namespace, a=1))
+    assert ckpt("reshard saved out --to deepspeed:zero2") == 7
+    assert "counts (collections.defaultdict)" in capsys.readouterr().err
+    assert ckpt("reshard saved out --to deepspeed:zero2 --allow-lossy") == 0
+    assert torch.load("out/best/mp_rank_00_model_states.pt")["counts"] == {"a": 1}
+
+
+def test_a_folder_of_the_trainer_returns_from_accelerate_with_its_own_files():
+    weights, optimizer = trained("with names")
+    Path("saved").mkdir()
+    save_file(weights, "saved/model.safetensors")
+    save_file(trained()[0], "saved/model_1.safetensors")
+    torch.save(optimizer, "saved/optimizer.pt")
+    Path("saved/trainer_state.json").write_text('{"global_step": 1}')
+    assert ckpt("convert saved between --to accelerate --allow-lossy") == ckpt("convert between out --to trainer") == 0
+    assert {path.name for path in Path("out").iterdir()} == {path.name for path in Path("saved").iterdir()}
 
 
 def test_pickled_weights_keep_their_file_names():
@@ -270,34 +315,110 @@ def in_accelerate(model, other):
         (in_accelerate, "custom_checkpoint_0"),
     ],
 )
-def test_a_second_module_is_chosen_by_name_or_dropped_with_consent(save, key, capsys):
+def test_weights_that_no_format_declares_are_named_by_an_export_and_chosen_by_their_key(save, key, capsys):
     save(model := llama(), other := llama())
-    assert ckpt("export saved out") == 7
+    assert ckpt("export saved out") == 0
     assert f"left out: {key} (" in capsys.readouterr().err
-    assert ckpt("export saved out --allow-lossy") == ckpt(f"export saved other --module {key}") == 0
+    assert ckpt("convert saved none --to hf --allow-lossy") == 7
+    assert ckpt(f"export saved other --module {key}") == 0
     for folder, expected in (("out", model), ("other", other)):
         torch.testing.assert_close(load_file(f"{folder}/model.safetensors"), dict(expected.state_dict()), **EXACT)
     assert ckpt("diff saved out --weights-only") == ckpt("diff out saved --weights-only") == 1
     assert ckpt(f"diff saved other --weights-only --module {key}") == 0
 
 
-def test_batches_and_statistics_are_no_modules_but_a_list_of_averages_is_one():
+def test_batches_and_statistics_are_no_modules_but_a_list_of_averages_is_one(capsys):
     model = llama()
     values = {"noise": torch.rand(model.lm_head.weight.shape), "metrics": {"confusion": torch.rand(3, 3)}}
-    values["loss"] = torch.nn.CrossEntropyLoss(torch.rand(3)).state_dict()
+    values["loss"] = torch.nn.ModuleDict({"ce": torch.nn.CrossEntropyLoss(torch.rand(3))}).state_dict()
     values["norms"] = {name: weight.detach().norm() for name, weight in model.named_parameters()}
     torch.save({"model": model.state_dict(), **values}, "saved")
     assert ckpt("export saved out") == ckpt("diff saved out --weights-only") == 0
     averages = [parameter.detach().clone() for parameter in model.parameters()]
     for number, average in enumerate(({"shadow": averages}, {"state": llama().state_dict()})):
         torch.save({"model": model.state_dict(), "swa_optimizer": average}, f"saved{number}")
-        assert ckpt(f"export saved{number} out{number}") == 7
+        assert ckpt(f"export saved{number} out{number}") == 0
+        assert "left out: swa_optimizer." in capsys.readouterr().err
+
+
+def test_a_pickled_module_beside_the_model_is_dropped_only_with_consent():
+    torch.save({"model": trained()[0], "ema": torch.nn.Linear(2, 2)}, "saved")
+    assert [ckpt("export saved out"), ckpt("export saved out --drop-modules")] == [7, 0]
+
+
+def save_averaged(path="saved"):
+    """Save what Lightning's WeightAveraging does. Return the trained weights and their average."""
+    weights, optimizer = trained("with names")
+    state = {"state_dict": trained()[0], "current_model_state": weights, "optimizer_states": [optimizer]}
+    state |= {"averaging_state": {"n_averaged": torch.tensor(1)}, "pytorch-lightning_version": "2.6", "global_step": 1}
+    torch.save(state, path)
+    return weights, state["state_dict"]
+
+
+@pytest.mark.parametrize("between", ["holdfast", "dcp", "torch"])
+def test_lightnings_average_stays_beside_the_trained_model_and_returns_to_its_place(between):
+    weights, average = save_averaged()
+    assert ckpt(f"convert saved between --to {between}") == ckpt("convert between back --to lightning") == 0
+    back = torch.load("back")
+    torch.testing.assert_close([back["current_model_state"], back["state_dict"]], [weights, average], **EXACT)
+    assert back["averaging_state"] == {"n_averaged": 1}
+    assert [ckpt("export between out"), ckpt("export between out --module .")] == [7, 0]
+    torch.testing.assert_close(load_file("out/model.safetensors"), dict(weights), **EXACT)
+
+
+def test_lightnings_average_is_chosen_by_its_key_and_needs_a_consent_of_its_own():
+    weights, average = save_averaged()
+    for key, expected in {
+        "state_dict": average,
+        "averaged_model_state": average,
+        "current_model_state": weights,
+    }.items():
+        assert ckpt(f"export saved {key} --module {key}") == 0
+        torch.testing.assert_close(load_file(f"{key}/model.safetensors"), dict(expected), **EXACT)
+    command = "convert saved out --to accelerate --allow-lossy"
+    assert [ckpt(command), ckpt(f"{command} --drop-modules")] == [7, 0]
+    torch.testing.assert_close(load_file("out/model.safetensors"), dict(weights), **EXACT)
+
+
+def in_averaged_lightning(model, other):
+    state = {"state_dict": other.state_dict(), "current_model_state": model.state_dict(), "averaging_state": {}}
+    torch.save(state | {"pytorch-lightning_version": "2.6"}, "saved")
+
+
+AVERAGES = {
+    "averaged_model_state": in_averaged_lightning,
+    "callbacks.EMA.weights": in_lightning,
+    "ema": in_file,
+}
+FORMATS = ("holdfast", "dcp:dp=2", "torch", "lightning", "accelerate", "trainer", "hf")
+
+
+@pytest.mark.parametrize("second", long_except(FORMATS, "lightning"))
+@pytest.mark.parametrize("first", long_except(FORMATS, "dcp:dp=2"))
+@pytest.mark.parametrize("key", AVERAGES)
+def test_a_model_and_its_average_give_their_logits_after_two_conversions_unless_one_is_refused(key, first, second):
+    AVERAGES[key](model := llama(), average := llama())
+    code = ckpt(f"convert saved a --to {first} --allow-lossy") or ckpt(f"convert a b --to {second} --allow-lossy")
+    has_place = {first, second}.isdisjoint(["accelerate", "trainer", "hf"])
+    assert (code, Path("b").exists()) == ((0, True) if has_place else (7, False))
+    tokens = torch.arange(8)[None]
+    for number, (module, expected) in enumerate({".": model, key: average}.items() if has_place else ()):
+        assert ckpt(f"export b out{number} --module {module}") == 0
+        model.config.save_pretrained(f"out{number}")
+        loaded = type(model).from_pretrained(f"out{number}")
+        torch.testing.assert_close(loaded(tokens).logits, expected(tokens).logits, **EXACT)
+
+
+def test_a_merge_of_lightnings_files_is_not_hidden_by_the_average_of_one():
+    first, second = (save_averaged(path)[0] for path in ("a", "b"))
+    assert ckpt("merge a b --out mean --to source") == 0
+    torch.testing.assert_close(torch.load("mean")["state_dict"], {n: (first[n] + second[n]) / 2 for n in first})
 
 
 def test_a_model_without_a_key_is_chosen_by_a_dot(capsys):
     model = llama()
     dcp.save({**model.state_dict(), "ema": llama().state_dict()}, checkpoint_id="saved", no_dist=True)
-    assert ckpt("export saved out") == 7
+    assert ckpt("export saved all") == 0
     assert "`--module .` the model" in capsys.readouterr().err
     assert ckpt("export saved out --module .") == 0
     torch.testing.assert_close(load_file("out/model.safetensors"), dict(model.state_dict()), **EXACT)
@@ -357,7 +478,27 @@ def test_a_submodule_is_exported_with_a_tensor_that_it_shares(capsys):
     torch.testing.assert_close(load_file("out/model.safetensors"), dict(student.state_dict()), **EXACT)
 
 
-def test_an_average_that_a_job_protects_is_a_second_module(host, tmp_path):
+def checkpoint_of_job(objects, host, folder):
+    state = ScriptState(objects, rank=0, world_size=1, device=torch.device("cpu"))
+    state.step = 1
+    keeping.Keeper(state, 0, 1, host.manager_socket).keep()
+    return keeping.save(host.manager_socket, 1, 1, folder)
+
+
+def test_a_copy_that_a_job_protects_as_a_module_is_not_exported_beside_the_model(host, tmp_path):
+    model = llama()
+    average = AveragedModel(llama())
+    saved = checkpoint_of_job(
+        {"ema": average, "net": model, "adam": torch.optim.Adam(model.parameters())}, host, tmp_path
+    )
+    assert ckpt(f"export {saved} out") == ckpt(f"convert {saved} out --to hf --allow-lossy") == 7
+    choices = {"--drop-modules": model, "--allow-lossy": model, "--module .": model, "--module ema": average.module}
+    for number, (option, expected) in enumerate(choices.items()):
+        assert ckpt(f"export {saved} out{number} {option}") == 0
+        torch.testing.assert_close(load_file(f"out{number}/model.safetensors"), dict(expected.state_dict()), **EXACT)
+
+
+def test_an_average_in_a_protected_object_goes_wherever_the_target_has_a_place(host, tmp_path):
     class Average:
         def state_dict(self):
             return other.state_dict()
@@ -366,12 +507,22 @@ def test_an_average_that_a_job_protects_is_a_second_module(host, tmp_path):
             other.load_state_dict(state)
 
     other = llama()
-    state = ScriptState({"model": llama(), "ema": Average()}, rank=0, world_size=1, device=torch.device("cpu"))
-    state.step = 1
-    keeping.Keeper(state, 0, 1, host.manager_socket).keep()
-    saved = keeping.save(host.manager_socket, 1, 1, tmp_path)
-    assert [ckpt(f"export {saved} out"), ckpt(f"export {saved} out --module ema")] == [7, 0]
+    saved = checkpoint_of_job({"model": llama(), "ema": Average()}, host, tmp_path)
+    assert ckpt(f"export {saved} out --module ema") == 0
     assert_same_weights(type(other).from_pretrained("out"), other)
+    codes = [
+        ckpt(f"convert {saved} {to} --to {to} --allow-lossy") for to in ("torch", "dcp", "lightning", "accelerate")
+    ]
+    assert codes == [0, 0, 0, 7]
+    for values in (torch.load("torch"), torch.load("lightning"), everything_in("dcp")[1]):
+        torch.testing.assert_close(values["ema"], other.state_dict(), **EXACT)
+
+
+@pytest.mark.parametrize("frozen", [{}, {"weight": torch.ones(2, 2)}])
+def test_an_export_of_zero1_mentions_frozen_parameters_unless_it_has_some(frozen, capsys):
+    save_as_deepspeed("best", stage=1, module={"bias": torch.ones(2), **frozen})
+    assert ckpt("export saved out") == 0
+    assert ("exclude_frozen_parameters" in capsys.readouterr().err) == (not frozen)
 
 
 def test_parameters_that_were_never_saved_are_mentioned_or_refused(capsys):
@@ -411,14 +562,45 @@ def test_every_command_reads_the_step_that_a_resume_would_and_names_it(pointer, 
     assert ckpt("prune run --keep-last 1") == 0
 
 
-def test_a_universal_checkpoint_of_deepspeed_does_not_hide_a_later_native_one(capsys):
-    save_as_deepspeed("global_step1")
+def test_the_step_of_dcp_is_the_one_that_a_resume_would_take(capsys):
+    weights, optimizer = trained()
+    for state in optimizer["state"].values():
+        state["step"] += 4
+    dcp.save({"model": weights, "optim": optimizer, "progress": {"step": 20}}, checkpoint_id="saved", no_dist=True)
+    assert ckpt("export saved out") == 0
+    assert "read step 20 from saved" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("pattern", ["MANIFEST.json", "**/*.safetensors"])
+def test_an_export_of_a_damaged_newest_checkpoint_names_the_command_that_takes_an_earlier_one(pattern, capsys):
+    Path("run").mkdir()
+    for step in (10, 20):
+        tensors = models.llama(step, layers=0)
+        models.save(Path(f"run/step-{step:08}"), tensors, models.details(tensors, step))
+    for file in Path("run/step-00000020").glob(pattern):
+        file.write_bytes(bytes(file.stat().st_size))
+    assert ckpt("export run out") == 1
+    assert main(capsys.readouterr().err.partition("an earlier one: holdfast ckpt ")[2].split()) == 0
+    assert "read step 10 from run/step-00000010" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("earlier", "later", "named"),
+    [
+        ("global_step1", "global_step2", "saved/global_step2"),
+        ("first", "last", "saved"),
+        ("last", "last", "saved/last"),
+    ],
+)
+def test_a_universal_checkpoint_of_deepspeed_does_not_hide_a_later_native_one(earlier, later, named, capsys):
+    save_as_deepspeed(earlier)
     assert ckpt("convert saved between --to deepspeed-universal:zero2") == 0
-    for path in Path("between").iterdir():
-        path.rename(Path("saved", path.name))
-    save_as_deepspeed("global_step2", global_steps=2)
-    assert ckpt("inspect saved") == 0
-    assert "read step 2 from saved/global_step2" in capsys.readouterr().err
+    shutil.copytree("between", "saved", dirs_exist_ok=True)
+    save_as_deepspeed(later, global_steps=2)
+    assert ckpt("export saved out --masters --allow-lossy") == 0
+    assert f"read step 2 from {named}\n" in capsys.readouterr().err
+    expected = torch.load(f"saved/{later}/mp_rank_00_model_states.pt")["module"]
+    torch.testing.assert_close(load_file("out/model.safetensors"), expected, **EXACT)
 
 
 @pytest.mark.parametrize("verb", ["convert", "reshard", "merge", "prune"])

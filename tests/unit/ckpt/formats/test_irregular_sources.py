@@ -162,13 +162,16 @@ def test_objects_next_to_the_tensors_are_listed_and_block_nothing(capsys: Captur
     values = {"when": when, "where": tmp_path, "args": Settings(), "seen": {3, 4}, "took": datetime.timedelta(1)}
     torch.save({"model": {"w": torch.ones(2)}, **values}, tmp_path / "date.pt")
     assert torch.equal(load(tmp_path / "date.pt")["w"], torch.ones(2))
-    assert open_any(tmp_path / "date.pt").metadata["client"]["where"] == str(tmp_path)
+    where = open_any(tmp_path / "date.pt").metadata["client"]["where"]
+    assert where == {"$value": str(tmp_path), "$pickled_as": "pathlib.PosixPath"}
     assert run("export", tmp_path / "date.pt", tmp_path / "hf") == 0
-    assert "left out: values of the job are left out: when, args, seen, took" in capsys.readouterr().out
+    assert "left out: values of the job are left out: when, where, args, seen, took" in capsys.readouterr().out
     assert run("convert", tmp_path / "date.pt", tmp_path / "b.pt", "--to", "torch") == 7
     said = capsys.readouterr().err
     assert all(name in said for name in ("when (datetime.datetime)", "args (", "took (datetime.timedelta)"))
-    assert again(tmp_path / "date.pt", "--allow-lossy")["args"]["state"] == {"depth": 3}
+    with torch.serialization.safe_globals([type(tmp_path)]):
+        found = again(tmp_path / "date.pt", "--allow-lossy")
+    assert (found["args"]["state"], found["where"], found["seen"]) == ({"depth": 3}, tmp_path, {3, 4})
 
 
 @pytest.mark.parametrize(

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 import torch
 
-from holdfast.ckpt.formats.pickles.inert import Global
-from holdfast.ckpt.formats.pickles.pickling import Construct, Ordered, Persistent, dumps
+from holdfast.ckpt.formats.pickles.inert import Global, Ordered
+from holdfast.ckpt.formats.pickles.pickling import Construct, Persistent, dumps
 from holdfast.ckpt.formats.torch_files.read import Stored, is_torch, plain, read_torch
 from holdfast.ckpt.formats.torch_files.write import Tensor, scalar, write_torch
 from holdfast.ckpt.universal.errors import CheckpointError, CorruptError, UnsafeError, UnsupportedError

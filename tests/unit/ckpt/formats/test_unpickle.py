@@ -18,8 +18,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from holdfast.ckpt.formats.deepspeed.read import stage_of
-from holdfast.ckpt.formats.pickles.inert import Global, Instance
-from holdfast.ckpt.formats.pickles.pickling import Construct, Ordered, dumps
+from holdfast.ckpt.formats.pickles.inert import Global, Instance, Ordered
+from holdfast.ckpt.formats.pickles.pickling import Construct, dumps
 from holdfast.ckpt.formats.pickles.unpickle import COPIES_BYTES, loads
 from holdfast.ckpt.formats.torch_files.read import Stored, read_torch
 from holdfast.ckpt.universal.errors import CheckpointError, CorruptError, UnsafeError, UnsupportedError
