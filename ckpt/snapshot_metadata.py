@@ -76,6 +76,8 @@ class Origin(PlanOrigin):
     """As JSON, the launch that committed the state, its code and its trackers' runs (runtime/base/repeat/launch.py)."""
     role: NotRequired[str]
     """As JSON, a script's rank's place in its meshes and groups, and its seeds (runtime/base/recovery/roles.py)."""
+    undone: NotRequired[int]
+    """The highest later step that a recovery has undone. A script's own checkpoints may reach that far."""
 
 
 class InexactHistory(TypedDict):

@@ -149,6 +149,7 @@ class Word(IntEnum):
     VALUES = 50  # number of StepValues written to their ring
     NUMERICS = 51  # number of the trainer whose numerics identity the page holds; 0: none
     NOTES = 52  # number of StepNotes written to their ring, at first by the agent from the previous page
+    FURTHEST_STEP = 53  # trainer << 40 | the highest step of earlier processes in this place; written by the agent
     STEADY_NS = 54  # a silence that each of the last steps may have had; 0 until there are enough of them
     WATCHED_STEP = 55  # the last step in which the rank looks for the batch of a device's error; written by the agent
     MARKS_COLLECTIVES = 56  # 1: the rank records which collectives its GPU has reached; written by the agent

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from ..remote.location import Place
 from ..universal.errors import CheckpointError
+from ..universal.file_kinds import kinds_of
 from ..universal.model import safe_path
 from ..universal.open import open_checkpoint
 from ..universal.read import Reader
@@ -27,5 +28,6 @@ def companions(saved: Path | None, checkpoints: Place) -> dict[str, bytes]:
         for last in committed_steps(checkpoints, newest=1).values() if isinstance(checkpoints, Path) else ():
             if (last / "state" / "opaque").is_dir():
                 with Reader(open_checkpoint(last)) as reader:
-                    return {name: bytes(reader.opaque(name)) for name in reader.checkpoint.opaque}
+                    kinds = kinds_of(reader.checkpoint.opaque)
+                    return {name: bytes(reader.opaque(name)) for name, kind in kinds.items() if kind == "companion"}
     return {}

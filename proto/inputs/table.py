@@ -51,7 +51,7 @@ def read_table(
     Args:
         text: The table, as `read_text` returns it.
         columns: The names of the columns.
-        parse: Returns a row's value, or raises InputError. Above the first header, such a line is part of a title.
+        parse: Returns a row's value, or raises InputError. Such lines are a title if only they precede a header.
         required: How many of the first columns every row must fill.
         delimiters: The delimiters to try on each line, in this order.
     """
@@ -60,6 +60,8 @@ def read_table(
     header_line = next((line for line, cells in first if _header(cells, columns, required)), 0)
     has_commas = _has_decimal_commas(text)
     heads = names
+    in_title: InputError | None = None
+    has_rows = False
     for line, cells in _records(text, required, delimiters):
         if header := _header(cells, columns, required):
             heads = header + [name for name in names[len(header) :] if name not in header]
@@ -68,10 +70,16 @@ def read_table(
         row = TableRow(line, {name: found.get(name, "") for name in names}, any(cells[len(heads) :]), has_commas)
         try:
             _check(row, names[:required])
-            yield parse(row)
+            value = parse(row)
         except InputError as error:
-            if line > header_line:
+            if line > header_line or has_rows:
                 raise InputError(f"line {line}: {error}") from None
+            in_title = in_title or InputError(f"line {line}: {error}")
+            continue
+        if in_title and line < header_line:
+            raise in_title
+        has_rows = True
+        yield value
 
 
 def _check(row: TableRow, required: Sequence[str]) -> None:
@@ -93,7 +101,7 @@ def _has_decimal_commas(text: str) -> bool:
 
 def _records(text: str, required: int, delimiters: str) -> Iterator[tuple[int, list[str]]]:
     """The line number and the cells of each record that is neither blank nor a comment."""
-    lines = enumerate(text.split("\n"), 1)
+    lines = enumerate(text.replace("\n\ufeff", "\n").split("\n"), 1)  # Joined files have several marks.
     for number, line in lines:
         if _is_comment(line):
             continue

@@ -9,6 +9,8 @@ from datetime import timedelta
 from types import NoneType
 from typing import Any, Literal, SupportsFloat
 
+import torch
+
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.recovery.interval import marks_default
 
@@ -144,7 +146,7 @@ class Protected:
             numbers = {str(name): float(value) for name, value in dict(metrics).items()} if metrics else {}
         except (TypeError, ValueError, RuntimeError) as error:
             raise ConfigError(f"commit(metrics=...) must map each name to a single number: {error}") from None
-        self._implementation.commit(loss, numbers)
+        self._implementation.commit(loss.detach() if isinstance(loss, torch.Tensor) else loss, numbers)
 
     def wait_for_copy(self) -> None:
         """Wait until the last committed step is copied, and count the current step as one that updates the weights.

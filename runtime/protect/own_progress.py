@@ -4,7 +4,8 @@
     all report the same, and nothing newer exists ──▶ the generation starts with the script's state, at that step
 
 The coordinator decides (proto/recovery/resume_step.py). A restarted process reports again, so the script's state also
-wins until the first snapshot is complete. A checkpoint that the user has named with --resume always applies.
+wins until the first snapshot is complete. A checkpoint that the user has named with --resume always applies. So does
+one that a recovery has left behind the script's, because only repeating the undone steps is sure to be exact.
 """
 
 from __future__ import annotations
@@ -39,6 +40,8 @@ class Saved:
     """The state_dict() of each protected object, without tensors."""
     updates: int
     """The highest count in its optimizers' state."""
+    undone: int
+    """The highest later step that a recovery has undone, or 0."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,16 +90,18 @@ def own_progress(count: UpdateCount, checkpoints: Checkpoints, session: Session)
         setup.remember(key, known, at_once=True)
     if not known:
         return OwnProgress()
-    step, updates, is_copy = known
-    if count.now < updates or (count.now == updates and not is_copy):
+    step, updates, is_copy, undone = known
+    own_step = step + count.now - updates
+    if own_step < step or (own_step == step and not is_copy) or step < own_step <= undone:
         return OwnProgress()
-    return OwnProgress(step + count.now - updates, outdated_step=step)
+    return OwnProgress(own_step, outdated_step=step)
 
 
 def _read(count: UpdateCount, checkpoints: Checkpoints, session: Session) -> list[int]:
-    """The checkpoint's step, its count of updates, and whether it is only a copy of the script's, without a step since.
+    """The checkpoint's step, its count of updates, whether it only copies the script's, and its highest undone step.
 
-    Empty if they are unknown, or if that training is over. A copy lacks what a framework loads in its first step.
+    Empty if they are unknown, or if that training is over. A copy has no step since the script's checkpoint, so it
+    lacks what a framework loads in its first step.
     """
     with contextlib.suppress(CheckpointError, KeyError):
         start = checkpoints.open_first()
@@ -105,11 +110,12 @@ def _read(count: UpdateCount, checkpoints: Checkpoints, session: Session) -> lis
             updates = count.saved(saved)
             position = saved.objects[OWN_NAME]["data"]
             is_copy = isinstance(position, dict) and "foreign" in position
-            return [] if updates is None else [saved.step, updates, is_copy]
+            return [] if updates is None else [saved.step, updates, is_copy, saved.undone]
     return []
 
 
 def _described(checkpoint: Checkpoint) -> Saved:
     slots = Old.of(checkpoint).slots
     updates = max(checkpoint.steps.values(), default=0)
-    return Saved(checkpoint.topic("trainer")["step"], slots[min(slots)]["user"], int(updates))
+    undone = max(slot["origin"].get("undone", 0) for slot in slots.values())
+    return Saved(checkpoint.topic("trainer")["step"], slots[min(slots)]["user"], int(updates), undone)

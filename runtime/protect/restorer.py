@@ -236,6 +236,7 @@ class Restorer:
             observer.entering()
         self._snapshots.formed(formed)
         self._state.partition = formed.partition.number
+        self._state.furthest_step = self._session.lease.page.marked_step(Word.FURTHEST_STEP, self._session.trainer)
         if formed.fresh:
             self._state.step = 0
             sources = []

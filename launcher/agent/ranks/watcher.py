@@ -207,6 +207,7 @@ class Slot:
         fired = self.page.lease.get(Word.FIRED_MASK)
         notes = self.page.lease.notes()
         epoch_ends = {word: self.page.lease.get(word) for word in (Word.EPOCH_END, Word.POSSIBLE_EPOCH_END)}
+        furthest = max(self.page.lease.marked_step(Word.FURTHEST_STEP, self.trainer), self.live_step)
         self.page.close()
         self.incarnation += 1
         self.page, self.proc = Page.create(time.monotonic_ns(), fired), proc
@@ -214,6 +215,7 @@ class Slot:
             self.page.lease.add_note(note)
         for word, value in epoch_ends.items():
             self.page.lease.set(word, value)
+        self.page.lease.mark_step(Word.FURTHEST_STEP, self.trainer, furthest)
         self.open(clock_ns)
         self.state, self.repeats = SlotState.RUNNING, True
 

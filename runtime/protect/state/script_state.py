@@ -107,6 +107,7 @@ class ScriptState:
     ) -> None:
         self.step = 0
         self.born = 0  # generation that produced the state
+        self.furthest_step = 0  # the highest step that earlier processes have committed
         self.metrics: tuple[int, dict[str, float]] = (0, {})  # a step, and the scores of its weights
         self.overwritten = False  # whether load() has touched the initial weights
         self._rank = rank
@@ -425,6 +426,8 @@ class ScriptState:
         metadata["origin"]["settings"] = self._record
         metadata["origin"]["role"] = self.generators.record()
         metadata["origin"].update(launch.origin())
+        if self.furthest_step > self.step:
+            metadata["origin"]["undone"] = self.furthest_step
         if topics := self._first_topics or configs.get("model_topics"):
             metadata["model_topics"] = topics
         if self._found.shards:
@@ -590,6 +593,7 @@ class ScriptState:
             self.keep_separately()
         self.step = step
         self.born = metadata["origin"]["generation"]
+        self.furthest_step = max(self.furthest_step, metadata["origin"].get("undone", 0))
 
     def _load_masters(self, tensors: Tensors, metadata: SnapshotMetadata) -> None:
         """Load the parameters that an engine keeps in a form of its own."""

@@ -176,6 +176,16 @@ def test_a_title_needs_a_header_below_it():
         read_trace("Faults of March\n1,kill,0\n", hold_s=1.0)
 
 
+@pytest.mark.parametrize(("above", "line"), [("1,kil,0\n2,kill,1", 1), ("2,kill,1\n1,kil,0", 2)])
+def test_a_mistyped_row_beside_valid_ones_is_no_title(above, line):
+    with pytest.raises(ConfigError, match=rf"^line {line}: "):
+        read_trace(f"{above}\nseconds,kind,target\n3,kill,0\n", hold_s=1.0)
+
+
+def test_joined_files_may_each_have_a_mark():
+    assert read_trace("1,kill,0\n\ufeff2,kill,1\n", hold_s=1.0) == read_trace("1,kill,0\n2,kill,1\n", hold_s=1.0)
+
+
 @pytest.mark.parametrize("other", ["12,5;kill;1", "12;kill;1", "12,5\tkill\t1"])
 def test_a_point_that_may_separate_thousands_is_refused(other):
     with pytest.raises(ConfigError, match=r"^line 2: .* is ambiguous"):
