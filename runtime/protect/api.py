@@ -128,7 +128,9 @@ class Protected:
         """
         return self._implementation.steps(until)
 
-    def commit(self, loss: float = math.nan, *, metrics: Mapping[str, SupportsFloat] | None = None) -> None:
+    def commit(
+        self, loss: float | torch.Tensor = math.nan, *, metrics: Mapping[str, SupportsFloat] | None = None
+    ) -> None:
         """Mark the current step as complete, and start its snapshot.
 
         Call this after each step of a loop that uses neither batches() nor steps(). Inside those iterators it is
@@ -146,7 +148,7 @@ class Protected:
             numbers = {str(name): float(value) for name, value in dict(metrics).items()} if metrics else {}
         except (TypeError, ValueError, RuntimeError) as error:
             raise ConfigError(f"commit(metrics=...) must map each name to a single number: {error}") from None
-        self._implementation.commit(loss.detach() if isinstance(loss, torch.Tensor) else loss, numbers)
+        self._implementation.commit(loss.item() if isinstance(loss, torch.Tensor) else loss, numbers)
 
     def wait_for_copy(self) -> None:
         """Wait until the last committed step is copied, and count the current step as one that updates the weights.
