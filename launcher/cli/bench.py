@@ -36,6 +36,9 @@ BENCHMARKS: Final = {
     "parity": {
         "erasure": Row("throughput.erasure:main", "erasure coding rates, against memcpy, pyeclib and zfec"),
     },
+    "tensors": {
+        "tensors": Row("checkpoint.many_tensors:main", "the tools and a job's save with ten times as many tensors"),
+    },
     "elastic": {
         "stages": Row("recovery.fewer_stages:stages", "a torch pipeline with fewer stages, against a restart from DCP"),
     },
