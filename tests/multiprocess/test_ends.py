@@ -70,14 +70,12 @@ def test_a_job_outlives_all_its_folders_replaces_its_processes_and_is_saved(tmp_
         folder.mkdir()
     logs, checkpoints, temporary, runtime, work = swept
     options = "--log-dir", str(logs), "--checkpoint-dir", str(checkpoints), "--checkpoint-every", "1000000"
-    options += "--job-id", f"swept{os.getpid()}"
     with started(tmp_path, "wait", *options, cwd=work, TMPDIR=str(temporary), XDG_RUNTIME_DIR=str(runtime)) as run:
         await_step(run, tmp_path, 3)
         events = [json.loads(line) for line in (logs / "events.jsonl").read_text().splitlines()]
         pids = {event["event"]: event["pid"] for event in events if "pid" in event}
         for folder in (logs, checkpoints, runtime, *temporary.glob("holdfast-*")):
             shutil.rmtree(folder.rename(tmp_path / "swept"))  # rename first, because the job keeps writing
-        shutil.rmtree(next(Path("/dev/shm").glob(f"holdfast-swept{os.getpid()}-*")))
         wait_for(lambda: any(temporary.glob("holdfast-*/saver.page")), DEADLINE_S, "the saver's page")
         for process in ("coordinator", "saver", "rank"):
             with contextlib.suppress(ProcessLookupError):  # a saver that was still starting found no page and exited

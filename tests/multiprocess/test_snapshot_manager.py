@@ -146,7 +146,7 @@ def wait_for(condition: Callable[[], bool], what: str) -> None:
 
 RANK = """
 import os, sys
-from holdfast.ckpt.memory.arena import ArenaEntry, arena_bytes
+from holdfast.ckpt.memory.table import ArenaEntry, arena_bytes
 from holdfast.ckpt.memory.client import ManagerClient
 name, job, token, slot, *steps = sys.argv[1:]
 client = ManagerClient(name, job=job, token=token, role="rank", rank=int(slot), timeout_s=20.0)
@@ -226,7 +226,7 @@ def test_a_replacement_continues_writing_in_the_dead_ranks_memory(manager: Manag
 
 RACER = """
 import sys
-from holdfast.ckpt.memory.arena import ArenaEntry, arena_bytes
+from holdfast.ckpt.memory.table import ArenaEntry, arena_bytes
 from holdfast.ckpt.memory.client import ManagerClient
 client = ManagerClient(sys.argv[1], job=sys.argv[2], token=sys.argv[3], role="rank", rank=0, timeout_s=20.0)
 entries = [ArenaEntry(str(i), "weight", "U8", (100_000,), 0, 100_000) for i in range(8)]

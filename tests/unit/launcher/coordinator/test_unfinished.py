@@ -43,7 +43,7 @@ def test_restarts_that_no_agent_counts_are_limited_until_a_new_step_is_committed
     job.membership.policy = RestartPolicy.RESTART_ALL
 
     def restarts(count: int) -> list:
-        return [one for _ in range(count) for one in of(StopJob, start.fall_back(job, cluster.now_ns, "no reason"))]
+        return [one for _ in range(count) for one in of(StopJob, start.begin(job, cluster.now_ns, "no reason", {}))]
 
     assert restarts(IDLE_RESTARTS) == []
     job.membership.commit(0, 6, 0.0)

@@ -23,7 +23,8 @@ def test_no_secret_is_recorded() -> None:
     environment = {"HF_TOKEN": "s3cret", "HOLDFAST_TOKEN": "s3cret", "WORLD_SIZE": "4"}
     command = RecordedCommand.of([*harmless, *secret], False, None, environment)
     assert "s3cret" not in command.encode()
-    assert (command.argv[: len(harmless)], command.variables) == (harmless, {"WORLD_SIZE": "4"})
+    variables = {"WORLD_SIZE": "4", "HOLDFAST_RECOVERY": "exact"}
+    assert (command.argv[: len(harmless)], command.variables) == (harmless, variables)
 
 
 @pytest.mark.parametrize(
