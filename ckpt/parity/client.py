@@ -15,14 +15,15 @@ from typing import TYPE_CHECKING, Any, Final
 
 from ..ipc.rpc import Client, FrameLimits
 from ..memory.deadlines import allowance_s
+from ..memory.records import PART_BYTES
 from .shared_page import ProtectedPage
 
 if TYPE_CHECKING:
     from .placement.redundancy import Placement
 
 
-LIMITS: Final = FrameLimits(4 << 20)
-"""A header fits a placement of 128 hosts or the status of its stripes."""
+LIMITS: Final = FrameLimits(4 << 20, PART_BYTES)
+"""A header fits a placement of 128 hosts or the status of its stripes. A payload fits a part of a rank's record."""
 _GRACE_S: Final = 2.0
 """How long past the service's own deadline a caller waits for the reply."""
 

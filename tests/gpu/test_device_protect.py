@@ -84,4 +84,4 @@ def test_with_nondeterministic_kernels_a_right_recovery_and_a_wrong_one_get_diff
     assert ended.err.count("as nondeterministic kernels explain") == 1
     assert wrong["outcome"] == "differs"
     assert "because kernels do not change an update by" in wrong["differs"]["cause"]
-    assert "holdfast check" not in ended.err
+    assert "Run `holdfast check` to identify it" in ended.err

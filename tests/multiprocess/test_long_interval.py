@@ -62,7 +62,7 @@ def test_a_trainer_repeats_its_steps_with_the_values_that_the_loop_has_set_for_t
 @pytest.mark.slow("two hosts start, and restart once")
 def test_another_host_saves_a_shard_of_a_lost_rank_and_its_own_for_a_stopped_host(tmp_path):
     with Hosts(2) as hosts:
-        arguments = ["--steps", "999", "--shards", "2", "--until", str(hosts.folder / "hurry"), "--meet", "14"]
+        arguments = ["--steps", "999", "--shards", "2", "--until", str(hosts.folder / "hurry")]
         saved = hosts.folder / "saved"
         options = [*options_of("1+1", "wait", 20, 20), "--checkpoint-dir", str(saved)]
         options += ["--faults", "rank=3,step=14,at=forward"]

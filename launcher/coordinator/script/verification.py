@@ -48,12 +48,11 @@ class Difference:
     rank: int
     parts: tuple[str, ...]
     cause: str
-    advice: str = "Run `holdfast check` to identify it"
 
     def __str__(self) -> str:
         return (
             f"step {self.step} differs from its first computation (rank {self.rank}: {', '.join(self.parts)}); "
-            f"likely cause: {self.cause}. {self.advice}"
+            f"likely cause: {self.cause}. Run `holdfast check` to identify it"
         )
 
     def fields(self) -> dict[str, object]:
@@ -95,15 +94,14 @@ def judge(rank: int, before: Fingerprint | None, old: Fingerprint, new: Fingerpr
         return None
     if not new.sums:
         return Difference(new.step, rank, parts, likely_cause(parts))
-    advice = "Run `holdfast check` on the script to identify it"
     if certain := tuple(part for part in parts if part in _REPEATABLE or part.startswith((INDICES, SAMPLES))):
-        return Difference(new.step, rank, certain, likely_cause(certain), advice)
+        return Difference(new.step, rank, certain, likely_cause(certain))
     if WEIGHTS not in parts and OPTIMIZER_STATE not in parts:
-        return Difference(new.step, rank, parts, "state that is not protected, because the update was the same", advice)
+        return Difference(new.step, rank, parts, "state that is not protected, because the update was the same")
     error = update_error(before, old, new)
     if error is not None and error > UPDATE_TOLERANCE:
         cause = f"state that is not protected, because kernels do not change an update by {error:.0%}"
-        return Difference(new.step, rank, parts, cause, advice)
+        return Difference(new.step, rank, parts, cause)
     equal = tuple(part for part in _REPEATABLE if part in old.parts and part in new.parts)
     return Noise(new.step, parts, equal, is_close=error is not None)
 

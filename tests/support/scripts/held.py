@@ -38,7 +38,6 @@ parser.add_argument("--perturb", type=int, help="from this step on, move a row o
 parser.add_argument("--bad", type=int, help="this step has a NaN, and the script samples from the model after it")
 parser.add_argument("--leave", type=int, help="break after this step's update")
 parser.add_argument("--until", type=Path, help="steps take 0.3 s until this file exists")
-parser.add_argument("--meet", type=int, help="with --until, the only step in which the ranks wait for each other")
 arguments = parser.parse_args()
 dist.init_process_group("gloo")
 rank = dist.get_rank()
@@ -65,7 +64,7 @@ if not arguments.plain:
 
 def one_pass(tokens, step, point):
     loss = (wrapped(tokens) - 1).square().mean()
-    if not arguments.plain and (arguments.until is None or step == arguments.meet):
+    if not arguments.plain and arguments.until is None:
         dist.barrier()  # All ranks have committed the previous step.
     if not arguments.plain:
         run._implementation._session.injector.at(point, step)

@@ -160,7 +160,7 @@ def test_nondeterministic_kernels_excuse_neither_a_large_difference_nor_another_
     job.step(6, ranks=[1], **second)
     assert job.events()[-1]["outcome"] == "differs"
     assert cause in job.line
-    assert job.line.endswith("Run `holdfast check` on the script to identify it")
+    assert job.line.endswith("Run `holdfast check` to identify it")
 
 
 def test_a_lost_value_is_named_beside_the_comparison_and_once_after_a_launch():
