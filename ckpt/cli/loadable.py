@@ -51,6 +51,8 @@ def as_folder(reader: Reader, kind: str, options: Mapping[str, Any], console: Co
         for note in view.notes:
             console.note(note)
         return view
+    if rename and peft_model and config is not None:
+        raise UsageError("no loader takes a complete PeftModel as a folder", next="pass --to peft, or else --to torch")
     if rename and not adapted:
         reader = as_saved(reader)
     if example := reader.checkpoint.topic(MISREAD).get("example"):

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import re
+from collections import Counter
 from collections.abc import Collection, Iterator
 from dataclasses import replace
 from typing import Final
@@ -30,11 +31,12 @@ from ..universal.model_names import renamed, unwrapped
 from ..universal.saved_names.choice import shapes_of
 from ..universal.saved_names.releases import is_saved_form
 from .loader import Shapes, Verdict, is_in_doubt, verdict_on
+from .modules import AVERAGED_COUNT, WHOLE
 
 _OUTER: Final = r"((module|_forward_module|_original_module)\.)*"
 """The attributes of DDP, DeepSpeed, AveragedModel and Lightning's wrappers. They count only if all names have them."""
-_AVERAGED: Final = "n_averaged"
-"""AveragedModel's own buffer."""
+_CHOSEN: Final = "chosen_module"
+"""Key of the topic `source`: the value of --module, which any further choice must begin with."""
 _PLAIN_CLASSES: Final = (
     r"\w+(ForCausalLM|LMHeadModel|ForMaskedLM|For(Sequence|Token)Classification|ForQuestionAnswering)"
     r"|\w*(T5|Bart)ForConditionalGeneration"
@@ -49,8 +51,10 @@ def without_wrappers(checkpoint: Checkpoint) -> Checkpoint:
 
 def with_config_of(chosen: Checkpoint, source: Checkpoint, module: str) -> Checkpoint:
     """Describe what --module has chosen: by the job's record of that model, or else as a possible part of the model."""
+    if module != WHOLE:
+        chosen = replace(chosen, metadata={**chosen.metadata, "source": {**chosen.topic("source"), _CHOSEN: module}})
     held = source.topic(HELD_MODELS)
-    if held and shapes_of(chosen).keys() <= shapes_of(source).keys():  # It is the wrapper, or a copy of that.
+    if held and shapes_of(chosen).keys() <= {*shapes_of(source), *source.aliases}:  # The wrapper, or a copy of it.
         return chosen
     if paths := [path for path in held if f".{module}".endswith(f".{path}")]:
         return _described(chosen, with_trained_names(source), max(paths, key=len))
@@ -101,7 +105,7 @@ def _without_prefix(checkpoint: Checkpoint) -> Checkpoint:
     table: dict[str, str] = {}
     for model, own in models.items():
         inner = {name: unwrapped(name.removeprefix(model)) for name in own}
-        wrapped = [name for name in inner.values() if name != _AVERAGED]
+        wrapped = [name for name in inner.values() if name != AVERAGED_COUNT]
         prefix = ("" if model else _holder(checkpoint, wrapped)) or _outer_prefix(wrapped)
         if not model and is_in_doubt(checkpoint):
             prefix = _loaders_prefix(checkpoint, {inner[name]: shapes[name] for name in own if name in shapes}, prefix)
@@ -109,9 +113,9 @@ def _without_prefix(checkpoint: Checkpoint) -> Checkpoint:
     changed = [name for name in names if table[name] != name]
     if not changed or len(set(table.values())) < len(table):
         return checkpoint
-    states = {key: tensor for key, tensor in checkpoint.states.items() if tensor.name != _AVERAGED}
+    states = {key: tensor for key, tensor in checkpoint.states.items() if tensor.name != AVERAGED_COUNT}
     found = renamed(replace(checkpoint, states=states), lambda name: table.get(name, name))
-    counter = f", and its counter {_AVERAGED} is left out" if _AVERAGED in names else ""
+    counter = f", and its counter {AVERAGED_COUNT} is left out" if AVERAGED_COUNT in names else ""
     return with_note(found, f"a wrapper's prefix is removed{counter}: {changed[0]} becomes {table[changed[0]]}")
 
 
@@ -122,7 +126,7 @@ def _outer_prefix(names: list[str]) -> str:
 
 def _loaders_prefix(checkpoint: Checkpoint, shapes: Shapes, known: str) -> str:
     """Return the shortest common prefix from `known` on without which the loader finds the model, or else `known`."""
-    common = os.path.commonprefix([name for name in shapes if name != _AVERAGED])  # noqa: RUF071 - these are not paths
+    common = os.path.commonprefix([name for name in shapes if name != AVERAGED_COUNT])  # noqa: RUF071 - these are not paths
     prefixes = [common[: dot.end()] for dot in re.finditer(r"\.", common) if dot.end() > len(known)]
     if not prefixes or is_peft_model(checkpoint):
         return known
@@ -138,6 +142,8 @@ def _holder(checkpoint: Checkpoint, names: list[str]) -> str:
     It knows only common models, but needs no transformers.
     """
     config = checkpoint.topic("model_config")
+    if not config and framework_of(checkpoint) == "lightning":  # Its files never have a config.json.
+        return next((held for held in _held_models(names) if all(name.startswith(held) for name in names)), "")
     if (
         is_saved_form(checkpoint)
         or "auto_map" in config
@@ -156,15 +162,17 @@ def folder_notes(checkpoint: Checkpoint) -> Iterator[str]:
     shapes = shapes_of(checkpoint)
     if is_adapter(checkpoint):
         return
+    option = f"--module {chosen}." if (chosen := checkpoint.topic("source").get(_CHOSEN)) else "--module "
     if held := sorted(checkpoint.topic(HELD_MODELS)) or ([] if is_saved_form(checkpoint) else _held_models(shapes)):
-        options = " or ".join(f"--module {prefix.removesuffix('.')}" for prefix in held)
+        options = " or ".join(option + prefix.removesuffix(".") for prefix in held)
         yield f"the model is inside another module; to export it alone for from_pretrained(), pass {options}"
     elif copies := _copies(shapes):
-        yield f"the output also has a copy of the model; to export one alone, pass --module {' or '.join(copies)}"
+        options = " or ".join(option + copy for copy in copies)
+        yield f"the output also has a copy of the model; to export one alone, pass {options}"
     elif holder := _possible_holder(checkpoint, shapes):
         yield (
             f"all names begin with {holder}; if a wrapper such as a LightningModule holds the model under that name, "
-            f"from_pretrained() needs an export with --module {holder}"
+            f"from_pretrained() needs an export with {option}{holder}"
         )
     advice = "load the output over the model that the training started from"
     if _may_lack_frozen(checkpoint):
@@ -181,16 +189,18 @@ def _copies(names: Collection[str]) -> list[str]:
     inner: dict[str, set[str]] = {}
     for name in names:
         top, _, rest = name.partition(".")
-        if rest and rest != _AVERAGED:
+        if rest and rest != AVERAGED_COUNT:
             inner.setdefault(top, set()).add(rest.removeprefix("module."))
-    copies = []
-    for top, own in inner.items():
-        others = {key: part for key, part in inner.items() if key != top}
-        remainder = {f"{key}.{name}" for key, part in others.items() for name in part}
-        is_layer = top.isdecimal() or not any("." in name for name in own)
-        if not is_layer and (own == remainder or own in others.values()):
-            copies.append(top)
-    return copies
+    alike = Counter(map(frozenset, inner.values()))
+    total = sum(map(len, inner.values()))
+
+    def is_copy(top: str, own: set[str]) -> bool:
+        if top.isdecimal() or not any("." in name for name in own):  # It is a layer.
+            return False
+        rest = (f"{key}.{name}" for key, part in inner.items() if key != top for name in part)
+        return alike[frozenset(own)] > 1 or (2 * len(own) == total and own == set(rest))
+
+    return [top for top, own in inner.items() if is_copy(top, own)]
 
 
 def _may_lack_frozen(checkpoint: Checkpoint) -> bool:

@@ -48,6 +48,8 @@ Found = Iterator[tuple[tuple[str, ...], TensorState]]
 
 WHOLE: Final = "."
 """The name by which --module chooses a model that has no key."""
+AVERAGED_COUNT: Final = "n_averaged"
+"""AveragedModel's own buffer, beside its `module`."""
 _CUSTOM: Final = r"(custom_checkpoint_\d+)\.pkl"
 """The file of an object that is registered with Accelerate."""
 _STRUCTURE: Final = ("$tuple", "$value", "_modules", "_parameters", "_buffers")
@@ -217,6 +219,8 @@ def chosen_module(checkpoint: Checkpoint, key: str) -> Checkpoint:
         parts = sorted({name.partition(".")[0] for name, _ in values if "." in name})
         known = some(dict.fromkeys([own or WHOLE, *others, *parts]))
         raise UsageError("--module names no module of the checkpoint", module=key, known=known)
+    if f"{prefix}{AVERAGED_COUNT}" in names and any(name.startswith(f"{prefix}module.") for name in names):
+        prefix += "module."
     # A tensor that is tied across modules is stored under another module's name.
     foreign = {alias: owner for alias, owner in model.aliases.items() if not owner.startswith(prefix)}
     tensors += [replace(t, name=alias) for alias, owner in foreign.items() for t in tensors if t.name == owner]

@@ -135,6 +135,21 @@ def test_a_job_records_the_model_inside_its_wrapper(name, more, host):
     assert_loads(model, "again")
 
 
+def test_a_jobs_average_of_a_wrapper_is_exported_as_the_model_inside(host):
+    class Averages:
+        def state_dict(self):
+            return {"first": torch.optim.swa_utils.AveragedModel(wrappers[1]).state_dict()}
+
+        def load_state_dict(self, state):
+            pass
+
+    wrappers = [torch.nn.ModuleDict({"net": tiny("LlamaForCausalLM", tie_word_embeddings=True)}) for _ in range(2)]
+    objects = {"model": wrappers[0], "averages": Averages()}
+    saved = save_state(ScriptState(objects, rank=0, world_size=1, device=torch.device("cpu")), host)
+    assert ckpt(f"export {saved} out --module averages.first") == 0
+    assert_loads(wrappers[1].net)
+
+
 def test_each_model_of_a_wrapper_is_exported_with_its_own_configuration(host, capsys):
     models = {"teacher": tiny("BertModel"), "student": tiny()}
     saved = save_as_job(torch.nn.ModuleDict(models), host)
@@ -170,7 +185,7 @@ def test_an_adapter_inside_a_wrapper_is_exported_with_what_has_changed_in_its_ba
     norm.data += 1
     model.get_base_model().lm_head.weight.data += 1
     saved = save_state(state, host)
-    assert ckpt(f"merge {saved} {saved} --out merged") == 0
+    assert [ckpt(f"merge {saved} {saved} --out merged {to}") for to in ("--to hf", "")] == [2, 0]
     for source, out in ((saved, "out"), ("merged", "other")):
         assert ckpt(f"export {source} {out} {options}") == 0
         assert len(load_file(f"{out}/adapter_model.safetensors")) == 4

@@ -433,7 +433,23 @@ def test_a_prefix_that_may_be_a_wrappers_and_a_copy_among_the_weights_are_named(
     held["ema"] = AveragedModel(model)
     torch.save({"model": held.state_dict()}, "both")
     assert ckpt("export both two") == 0
-    assert "--module net or ema" in capsys.readouterr().err
+    assert "--module net or --module ema" in capsys.readouterr().err
+
+
+def test_a_language_model_in_lightnings_file_loses_its_prefix_in_the_average_too():
+    models = {".": llama(), "averaged_model_state": llama()}
+    in_averaged_lightning(*(torch.nn.ModuleDict({"net": model}) for model in models.values()))
+    for number, (key, model) in enumerate(models.items()):
+        assert ckpt(f"export saved out{number} --module {key}") == 0
+        torch.testing.assert_close(load_file(f"out{number}/model.safetensors"), dict(model.state_dict()), **EXACT)
+
+
+def test_the_advice_for_a_part_of_an_average_names_the_average(capsys):
+    models = [torch.nn.ModuleDict({"net": torch.nn.Linear(2, 2)}) for _ in range(2)]
+    in_averaged_lightning(*models)
+    assert ckpt("export saved out --module averaged_model_state") == 0
+    assert ckpt("export saved part " + re.search(r"an export with (--module \S+)", capsys.readouterr().err)[1]) == 0
+    torch.testing.assert_close(load_file("part/model.safetensors"), dict(models[1].net.state_dict()), **EXACT)
 
 
 def test_a_stream_of_bytes_stays_one_in_a_reshard():
