@@ -24,5 +24,4 @@ PROGRAM = Program(
     weights=inputs.TRAINER_WEIGHTS,
     kill_step=14,
     true_warnings=("which the script has loaded from its own checkpoint",),
-    known_faults=("the script has loaded its own checkpoint",),  # Lost steps have written it, so the advice is wrong.
 )

@@ -43,6 +43,5 @@ PROGRAM = Program(
         r"kept out/default/\S+, which the repeated setup",
         "which the script has loaded from its own checkpoint",
     ),
-    known_faults=("the script has loaded its own checkpoint",),  # Lost steps have written it, so the advice is wrong.
     requeue_files=("out/default/run_0",),  # exp_manager() moves the last launch's logs there.
 )
