@@ -8,11 +8,12 @@
 # and an editable install would hide files that are missing from the wheel.
 
 VENV ?= .venv
-PYTHON ?= $(shell for p in python3.11 python3 $$(uv python find --system '>=3.11' 2>/dev/null); do \
-	$$p -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null && echo $$p && break; done)
-# Without a GPU, the smaller CPU build is enough:
-#   make venv TORCH='torch==2.13.0 --index-url URL-OF-PYTORCH-CPU-WHEELS'
-TORCH ?= torch==2.13.0
+# Ray has no build for Python 3.15 yet, so .python-version names 3.14.
+PYTHON ?= $(shell for p in python$$(cat .python-version) python3 $$(uv python find --system 2>/dev/null); do \
+	$$p -c 'import sys; sys.exit(sys.version_info < (3, 14))' 2>/dev/null && echo $$p && break; done)
+# Without a GPU, the smaller CPU build is enough, except for the mock GPUs:
+#   make venv TORCH='torch==2.16.0 --index-url URL-OF-PYTORCH-CPU-WHEELS'
+TORCH ?= torch==2.16.0
 ARGS ?=
 
 BIN := $(VENV)/bin
@@ -80,7 +81,7 @@ clean:  ## remove build outputs; keeps the virtual environment and run folders
 
 # An existing environment keeps its Python. One that uv has made has no pip.
 $(VENV)/.torch:
-	@test -n "$(PYTHON)" -o -x $(BIN)/python || { echo "holdfast needs Python 3.11 or newer on the PATH, or: make PYTHON=/path/to/python3.11" >&2; exit 2; }
+	@test -n "$(PYTHON)" -o -x $(BIN)/python || { echo "holdfast needs Python 3.14 or newer on the PATH, or: make PYTHON=/path/to/python3.14" >&2; exit 2; }
 	test -x $(BIN)/python || $(PYTHON) -m venv --without-pip $(VENV)
 	@test -x $(BIN)/pip || $(BIN)/python -m ensurepip --default-pip >/dev/null || uv pip install -q --python $(BIN)/python pip \
 		|| { echo "$(VENV) has no pip: install uv, or Python's venv package (Debian: python3-venv)" >&2; exit 2; }

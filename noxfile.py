@@ -22,8 +22,8 @@ nox.options.default_venv_backend = "venv"
 nox.options.reuse_venv = "yes"
 nox.options.sessions = []
 
-DEEPSPEED = "deepspeed==0.19.8"
-MEGATRON = "megatron-core==0.16.1"
+DEEPSPEED = "deepspeed==0.20.4"
+MEGATRON = "megatron-core==0.21.0"
 WITHOUT_EXTENSIONS = {"DS_BUILD_OPS": "0"}
 TRACKERS = ("wandb==0.32.0", "mlflow-skinny==3.19.0")
 MICROMAMBA = (
@@ -35,7 +35,7 @@ MICROMAMBA = (
     "-c",
     "conda-forge",
 )
-ENDS = ("oldest", "middle", "newest")
+ENDS = ("oldest", "newest")
 ACCELERATE_WITH_FSDP2 = "accelerate==1.6.0"
 """The first release that has FSDP2. Only that job of the oldest end uses it."""
 INTEROP = {"HOLDFAST_INTEROP": "1"}
@@ -67,8 +67,8 @@ CI_TESTS = (*TESTS, "tests/gpu", *INTEROP_SMOKE, ON_TRANSFORMERS_4, TITAN_SMOKE)
 """Each of their files needs an entry in tests/costs.txt."""
 PYTEST = ("-m", "pytest", "-q", "--durations", "10", "-o", "faulthandler_timeout=3600")
 QUEUE = ("-n", "4", *BY_FILE, "--durations", "10")
-CUDA_TORCH = "torch==2.15.0"
-"""torchtitan needs at least this release."""
+CUDA_TORCH = "torch==2.16.0"
+"""The main environment may have a CPU build instead."""
 WORKING_TREE = {"PYTHONPATH": str(Path("build/links").absolute())}
 WITH_SUPPORT = f"PYTHONPATH={Path('tests').absolute()}"
 
@@ -133,7 +133,7 @@ def titan(session: nox.Session) -> None:
 @nox.session(venv_params=["--without-pip"])
 def smoke(session: nox.Session) -> None:
     """Install the frameworks that CI tests."""
-    upon_main(session, "diffusers==0.43.0", "datasets==5.2.0", "einops", *TRACKERS, deepspeed=True)
+    upon_main(session, "diffusers==0.44.0", "datasets==5.3.0", "einops", *TRACKERS, deepspeed=True)
     pip(session, "smoke", "--no-deps", MEGATRON)
 
 
@@ -155,9 +155,9 @@ def interop(session: nox.Session) -> None:
     """Install the other frameworks."""
     with_holdfast(session, "interop", extras=True)
     pip(session, "interop", "--no-build-isolation", DEEPSPEED)
-    libraries = ("sentence-transformers==6.3.0", "torchdata==0.11.0", "diffusers==0.43.0", "torchao==0.18.0")
+    libraries = ("sentence-transformers==6.4.0", "torchdata==0.11.0", "diffusers==0.44.0", "torchao==0.18.0")
     pinned = ("transformers==5.27.1", "accelerate==1.16.0", "lightning==2.6.6", "peft==0.22.0")
-    pip(session, "interop", "trl==1.21.0", "datasets", "tyro", "tomli", "einops", *pinned, *libraries, *TRACKERS)
+    pip(session, "interop", "trl==1.21.1", "datasets", "tyro", "tomli", "einops", *pinned, *libraries, *TRACKERS)
     pip(session, "interop", "mlflow==3.19.0")  # for its server
     pip(session, "interop", "--no-deps", "torchtitan==0.2.2", MEGATRON)  # Later ones need a newer torch.
 
@@ -188,7 +188,7 @@ def latest(session: nox.Session) -> None:
 @nox.session
 def cluster(session: nox.Session) -> None:
     """Install Ray, Kubernetes and Slurm. Slurm is only unpacked: no service, user or configuration appears."""
-    default = "ray==2.60.0 kubernetes-validate==1.37.0 kubeflow-trainer-api==2.3.0 prometheus-client==0.26.0"
+    default = "ray==2.61.0 kubernetes-validate==1.37.0 kubeflow-trainer-api==2.3.0 prometheus-client==0.27.0"
     upon_main(session, *os.environ.get("CLUSTER_PIP", default).split())
     if not (servers := VENV / "cluster" / "kubernetes").joinpath("bin/kube-apiserver").exists():
         session.run(*MICROMAMBA, "-p", str(servers), "etcd", "kubernetes-server=1.34", external=True)
@@ -231,13 +231,12 @@ def versions(session: nox.Session) -> None:
     end = session.name.removeprefix("versions-")
     devices(session)
     pytest(session, end, "-n", "2", *BY_FILE, "-m", "smoke", *files_with(r"mark\.smoke", "tests/multiprocess"))
-    standbys = () if end == "oldest" else ("rebuildable_groups",)
     files = (
         "tests/versions",
         *(f"tests/interop/test_{name}.py" for name in ("launch_commands", "recovery", "private_names")),
         *(f"tests/interop/test_{name}.py" for name in ("resume", "own_resume")),
         "tests/interop/test_global_batch.py::test_only_fsdp2_that_did_not_accumulate_reduces_each_microbatch",
-        *(f"tests/multiprocess/test_{name}.py" for name in ("platforms", *standbys)),
+        *(f"tests/multiprocess/test_{name}.py" for name in ("platforms", "rebuildable_groups")),
         "tests/multiprocess/test_protect_foreign.py::test_ranks_that_die_under_torchrun_leave_no_trace",
         *(f"tests/unit/runtime/base/{name}.py" for name in ("rank/test_hang_probe", "state/test_dtensor")),
         "tests/unit/runtime/base/test_torch_compat.py",
@@ -245,8 +244,7 @@ def versions(session: nox.Session) -> None:
         *(f"tests/unit/launcher/trial/test_{name}.py" for name in ("leftovers", "traces")),
     )
     pytest(session, end, "-n", "2", *BY_FILE, *files, **INTEROP)
-    if end != "middle":
-        pytest(session, end, "tests/interop/test_pipelines.py", "-k", "megatron", **INTEROP)
+    pytest(session, end, "tests/interop/test_pipelines.py", "-k", "megatron", **INTEROP)
     owners(session, end, ROUND_TRIPS)
 
 
@@ -291,7 +289,7 @@ def protoc(session: nox.Session, folder: str) -> None:
     """Generated code needs a protobuf at least as new as its compiler, so that is the oldest supported one."""
     compiler = VENV / "protoc"
     if not compiler.exists():
-        pip(session, "", "--no-deps", "--target", str(compiler), "grpcio-tools==1.62.3")
+        pip(session, "", "--no-deps", "--target", str(compiler), "grpcio-tools==1.75.1")
     # -I maps proto/ to the import path that the generated code must use.
     options = ["-Iholdfast/proto/gen=proto", *(f"--{kind}_out={folder}" for kind in ("python", "pyi", "grpc_python"))]
     sources = [f"holdfast/proto/gen/{path.name}" for path in sorted(Path("proto").glob("*.proto"))]

@@ -1,7 +1,7 @@
 """Reads fields of CPython's objects, to see at the speed of memory whether those have changed.
 
-They are `ob_item` of a list, `ma_version_tag` of a dict (PEP 509), which Python 3.14 no longer has, and the opaque
-fields of an extension type. Without them, callers get the same answers more slowly.
+They are `ob_item` of a list and the opaque fields of an extension type. Without them, callers get the same answers
+more slowly.
 """
 
 from __future__ import annotations
@@ -10,16 +10,14 @@ import ctypes
 import operator
 import sys
 import sysconfig
-from collections.abc import Callable
 from functools import cache
 from itertools import chain
 from typing import Any, Final
 
-_MANY_DICTS: Final = 64
 _WORD_BYTES: Final = 8
 _SIZE_OFFSET: Final = 16
 _FIELD_OFFSET: Final = 24
-"""Both fields follow the object's header and its length."""
+"""`ob_item` follows the object's header and its length."""
 
 
 @cache
@@ -59,44 +57,15 @@ def has_objects(values: list[Any], start: int, wanted: list[Any]) -> bool:
 
 
 class ContainerWatch:
-    """Notices any change to which objects some dicts and lists hold. It does not look into those objects.
+    """Notices any change to which objects some dicts and lists hold. It does not look into those objects."""
 
-    `of_instances` means that the dicts are `vars()` of objects, whose versions Python 3.13 does not maintain.
-    """
-
-    def __init__(self, dicts: list[dict[Any, Any]], lists: list[list[Any]], *, of_instances: bool = False) -> None:
-        self._dicts = dicts
-        has_versions = _has_known_layout() and sys.version_info < ((3, 13) if of_instances else (3, 14))
-        self._read_versions: Callable[[], bytes] = bytes
-        self._compared: list[Any] = list(lists)
-        if has_versions and len(dicts) >= _MANY_DICTS:
-            self._read_versions = _version_reader(dicts)
-        else:
-            self._compared += [*dicts, *map(dict.values, dicts)]
-        self._versions = self._read_versions()
+    def __init__(self, dicts: list[dict[Any, Any]], lists: list[list[Any]]) -> None:
+        self._compared: list[Any] = [*lists, *dicts, *map(dict.values, dicts)]
         self._lengths = list(map(len, self._compared))
         self._contents = list(chain.from_iterable(self._compared))
 
     def is_unchanged(self) -> bool:
         """Whether all containers are as they were when the watch was created."""
-        if self._read_versions() != self._versions or list(map(len, self._compared)) != self._lengths:
+        if list(map(len, self._compared)) != self._lengths:
             return False
         return not self._contents or has_objects(list(chain.from_iterable(self._compared)), 0, self._contents)
-
-
-def _version_reader(dicts: list[dict[Any, Any]]) -> Callable[[], bytes]:
-    """Return a function whose result changes whenever one of the dicts does. The caller must keep them alive."""
-    import numpy  # imported late, so that the daemons start without it
-
-    addresses = numpy.fromiter(map(id, dicts), numpy.int64, len(dicts)) + _FIELD_OFFSET
-    lowest = int(addresses.min())
-    indices = (addresses - lowest) // _WORD_BYTES
-    words = numpy.asarray(_Words(lowest, int(indices.max()) + 1))
-    return lambda: words.take(indices).tobytes()
-
-
-class _Words:
-    """A range of this process's addresses, as numpy reads it. Most of it may be unmapped."""
-
-    def __init__(self, address: int, count: int) -> None:
-        self.__array_interface__ = {"version": 3, "typestr": "=u8", "shape": (count,), "data": (address, True)}

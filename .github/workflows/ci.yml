@@ -24,14 +24,14 @@ jobs:
         part: [check, test-project, test, test-jobs, test-cuda, interop-smoke, titan-smoke, transformers4-smoke]
     env:
       PART: ${{ matrix.part }}
-      TORCH: torch==2.13.0 --index-url https://download.pytorch.org/whl/cpu
+      TORCH: torch==2.16.0 --index-url https://download.pytorch.org/whl/cpu
     steps:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       # .ci/run installs SeaweedFS with it.
       - uses: mamba-org/setup-micromamba@v2
         with:

@@ -20,14 +20,14 @@ jobs:
         target: [test-programs, long-variants, long-devices, test-interop, test-torchtitan, test-versions, test-latest]
     env:
       TARGET: ${{ matrix.target }}
-      TORCH: torch==2.13.0 --index-url https://download.pytorch.org/whl/cpu
+      TORCH: torch==2.16.0 --index-url https://download.pytorch.org/whl/cpu
     steps:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       # test-versions creates its environments with micromamba, and the tests of buckets need SeaweedFS.
       - uses: mamba-org/setup-micromamba@v2
         with:

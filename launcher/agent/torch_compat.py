@@ -29,8 +29,6 @@ _RENDEZVOUS: Final = "torch.distributed.elastic.rendezvous"
 _NUMA: Final = "torch.numa.binding"
 SIGNALS: Final = "TORCHELASTIC_SIGNALS_TO_HANDLE"
 NEWER_OPTIONS: Final = {
-    "--event-log-handler": "2.8",
-    "--numa-binding": "2.9",
     "--duplicate-stderr-filters": "2.10",
     "--duplicate-stdout-filters": "2.10",
     "--virtual-local-rank": "2.10",

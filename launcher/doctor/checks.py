@@ -19,7 +19,6 @@ from typing import Final
 
 from holdfast.ckpt.memory.memfd import room
 from holdfast.proto.log import without_secrets
-from holdfast.runtime.base.compat import features
 
 from ..agent import memlock, oom_group
 from ..trial.runner import RUN_COMMAND, complete_lines, interruptible, log_tail, started
@@ -55,7 +54,6 @@ def examine(peers: Peers, settings: Settings, folder: Path) -> Generator[Check]:
         yield Check("hosts", "pass", f"all {peers.count} hosts have arrived", hosts=hosts)
     hosts = peers.gather(lambda: machine.versions(folder, settings.timeout_s))
     yield verdicts.versions(hosts)
-    too_old = {feature: why for host in hosts for feature, why in host.get("too_old", {}).items()}
     hosts = peers.gather(lambda: asdict(room()) | {"ranks": settings.ranks, "oom_group": oom_group.is_set()})
     yield verdicts.with_warning(verdicts.memory(hosts, settings.state_bytes), "oom_group", oom_group.WARNING)
     yield verdicts.locked_memory(peers.gather(machine.locked_memory), memlock.REMEDY)
@@ -70,11 +68,10 @@ def examine(peers: Peers, settings: Settings, folder: Path) -> Generator[Check]:
         yield verdicts.rate("network rate", network.measure(peers), settings.network_gb_per_s)
     else:
         yield Check("network rate", "skip", "there is one host (--nnodes)")
-    no_collectives = no_jobs or too_old.get(features.GLOO, "")
-    if peers.count > 1 and not no_collectives:
+    if peers.count > 1 and not no_jobs:
         yield verdicts.collectives(collectives.measure(peers, folder, settings.timeout_s), settings.network_gb_per_s)
     else:
-        yield Check("collectives", "skip", no_collectives or "there is one host (--nnodes)")
+        yield Check("collectives", "skip", no_jobs or "there is one host (--nnodes)")
     if place := settings.checkpoint_dir:
         yield verdicts.checkpoints(storage.try_location(peers, place, settings.timeout_s), place)
     else:

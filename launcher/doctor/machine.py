@@ -54,7 +54,6 @@ def versions(folder: Path, timeout_s: float) -> Result:
     return {
         "versions": found,
         "problems": problems,
-        "too_old": {name: TORCH.missing(name) for name, _ in TORCH.later_features if not TORCH.offers(name)},
         "warnings": list(filter(None, warnings.values())),
         "platform": platform.platform(),
     }

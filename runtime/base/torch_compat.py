@@ -13,22 +13,20 @@ this module changes nothing.
 
 from __future__ import annotations
 
-import ctypes
 import inspect
 import json
 import os
-import traceback
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import cache, partial, wraps
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
 
 import torch
-from torch.distributed import BuiltinCommHookType, HashStore, PrefixStore, Store, TCPStore, distributed_c10d
+from torch.distributed import BuiltinCommHookType, HashStore, PrefixStore, Store, distributed_c10d
 from torch.nn.parallel import DistributedDataParallel
 from torch.overrides import TorchFunctionMode
 from torch.utils.data import DataLoader, get_worker_info
@@ -348,34 +346,20 @@ def set_outermost_mode(kind: type[TorchFunctionMode], *, on: bool) -> None:
         TorchFunctionMode.__enter__(mode)
 
 
-@contextmanager
-def versions_preserved(tensors: Iterable[torch.Tensor]) -> Iterator[None]:
+def versions_preserved(tensors: Iterable[torch.Tensor]) -> AbstractContextManager[None]:
     """A context in which writes to `tensors` leave their version counters unchanged."""
-    with ExitStack() as stack:
-        for tensor in tensors:  # torch 2.6 takes one at a time.
-            stack.enter_context(torch.autograd.grad_mode._unsafe_preserve_version_counter(tensor))
-        yield
+    return torch.autograd.grad_mode._unsafe_preserve_version_counter(tuple(tensors))
 
 
 def storage_references(tensor: torch.Tensor) -> int:
     """The reference count of the tensor's storage."""
-    address = tensor.untyped_storage()._cdata
-    if hasattr(torch._C, "_storage_Use_Count"):
-        return int(torch._C._storage_Use_Count(address))
-    # Old releases have that function only in their CUDA builds. Their count follows the pointer to the virtual table.
-    return ctypes.c_uint32.from_address(address + ctypes.sizeof(ctypes.c_void_p)).value
+    return int(torch._C._storage_Use_Count(tensor.untyped_storage()._cdata))
 
 
 def checkpoint_region() -> object | None:
     """Identify the innermost non-reentrant torch.utils.checkpoint call around the caller; None if there is none."""
-    if hasattr(torch._C._autograd, "_top_saved_tensors_default_hooks"):
-        hooks = torch._C._autograd._top_saved_tensors_default_hooks(False)
-        return hooks[0] if hooks and getattr(hooks[0], "__qualname__", "").startswith("_checkpoint_hook") else None
-    for frame, _ in traceback.walk_stack(inspect.currentframe()):  # Each such call holds a generator.
-        is_call = frame.f_code.co_name == "checkpoint" and frame.f_globals.get("__name__") == "torch.utils.checkpoint"
-        if is_call and (region := frame.f_locals.get("gen")) is not None:
-            return cast(object, region)
-    return None
+    hooks = torch._C._autograd._top_saved_tensors_default_hooks(False)
+    return hooks[0] if hooks and getattr(hooks[0], "__qualname__", "").startswith("_checkpoint_hook") else None
 
 
 def module_of(tensors: Iterable[torch.Tensor]) -> torch.nn.Module:
@@ -523,21 +507,8 @@ def is_registered(group: Any) -> bool:
     return group in _c10d._world.pg_map
 
 
-def store_of(group: Any) -> Store:
-    """The store of a group, with the group's prefix. torch 2.6 has no ProcessGroup.get_group_store()."""
-    store: Store = _c10d._world.pg_map[group][1]
-    return store
 
 
-def own_connection(store: Any) -> Store:
-    """A client of the same store, whose calls do not queue behind another thread's wait. Its prefix may differ."""
-    if hasattr(store, "clone"):
-        return cast(Store, store.clone())
-    while isinstance(store, PrefixStore):  # Old releases cannot clone a store. Only a TCPStore has a connection.
-        store = store.underlying_store
-    if isinstance(store, TCPStore):
-        return TCPStore(store.host, store.port, is_master=False, timeout=store.timeout)  # type: ignore[attr-defined]
-    return cast(Store, store)
 
 
 def replace_store(group: Any, store: Store) -> None:
@@ -573,11 +544,9 @@ def completed_work(result: list[torch.Tensor]) -> Any:
 def flight_records(*, entries: bool) -> list[dict[str, Any]]:
     """The dump of each of torch's flight recorders. Without `entries`, only the process groups' counters."""
     c10d: Any = torch._C._distributed_c10d
-    dumps = []
-    if hasattr(c10d, "_dump_fr_trace_json"):  # Old releases record only NCCL's operations.
-        dumps.append(c10d._dump_fr_trace_json(entries, False))
-        with suppress(TypeError):  # From 2.16 on, the newer NCCL backends have a recorder each, which has a name.
-            dumps += [c10d._dump_fr_trace_json(entries, False, name) for name in ("nccl", "nccl2", "nccl-lazy")]
+    dumps = [c10d._dump_fr_trace_json(entries, False)]
+    with suppress(TypeError):  # From 2.16 on, the newer NCCL backends have a recorder each, which has a name.
+        dumps += [c10d._dump_fr_trace_json(entries, False, name) for name in ("nccl", "nccl2", "nccl-lazy")]
     if hasattr(c10d, "_dump_nccl_trace_json"):  # only in builds with NCCL
         dumps.append(c10d._dump_nccl_trace_json(entries, False))
     return [json.loads(dump) for dump in dumps]

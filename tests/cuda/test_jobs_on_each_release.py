@@ -8,8 +8,6 @@ import pytest
 import torch
 
 from holdfast.launcher.agent.ranks.device_probe import probe_gpu
-from holdfast.runtime.base.compat import features
-from holdfast.runtime.base.compat.torch_table import TORCH
 
 from support import doctor as doctor_support
 from support import gpu_jobs, jobs, warm
@@ -40,23 +38,15 @@ def test_a_ddp_loop_keeps_its_bits_through_a_kill(uninterrupted, tmp_path):
     assert_same(ended, uninterrupted("ddp", *STEPS))
 
 
-def test_a_trainer_keeps_its_bits_through_a_kill_and_uses_nccl_if_torch_is_new_enough(uninterrupted, tmp_path):
+def test_a_trainer_keeps_its_bits_through_a_kill_and_uses_nccl(uninterrupted, tmp_path):
     ended = run(tmp_path, 4, ("--zero", "1"), ("trainer", "--stages", "2", *STEPS), [KILL])
     assert events(ended, "rank_lost", "rank") == [1], ended.err
     assert events(ended, "recovery", "resume_step")[-1] >= 16, ended.err
-    has_nccl = TORCH.offers(features.NCCL)
-    assert [ended.told(rank)["communicators"] > 0 for rank in range(4)] == [has_nccl] * 4
-    assert ended.err.count("which is slow, because --transport nccl needs torch 2.9") == (0 if has_nccl else 1)
+    assert all(ended.told(rank)["communicators"] for rank in range(4))
     assert contexts(ended, 4) == [[0], [1], [2], [3]]
     assert_same(ended, uninterrupted("trainer", *STEPS))
 
 
-@pytest.mark.skipif(TORCH.offers(features.NCCL), reason="needs a torch before 2.9")
-def test_a_trainer_that_insists_on_nccl_is_refused_at_the_start(tmp_path):
-    ended = jobs.job(tmp_path, 2, gpu_jobs.SCRIPT, "trainer", "--out", "out", options=("--transport", "nccl"))
-    assert (ended.code, ended.started()) == (2, {0: 1, 1: 1}), ended.err
-    (error,) = ended.errors
-    assert "--transport nccl needs torch 2.9 or newer" in error
 
 
 def test_transformers_with_fsdp2_keeps_its_bits_through_a_kill(tmp_path, monkeypatch):

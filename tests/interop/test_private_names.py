@@ -174,8 +174,6 @@ STARTS = [
 def test_a_feature_checks_its_names_before_it_does_anything(library, feature, start):
     pytest.importorskip(library.name)
     importlib.import_module("transformers.modeling_utils")
-    if feature == features.NUMA_BINDING and not TORCH.at_least("2.9"):
-        pytest.skip("this torchrun lacks the option")
     expected = r"\._absent, which" if library.offers(feature) else r" \S+ or newer"
     row, before = Use((feature,), library.name, "_absent"), library.uses
     object.__setattr__(library, "uses", (row, *before))

@@ -46,7 +46,7 @@ class Program:
     kill_step: int
     """SIGTERM follows the recovery, so leave a few seconds of training after this step."""
     ranks: int = 2
-    python: str = "3.12"
+    python: str = "3.14"
     variables: Mapping[str, str] = field(default_factory=dict)
     edits: tuple[Edit, ...] = ()
     """For an own loop. The protected job gets an edited copy of the package, and no `--protect`."""

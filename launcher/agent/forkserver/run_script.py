@@ -168,7 +168,7 @@ def _new_main() -> types.ModuleType:
     # Unlike runpy's temporary module, a real __main__ lets the program's definitions be pickled by name, and keeps them
     # alive for its threads and exit handlers.
     main = types.ModuleType("__main__")
-    main.__dict__.update(__annotations__={}, __builtins__=builtins)
+    vars(main)["__builtins__"] = builtins
     sys.modules["__main__"] = main
     if "__mp_main__" in sys.modules:  # multiprocessing's alias, set when it was imported
         sys.modules["__mp_main__"] = main

@@ -13,7 +13,6 @@ from typing import Any, Final
 
 from holdfast.ckpt.ipc.sockets import listen
 from holdfast.proto.net.address import join, split
-from holdfast.runtime.base.compat.torch_table import TORCH
 
 LOOPBACK: Final = "127.0.0.1"
 UNSHARED_STORE: Final = "TORCH_DISABLE_SHARE_RDZV_TCP_STORE"
@@ -52,6 +51,4 @@ def bound_store(
         except OSError as error:
             raise DistNetworkError(f"The store has failed to listen on {join(host, port)}: {error.strerror}") from None
         port, options["master_listen_fd"] = split(address)[1], listener.detach()  # the store closes it
-        if not TORCH.at_least("2.8"):  # Its default server takes no socket.
-            options["use_libuv"] = False
     return TCPStore(host, port, world_size, is_master, timeout, **options)

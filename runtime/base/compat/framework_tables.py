@@ -50,8 +50,8 @@ ACCELERATE: Final = Library(
 
 DATASETS: Final = Library(
     "datasets",
-    "3.6",
-    "5.2",
+    "4.4",
+    "5.3",
     tuple(
         Use((STREAMS,), f"datasets.iterable_dataset:{owner}", names)
         for owner, names in {

@@ -21,7 +21,6 @@ from .features import (
     RUN,
     SKIPPED_WEIGHTS,
     TRAINER,
-    TRAINER_WITH_GROUP,
     WRAPPERS,
 )
 from .library import Library, Use
@@ -74,7 +73,7 @@ _TENSORS_AND_MODULES: Final = (
     Use(
         _BOTH,
         "torch._C",
-        "_has_storage _storage_Use_Count>=2.8 _is_fwd_grad_enabled DisableTorchFunctionSubclass",
+        "_has_storage _storage_Use_Count _is_fwd_grad_enabled DisableTorchFunctionSubclass",
     ),
     Use((SKIPPED_WEIGHTS,), "torch.utils._python_dispatch", "TorchDispatchMode _get_current_dispatch_mode"),
     Use((SKIPPED_WEIGHTS,), "torch._ops:OpOverload", "self._schema"),
@@ -96,7 +95,7 @@ _TENSORS_AND_MODULES: Final = (
     Use(_BOTH, "torch.optim.lr_scheduler:LRScheduler", "self._last_lr"),
     Use((PROTECT, WRAPPERS), "torch._dynamo.eval_frame:OptimizedModule", "self._orig_mod", if_used="OptimizedModule"),
     Use((TRAINER,), "torch:UntypedStorage", "_cdata"),
-    Use((TRAINER,), "torch._C:_autograd", "_get_sequence_nr _top_saved_tensors_default_hooks>=2.8"),
+    Use((TRAINER,), "torch._C:_autograd", "_get_sequence_nr _top_saved_tensors_default_hooks"),
     Use((TRAINER,), "torch._C:_FunctionBase", "_sequence_nr"),
     Use((TRAINER,), "torch.utils.checkpoint:CheckpointFunction._backward_cls", "_forward_cls"),
     Use(_BOTH, "torch.overrides", "_get_current_function_mode_stack"),
@@ -181,7 +180,7 @@ _PROCESS_GROUPS: Final = (
     Use(_BOTH, f"{_C10D}:_World", "pg_map"),
     Use(_BOTH, "torch.distributed:ProcessGroup", "_get_backend _device_types"),
     Use(_BOTH, "torch._C:_distributed_c10d.Backend.Options", "_timeout"),
-    Use(_BOTH, "torch._C:_distributed_c10d", "_dump_fr_trace_json>=2.8"),
+    Use(_BOTH, "torch._C:_distributed_c10d", "_dump_fr_trace_json"),
     Use((NCCL,), "torch._C:_distributed_c10d", "_dump_nccl_trace_json"),
     Use((NCCL, GLOO, PLUGIN), "torch._C:_distributed_c10d.Backend", "_allgather_base"),
     Use((NCCL,), "torch.distributed:ProcessGroupNCCL.Options", "_timeout"),
@@ -194,10 +193,9 @@ _PROCESS_GROUPS: Final = (
 
 TORCH: Final = Library(
     "torch",
-    "2.6",
+    "2.9",
     "2.16",
     (*_LAUNCHER, *_TENSORS_AND_MODULES, *_DATA, *_DATA_PARALLEL, *_SCALER, *_PROCESS_GROUPS),
-    tuple((feature, "2.9") for feature in (REBUILDABLE_GROUPS, TRAINER_WITH_GROUP, NCCL, GLOO, PLUGIN, AUDIT)),
 )
-PYTHON: Final = ("3.11", "3.14")
+PYTHON: Final = ("3.14", "3.14")
 """The oldest and the newest tested release of Python."""

@@ -29,7 +29,7 @@ from holdfast.ckpt.util.madvise import enlarge
 from holdfast.proto.errors import ConfigError
 
 from ..compat import features
-from ..compat.accelerator import accelerator_type, device_index
+from ..compat.accelerator import accelerator_type
 from ..compat.torch_table import TORCH
 from . import streams
 from .determinism import is_repeatable
@@ -89,7 +89,7 @@ class GpuDevice:
         runtime = getattr(torch.get_device_module(self.device), "cudart", None)
         if runtime is None:
             return
-        with device_index(self.device.index):
+        with torch.accelerator.device_index(self.device.index):
             error = int(runtime().cudaHostRegister(_address(memory), memory.nbytes, _REGISTER_PORTABLE))
             if not error:
                 self._locked.add(_address(memory))
@@ -107,7 +107,7 @@ class GpuDevice:
         """Undo `lock`, before the memory is unmapped."""
         if (address := _address(memory)) in self._locked:
             self._locked.remove(address)
-            with device_index(self.device.index):
+            with torch.accelerator.device_index(self.device.index):
                 torch.get_device_module(self.device).cudart().cudaHostUnregister(address)
 
     def mark(self) -> Any:
@@ -195,13 +195,13 @@ def prefer_huge_pages(tensor: torch.Tensor) -> None:
 
 def pinned_like(tensor: torch.Tensor) -> torch.Tensor:
     """An uninitialized, contiguous, page-locked host tensor with the shape and dtype of a tensor on an accelerator."""
-    with device_index(tensor.device.index):
+    with torch.accelerator.device_index(tensor.device.index):
         return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=True)
 
 
 def pinned_copy(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
     """A page-locked copy of a host tensor that is bound for `device`."""
-    with device_index(device.index):  # Pinning creates a context on the current device.
+    with torch.accelerator.device_index(device.index):  # Pinning creates a context on the current device.
         return torch.empty_like(tensor, pin_memory=True).copy_(tensor)
 
 
@@ -220,7 +220,7 @@ def spare_bytes(device: torch.device) -> int:
 def numa_node(device: torch.device) -> int | None:
     """The NUMA node that a GPU is attached to, or None if sysfs does not name one."""
     describe = getattr(torch.get_device_module(device), "get_device_properties", None) if device.type != "cpu" else None
-    if describe is None or not hasattr(gpu := describe(device), "pci_bus_id"):
+    if describe is None or not hasattr(gpu := describe(device), "pci_bus_id"):  # Other accelerators lack it.
         return None
     address = f"{gpu.pci_domain_id:04x}:{gpu.pci_bus_id:02x}:{gpu.pci_device_id:02x}.0"
     try:
@@ -307,7 +307,7 @@ def is_capturing_on(device: torch.device) -> bool:
     ask = getattr(torch.get_device_module(device), "is_current_stream_capturing", None)
     if ask is None or not uses_gpu():
         return False
-    with device_index(device.index):
+    with torch.accelerator.device_index(device.index):
         return bool(ask())
 
 
@@ -336,10 +336,7 @@ def numerics_identity(autocast: torch.dtype | None, device: torch.device) -> str
 def _gpu_numerics(device: torch.device) -> list[str]:
     """The model of the GPU, and the settings and libraries that choose its kernels. The host's CPU does not matter."""
     backends: Any = torch.backends
-    if hasattr(backends.cudnn, "conv"):
-        uses_tf32 = [owner.fp32_precision == "tf32" for owner in (backends.cuda.matmul, backends.cudnn.conv)]
-    else:  # before torch 2.9
-        uses_tf32 = [backends.cuda.matmul.allow_tf32, backends.cudnn.allow_tf32]
+    uses_tf32 = [owner.fp32_precision == "tf32" for owner in (backends.cuda.matmul, backends.cudnn.conv)]
     parts = [
         torch.get_device_module(device).get_device_name(device),
         f"deterministic {is_repeatable(device)}",

@@ -16,8 +16,6 @@ from typing import Final
 
 import torch
 
-from ..compat.accelerator import device_index
-
 CAPTURE_MODE_RELAXED: Final = 2
 CAPTURE_MODE_SETTERS: Final = {
     "libcuda.so.1": "cuThreadExchangeStreamCaptureMode",
@@ -65,7 +63,7 @@ def using(stream: torch.Stream) -> Iterator[None]:
 
     Unlike `with stream`, this creates no context on the device that it returns to.
     """
-    with device_index(stream.device.index):
+    with torch.accelerator.device_index(stream.device.index):
         previous = torch.accelerator.current_stream()
         torch.accelerator.set_stream(stream)
         try:

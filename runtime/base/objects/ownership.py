@@ -88,7 +88,7 @@ def assigned_in(code: CodeType) -> frozenset[str]:
     instructions = (instruction for instruction in dis.get_instructions(code) if instruction.opname != "EXTENDED_ARG")
     names = set()
     for load, store in pairwise(instructions):
-        # Python 3.13 may load two variables with one instruction.
+        # One instruction may load two variables.
         target = load.argval[-1] if type(load.argval) is tuple and load.argval else load.argval
         if store.opname == "STORE_ATTR" and target == "self":
             names.add(store.argval)

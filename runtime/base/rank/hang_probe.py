@@ -22,8 +22,6 @@ from typing import Final
 
 from holdfast.proto.lease import Finding, LeasePage, Word
 
-from ..state.inspection import locals_of
-
 log = logging.getLogger(__name__)
 
 LOCATE_NS: Final = 1_000_000_000
@@ -118,7 +116,7 @@ def _endless(frame: FrameType) -> bool:
         return False  # usually it is in a call
     if not _has_no_way_out(code, start, {*code.co_varnames}):
         return False  # This frame may return at any moment, so its variables are left alone.
-    numbers = {name for name, value in locals_of(frame).items() if type(value) in (int, float, bool)}
+    numbers = {name for name, value in dict(frame.f_locals).items() if type(value) in (int, float, bool)}
     return _has_no_way_out(code, start, numbers)
 
 

@@ -27,7 +27,6 @@ from holdfast.proto.lease import Phase
 from holdfast.proto.messages.stalls import RecordedCollective, Whereabouts
 
 from .. import torch_compat
-from ..state.inspection import locals_of
 from . import tcp_traffic
 from .collective_marks import CollectiveMarks
 from .group_timeouts import chosen_s
@@ -164,7 +163,7 @@ def waits_in_torch(frame: FrameType, found: Whereabouts) -> bool:
     if found.pending is not None and (_MAY_WAIT.match(module) or ".wait(" in source):
         return module.partition(".")[0] not in sys.stdlib_module_names
     if ".wait(" in source:  # The flight recorder has no entries for gloo's sends and receives.
-        has_work = any(issubclass(type(value), dist.Work) for value in locals_of(frame).values())
+        has_work = any(issubclass(type(value), dist.Work) for value in dict(frame.f_locals).values())
         return has_work or bool(re.search(r"\bi(send|recv)\(", source))
     is_unrecorded = dist.is_initialized() and not found.collectives
     return is_unrecorded and bool(_MAY_WAIT.match(module))

@@ -116,16 +116,6 @@ def script_frames() -> Iterator[FrameType]:
             yield frame
 
 
-def locals_of(frame: FrameType) -> dict[str, Any]:
-    """A copy of the frame's variables."""
-    cache = frame.f_locals
-    found = dict(cache)
-    # Before Python 3.13 the frame caches a copy of its locals, and so a step's activations. Clear that copy, unless the
-    # script also holds it through locals(). Otherwise the next read would free tensors, which releases the GIL, and
-    # crash the interpreter if the frame belongs to another thread and returns meanwhile.
-    if type(cache) is dict and frame.f_code.co_flags & inspect.CO_OPTIMIZED and sys.getrefcount(cache) <= 3:
-        cache.clear()
-    return found
 
 
 def living(kind: type) -> list[Any]:

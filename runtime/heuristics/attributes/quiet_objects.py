@@ -34,7 +34,7 @@ class QuietObjects:
         dicts: list[Any] = list(map(vars, things.values()))
         dicts += [found["_buffers"] for found in dicts if is_of(found.get("_buffers"), dict)]
         lists = [value.value for value in values if type(value.value) is list]
-        self._watch = ContainerWatch(dicts, lists, of_instances=True)
+        self._watch = ContainerWatch(dicts, lists)
         arrays = [array for value in values for array in value.arrays]
         self._tensors = [weakref.proxy(array) for array in arrays if write_count(array) is not None]
         self._versions = self._read_versions()

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from ...base.compat.own_code import is_own
 from ...base.repeat import code
-from ...base.state.inspection import all_items, locals_of, script_frames
+from ...base.state.inspection import all_items, script_frames
 from .fingerprint import parsed
 
 _CONFIG_BYTES: Final = 32 << 10
@@ -48,7 +48,7 @@ def loop_variables() -> dict[str, Any]:
     """The first variable of each `for` loop that the script is in, such as a fold's number."""
     found: dict[str, Any] = {}
     for frame in _own_frames():
-        found |= {name: locals_of(frame).get(name) for name, body in _loops(frame.f_code) if frame.f_lasti in body}
+        found |= {name: frame.f_locals.get(name) for name, body in _loops(frame.f_code) if frame.f_lasti in body}
     return found
 
 

@@ -43,7 +43,7 @@ from ...base.objects.parts import (
 )
 from ...base.objects.protection import Protection
 from ...base.objects.walk import SCALARS, Place, Walk, reachable
-from ...base.state.inspection import all_items, attributes_of, is_of, locals_of, script_frames
+from ...base.state.inspection import all_items, attributes_of, is_of, script_frames
 from ...base.state.plain_data import ARRAYS, CONTAINERS, GENERATORS
 from .budget import ITEM_BYTES, Budget, ValueReader
 from .coverage import Coverage
@@ -329,7 +329,7 @@ def _scopes(*, libraries: bool, all_modules: bool) -> tuple[Scopes, Scopes]:
         wraps_loop = flags & inspect.CO_GENERATOR  # such as a progress bar
         if flags & inspect.CO_OPTIMIZED and not wraps_loop:
             passed = () if libraries else _passed_by_holdfast(frame)
-            variables = {name: value for name, value in locals_of(frame).items() if name not in passed}
+            variables = {name: value for name, value in dict(frame.f_locals).items() if name not in passed}
             near.append((f"{frame.f_code.co_name}()", variables))
     spaces = {str(frame.f_globals.get("__name__")): frame.f_globals for frame in frames}
     # Only the program's modules are read, because a fork copies the page of every object that it touches.

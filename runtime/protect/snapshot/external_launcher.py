@@ -47,7 +47,6 @@ from holdfast.proto.messages.rank import RetentionDecision, SnapshotReport
 from holdfast.proto.messages.replicas import DIFFER, ReplicaSums
 from holdfast.proto.recovery.durability import Durability, decide_retention, reserved
 
-from ...base import torch_compat
 from ...base.rank.fault_injection import Injector
 from ...base.rank.fork_hooks import install_fork_hooks
 from ...base.rank.session import Session
@@ -123,7 +122,7 @@ class ExternalLauncher:
         self._launcher, self._name = ProcessHandle(launcher), name
         grouped = dist.is_initialized()
         self._rank, self._world_size = (dist.get_rank(), dist.get_world_size()) if grouped else (0, 1)
-        store: Any = torch_compat.store_of(dist.group.WORLD) if grouped else _own_store()
+        store: Any = dist.group.WORLD.get_group_store() if grouped else _own_store()
         if store.add(f"holdfast {name} {os.getpid()}", 1) > 1:
             raise ConfigError(
                 "protect() was already called: pass all modules, optimizers and other objects in one call"
@@ -134,7 +133,8 @@ class ExternalLauncher:
         attempt = torch.tensor([secrets.randbits(62)], device=device)
         if grouped:
             dist.broadcast(attempt, 0)
-        self._store = PrefixStore(f"holdfast {attempt.item()}", torch_compat.own_connection(store))
+        # A client of its own does not queue behind another thread's wait.
+        self._store = PrefixStore(f"holdfast {attempt.item()}", store.clone())
         number = self._store.add(name, 1)
         self._store.set(f"{name} {number}", str(self._rank))
         if number == 1:

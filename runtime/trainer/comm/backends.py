@@ -35,7 +35,7 @@ def choose_transport(requested: str, device: torch.device, *, shared_device: boo
         ConfigError: The requested transport cannot carry this device's tensors.
     """
     on_cpu = device.type == "cpu"
-    if requested == SOCKETS or (requested == "auto" and (on_cpu or shared_device or not TORCH.offers(features.NCCL))):
+    if requested == SOCKETS or (requested == "auto" and (on_cpu or shared_device)):
         return SOCKETS
     if requested == "gloo" and not on_cpu:
         raise ConfigError(f"--transport gloo sends CPU tensors, but the model is on {device.type}; use nccl or sockets")
@@ -51,8 +51,6 @@ def choose_transport(requested: str, device: torch.device, *, shared_device: boo
 
 def why_through_host(*, shared_device: bool) -> str:
     """Why choose_transport() has chosen sockets for a GPU."""
-    if not TORCH.offers(features.NCCL):  # Such a release cannot be asked whether a link has failed.
-        return TORCH.missing(features.NCCL)
     if shared_device:
         return "the ranks seem to share GPUs (if not, pass --transport nccl)"
     return "torch has no NCCL"

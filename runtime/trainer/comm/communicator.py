@@ -22,7 +22,6 @@ from torch.distributed import Store
 from holdfast.proto.errors import ConfigError, PeerLost
 
 from ...base.background import in_background
-from ...base.compat.accelerator import device_index
 from ...base.device.streams import Mark, adopt, mark, new_stream
 from ...base.rank.abort import abort_all
 from .backends import Backends
@@ -83,7 +82,7 @@ class Communicator:
         if (calling := self.launching.locked() or self._in_call) or self._last is None:
             return calling
         try:
-            with device_index(self._device.index):  # or this thread creates a context on GPU 0
+            with torch.accelerator.device_index(self._device.index):  # or this thread creates a context on GPU 0
                 return not self._last.query()
         except RuntimeError:  # The device has failed, which the training thread reports.
             return True

@@ -4,7 +4,6 @@ import fcntl
 import importlib.metadata
 import importlib.util
 import os
-import re
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -18,16 +17,12 @@ DRIVER = "libcuda.so.1"
 INCLUDES = ("nvidia/cu13", "nvidia/cuda_runtime", "nvidia/nccl", "triton/backends/nvidia", "torch")
 
 
-def _abi_flags():
-    """torch 2.6 is built with the old ABI of std::string, which its configuration for CMake states."""
-    configuration = (SITE / "torch/share/cmake/Torch/TorchConfig.cmake").read_text()
-    return re.findall(r"-D_GLIBCXX_USE_CXX11_ABI=\d", configuration)
 
 
 def _compile(target, inputs, *flags):
     newest = max(path.stat().st_mtime for path in (*inputs, *SOURCE.glob("*.h")))
     if not target.exists() or target.stat().st_mtime < newest:
-        command = [os.environ.get("CXX", "g++"), "-std=c++20", "-O1", "-fPIC", "-pthread", "-Wall", *_abi_flags()]
+        command = [os.environ.get("CXX", "g++"), "-std=c++20", "-O1", "-fPIC", "-pthread", "-Wall"]
         command += [f"-isystem{SITE / folder}/include" for folder in INCLUDES]
         subprocess.run([*command, *inputs, *flags, "-o", f"{target}.partial"], check=True)
         os.rename(f"{target}.partial", target)

@@ -41,10 +41,6 @@ class Pairs(Dataset[tuple[torch.Tensor, torch.Tensor, int]]):
         return self.inputs[index], self.targets[index], index
 
 
-if not hasattr(torch.cpu.Stream, "record_event"):  # Without these, FSDP2 of torch 2.6 does not run on CPUs.
-    torch.cpu.Stream.record_event = torch.cpu.Stream.wait_event = lambda *_: None
-
-
 def main() -> None:  # noqa: C901
     """Train. Each rank writes its progress, and at the end its weights, optimizer state, losses and samples."""
     parser = argparse.ArgumentParser()

@@ -327,21 +327,9 @@ def with_lightning(case):
     return seen
 
 
-def allow_fsdp2_on_cpus():
-    """In torch 2.6, a CPU's streams have no events, and Gloo returns the sum when it is asked for the average."""
-    scatter = dist.reduce_scatter_tensor
-
-    def averaged(output, input, op, **options):
-        scatter(output, input / dist.get_world_size() if op == dist.ReduceOp.AVG else input, **options)
-
-    torch.cpu.Stream.record_event = lambda self: torch.cpu.Event()
-    torch.cpu.Stream.wait_event = lambda self, event: None
-    dist.reduce_scatter_tensor = averaged
 
 
 os.environ.update(HF_HUB_OFFLINE="1", ACCELERATE_TORCH_DEVICE="cpu")  # transformers 4 cannot load onto "cpu:0".
-if not hasattr(torch.cpu.Stream, "record_event"):
-    allow_fsdp2_on_cpus()
 torch.compiler.set_stance("force_eager")  # The wrapper changes the names. Tracing would only take time.
 dist.init_process_group("gloo", timeout=timedelta(minutes=5))
 if BACKEND == "deepspeed":

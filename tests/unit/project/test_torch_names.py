@@ -10,14 +10,12 @@ from pathlib import Path
 import pytest
 
 from holdfast.runtime.base.compat.guarded_names import GUARDED
-from holdfast.runtime.base.compat.library import minor_version
-from holdfast.runtime.base.compat.torch_table import TORCH
 
 from support import torch_stubs
 from support.torch_names import missing, references, used
 
 ROOT = Path(__file__).parents[3]
-RELEASES = {end: torch_stubs.recorded(end) for end in ("oldest", "middle", "newest")}
+RELEASES = {end: torch_stubs.recorded(end) for end in ("oldest", "newest")}
 OF_OTHER_CLASSES = {
     ("runtime/base/torch_compat.py:intercept_process_groups", "set_timeout"),
     ("runtime/base/torch_compat.py:replace_store", "group_name"),
@@ -29,25 +27,20 @@ def lacking(uses, end):
     return {(use.site, use.name) for use in missing(uses, RELEASES[end], RELEASES.values())}
 
 
-def guarded(end):
-    """The declared uses that this release does not reach, or reaches only if it has another name."""
-    version = minor_version(RELEASES[end].version)
-    first = dict(TORCH.later_features)
-    entries = (entry for entry in GUARDED if entry.tested or version < minor_version(first[entry.feature]))
-    return {(entry.site, name) for entry in entries for name in entry.names.split()}
+GUARDED_USES = {(entry.site, name) for entry in GUARDED for name in entry.names.split()}
 
 
 @pytest.mark.parametrize("end", RELEASES)
 def test_the_release_has_every_name_that_the_source_uses_without_a_guard(end):
-    unguarded = sorted(lacking(used(ROOT), end) - guarded(end) - OF_OTHER_CLASSES)
+    unguarded = sorted(lacking(used(ROOT), end) - GUARDED_USES - OF_OTHER_CLASSES)
     assert not unguarded, f"torch {RELEASES[end].version} lacks {unguarded}: see GUARDED and OF_OTHER_CLASSES"
 
 
 def test_every_exception_is_needed_and_every_declared_test_is_in_its_function():
     needed = set().union(*(lacking(used(ROOT), end) for end in RELEASES))
-    assert (guarded("oldest") | OF_OTHER_CLASSES) - needed == set()
+    assert (GUARDED_USES | OF_OTHER_CLASSES) - needed == set()
     tests = {(use.site, use.name) for use in used(ROOT) if use.is_tested}
-    assert {(entry.site, entry.tested) for entry in GUARDED if entry.tested} - tests == set()
+    assert {(entry.site, entry.tested) for entry in GUARDED} - tests == set()
 
 
 @pytest.mark.parametrize("end", RELEASES)
@@ -59,7 +52,6 @@ def test_the_names_are_those_of_the_release_that_make_test_versions_installs(end
     ("end", "code", "names"),
     [
         ("oldest", "stream.is_capturing(); stream.query()", {"is_capturing"}),
-        ("middle", "stream.is_capturing()", {"is_capturing"}),
         ("newest", "stream.is_capturing()", set()),
         ("oldest", "hasattr(stream, 'is_capturing') and stream.is_capturing()", set()),
         ("oldest", "torch.accelerator.device_index(0)", {"device_index"}),

@@ -10,7 +10,7 @@ from itertools import pairwise
 from types import CodeType
 from typing import Final
 
-_LEAVES: Final = ("RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE", "JUMP_FORWARD", "JUMP_BACKWARD")
+_LEAVES: Final = ("RETURN_VALUE", "RAISE_VARARGS", "RERAISE", "JUMP_FORWARD", "JUMP_BACKWARD")
 _ACTS: Final = ("CALL", "STORE_", "DELETE_")
 _WORKS: Final = (*_ACTS, "BINARY_")
 
@@ -68,7 +68,7 @@ def block_after(code: CodeType, offset: int, names: frozenset[str]) -> Block | N
     first, second = (_reachable(start, successors, test.offset) for start in successors[test.offset])
     for taken, other in ((first, second), (second, first)):
         inside = [item for item in instructions if item.offset in taken and item.offset not in other]
-        if names.isdisjoint(_operands(inside, "STORE_ATTR", "LOAD_ATTR", "LOAD_METHOD")):
+        if names.isdisjoint(_operands(inside, "STORE_ATTR", "LOAD_ATTR")):
             continue
         after = [item for item in instructions if item.offset in other]
         has_alternative = any(item.opname.startswith(_WORKS) for item in after if item.offset not in taken)
@@ -98,6 +98,6 @@ def _reachable(start: int, successors: Mapping[int, list[int]], stop: int) -> fr
 
 
 def _operands(instructions: Collection[dis.Instruction], *operations: str) -> set[str]:
-    """Python 3.13 may name two variables in one instruction."""
+    """One instruction may name two variables."""
     operands = [item.argval for item in instructions if item.opname.startswith(operations)]
     return {name for operand in operands for name in (operand if type(operand) is tuple else [operand])}

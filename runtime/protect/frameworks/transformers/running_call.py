@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import ctypes
 import sys
 import traceback
 from collections.abc import Collection
 from types import CodeType, FrameType
 from typing import Any
-
-from ....base.state.inspection import locals_of
 
 
 def variables_of(code: CodeType) -> set[str]:
@@ -37,12 +34,10 @@ class RunningCall:
 
     def get(self, name: str) -> Any:
         """The value of a variable. None if it has none."""
-        return locals_of(self._frame).get(name)
+        return self._frame.f_locals.get(name)
 
     def set(self, **values: Any) -> None:
         """Assign to variables."""
         assert variables_of(self._frame.f_code).issuperset(values)
         self._frame.f_locals.update(values)
-        if sys.version_info < (3, 13):  # That was a copy.
-            ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(self._frame), ctypes.c_int(0))
         assert all(self.get(name) is value for name, value in values.items())

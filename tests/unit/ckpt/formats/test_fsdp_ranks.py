@@ -41,7 +41,6 @@ def build(axes=None, seed=0, *, frozen=False):
     if axes:
         mesh = dist.init_device_mesh("cpu", tuple(axes.values()), mesh_dim_names=tuple(axes))
         if "tp" in axes:
-            pytest.importorskip("torch", minversion="2.7")  # Earlier ones shard only by communicating.
             parallelize_module(model, mesh["tp"], {"0": ColwiseParallel(), "1": RowwiseParallel()}, src_data_rank=None)
         fully_shard(model, mesh=mesh["fsdp"] if "tp" in axes else mesh)
     return model, torch.optim.AdamW(model.parameters())
