@@ -3,8 +3,6 @@
 Each environment is a folder in the main one, and is reused. A session's arguments go to its command.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -1,7 +1,5 @@
 """`python -m holdfast.benchmarks ROW [OPTIONS]`: the process in which `holdfast bench` runs one row."""
 
-from __future__ import annotations
-
 import pkgutil
 import signal
 import sys

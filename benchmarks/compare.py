@@ -8,8 +8,6 @@ The systems take turns in every round. If a system fails or cannot be installed,
 code is 1.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import random

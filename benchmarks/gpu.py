@@ -7,8 +7,6 @@ kernels cost in attention, and looks for contexts on other GPUs. The results go 
 benchmarks/results, and otherwise in holdfast-runs. The exit code is 1 if anything fails, and 0 without a GPU.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import subprocess

@@ -8,8 +8,6 @@ A command that fails does not stop the others, and makes the exit code 1. The re
 figures on the page itself are then updated from those files.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import shlex

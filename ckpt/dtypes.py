@@ -1,7 +1,5 @@
 """Dtype names and sizes. Holdfast's files use safetensors' names, and frameworks use torch's. Does not import torch."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -6,8 +6,6 @@ stores every tensor as "rank{owner}.{name}", and only the same layout can load t
 If the script has declared the stages of a pipeline, only the ranks of one stage must have the same parameters.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace

@@ -11,8 +11,6 @@ accept. A piece holds no data and does not record where its data is stored. Inva
 * two pieces of one (name, state) that differ in dtype or shape are an error and are never converted.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Opens the checkpoint that a job starts from. The converter is loaded only if it is not a Holdfast job's."""
 
-from __future__ import annotations
-
 from holdfast.proto.errors import ConfigError
 
 from .remote.location import Location, Place

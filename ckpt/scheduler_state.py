@@ -1,7 +1,5 @@
 """Combines the states of the ranks' learning rate schedulers, each of which knows only its own parameter groups."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
@@ -64,5 +62,5 @@ def scheduler_for(groups: Sequence[Sequence[str]], ranks: Sequence[Mapping[str, 
     try:
         pairs = [places[names[0]] if names else (first, min(index, last_group)) for index, names in enumerate(groups)]
         return merge_scheduler(states, pairs)
-    except (LookupError, TypeError):  # The ranks' states differ in structure, which must not prevent a checkpoint.
+    except LookupError, TypeError:  # The ranks' states differ in structure, which must not prevent a checkpoint.
         return states[first]

@@ -6,8 +6,6 @@ A selection lists ranges of indices for each dim. The shard has every combinatio
 An optimizer may divide such a shard further, into flat ranges. Each of them is a window.
 """
 
-from __future__ import annotations
-
 import math
 from itertools import accumulate, product
 from typing import Any, NamedTuple

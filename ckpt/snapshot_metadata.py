@@ -6,8 +6,6 @@ order, so neither their names nor their order may change. A key that is not requ
 checkpoint or from either writer, so readers must allow for that. No I/O.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any, Final, NotRequired, TypedDict
 

@@ -10,8 +10,6 @@ counter that ends the saved epoch; and the count of the optimizer, or else of a 
 checkpoint without any count is at step 0, and any other is refused.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final

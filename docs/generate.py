@@ -3,8 +3,6 @@
 Run it on the working tree: `make links && PYTHONPATH=build/links .venv/bin/python docs/generate.py`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os

@@ -1,7 +1,5 @@
 """MkDocs hooks: include the repository files that pages link to."""
 
-from __future__ import annotations
-
 import os
 import posixpath
 import re

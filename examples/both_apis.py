@@ -6,8 +6,6 @@
 Each rank writes its weights and optimizer state. The model has dropout, so they also depend on the random generators.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

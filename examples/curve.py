@@ -6,8 +6,6 @@ A chart has at most four lines, and numeric axes. It uses the Okabe-Ito palette,
 The same arguments always produce the same text.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -6,8 +6,6 @@
 Only the three lines that use `holdfast` or `run` differ from an ordinary DDP script.
 """
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 

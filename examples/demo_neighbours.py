@@ -8,8 +8,6 @@ With `neighbours` only inner stages are killed, because no other stage has the e
 any stage can be killed. The exit code is 0 only if the job survived every kill.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -12,8 +12,6 @@ Invariants: every layer maps one tensor to one tensor. The residual stream keeps
 owns its parameters, even tied ones: it declares the tie, and the runtime maintains it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -176,8 +174,8 @@ class Block(nn.Module):
     def forward(self, x: Tensor) -> Tensor:
         """Add the attention and feed-forward outputs to the residual stream."""
         x = x + self.dropout(self.attn(self.attn_norm(x)))
-        x = x + self.dropout(self.ffn(self.ffn_norm(x)))
-        return x
+        output: torch.Tensor = x + self.dropout(self.ffn(self.ffn_norm(x)))
+        return output
 
 
 class Head(nn.Module):

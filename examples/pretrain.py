@@ -10,8 +10,6 @@ groups, seeding or checkpoints.
 Only rank 0 prints progress. Each rank's file in --out is either complete or absent.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

@@ -11,8 +11,6 @@ Invariants: the tokens depend only on the files, not on the cache. A cache file 
 training and validation splits share no byte, and are the same on every rank.
 """
 
-from __future__ import annotations
-
 import glob
 import hashlib
 import os
@@ -154,7 +152,7 @@ def _cached(files: Sequence[SourceFile], limit: int, cache: Path) -> Tensor:
     path = cache / f"corpus-{key}.bin"
     try:
         return _mapped(path, limit)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         pass  # The file is absent, or was truncated by a machine crash, so write it again.
     try:
         cache.mkdir(parents=True, exist_ok=True)

@@ -1,7 +1,5 @@
 """Appends to files on storage that may pause, for callers that have deadlines."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os

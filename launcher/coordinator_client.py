@@ -1,7 +1,5 @@
 """A client for single requests to a coordinator, from outside the job or while waiting for it to listen."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping, Sequence
 from typing import Any

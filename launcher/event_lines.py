@@ -1,7 +1,5 @@
 """Parses the text of an event log, which a crash may have left with incomplete lines. No I/O."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator
@@ -45,7 +43,7 @@ def is_record(text: str) -> bool:
 def _event(line: str) -> dict[str, Any] | None:
     try:
         event = json.loads(line)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     return event if isinstance(event, dict) and "event" in event else None
 

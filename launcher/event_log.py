@@ -1,7 +1,5 @@
 """The event log: JSON lines that the coordinator appends, and reads back when it is restarted."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import time

@@ -11,8 +11,6 @@ It also ignores live replicas, inexact recovery and the loss of a quorum, so it 
 with replicas and no parity.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Mapping, Sequence

@@ -7,8 +7,6 @@ The file holds the job's token, so the permissions are enforced, not assumed. A 
 pid and start time) is stale, and is removed when the jobs are listed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import json
@@ -107,7 +105,7 @@ def read(path: Path) -> JobEntry | None:
     """The entry in a file, or None if the file is unreadable or invalid."""
     try:
         return load_record(path, JobEntry)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

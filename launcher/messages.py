@@ -1,7 +1,5 @@
 """The messages between agents and coordinators that describe hosts. All others are in proto/messages/. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, Literal

@@ -4,8 +4,6 @@ The parser, its help, the reference, the range checks, `JobOptions` and the rank
 option reaches the field of `JobOptions` that has its name, with `_s` for a TIME.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

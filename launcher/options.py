@@ -5,8 +5,6 @@ cli/arguments.py ──▶ JobOptions ──▶ the agent
                          └── encoded(): JSON ──▶ the host's coordinator
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict, dataclass, field
 from typing import Final

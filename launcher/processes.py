@@ -10,8 +10,6 @@ Invariants: each process's exit status is collected in one place only, the `poll
 from other sessions, so a library's own Popen never loses its exit status.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os
@@ -102,7 +100,7 @@ def read_stat(pid: int) -> ProcStat | None:
     """State of a process, or None if there is none."""
     try:
         return parse_stat(Path(f"/proc/{pid}/stat").read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

@@ -6,8 +6,6 @@ The variables are listed in sbatch(1) and srun(1) under "OUTPUT ENVIRONMENT VARI
 specifies its rendezvous, or a single host, keeps that meaning inside any allocation.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 from collections.abc import Mapping

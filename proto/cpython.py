@@ -4,8 +4,6 @@ They are `ob_item` of a list and the opaque fields of an extension type. Without
 more slowly.
 """
 
-from __future__ import annotations
-
 import ctypes
 import operator
 import sys

@@ -16,8 +16,6 @@
 `Fenced` derives from BaseException so that a user's `except Exception` around a layer cannot swallow it.
 """
 
-from __future__ import annotations
-
 import errno
 import re
 from typing import ClassVar, Final, Literal

@@ -4,8 +4,6 @@ link(2) fails if the name exists, even on NFS and on file systems without locks,
 Without hard links, the file is created exclusively and is empty for a moment, so its readers call await_content().
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

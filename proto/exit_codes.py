@@ -3,8 +3,6 @@
 `holdfast ckpt` adds 3 to 7 for kinds of failure (ckpt/universal/errors.py). docs/guides/clusters.md shows this table.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 DONE: Final = 0

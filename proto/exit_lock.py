@@ -7,8 +7,6 @@ thread of the agent waits for it. The release is only a hint: /proc decides whet
 Invariant: the page stays mapped for as long as a thread holds the mutex, because the C library links it into a list.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import mmap

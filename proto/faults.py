@@ -31,8 +31,6 @@ The kinds `nan` and `flip` corrupt a value instead of ending the process, and `l
 With expert slices, the first two also reach what the rank's experts compute for another rank's microbatch.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import IntEnum
 from typing import Final

@@ -3,8 +3,6 @@
 Invariant: a microbatch is never divided or merged, so every rank must get equally many of each step's.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass

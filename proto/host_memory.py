@@ -1,7 +1,5 @@
 """The host memory that protection needs. `doctor`, `plan`, `advise` and a job's start-up check all use this rule."""
 
-from __future__ import annotations
-
 
 def protection_bytes(state_bytes: float, parity_fraction: float = 0.0) -> int:
     """Return the least memory that protects this much state: two snapshots, and the parity of both.

@@ -15,8 +15,6 @@ the stack that a rank dumps when the agent is about to kill it.
 The training thread renews the lease itself, because a helper thread would hide a hang of that thread.
 """
 
-from __future__ import annotations
-
 import struct
 import zlib
 from enum import IntEnum, unique

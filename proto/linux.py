@@ -10,8 +10,6 @@ library, as conda-forge's and uv's builds are. A call that is refused, with any 
     pidfd_send_signal    kill(), directly after checking that the process still owns its pid
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import errno
@@ -140,7 +138,7 @@ def is_dead(process: str) -> bool:
     try:
         with open(f"/proc/{pid}/stat", "rb") as file:
             fields = file.read().rpartition(b")")[2].split()
-    except (ProcessLookupError, FileNotFoundError):
+    except ProcessLookupError, FileNotFoundError:
         return True
     return not fields or fields[0] in b"ZX" or bool(int(fields[6]) & _PF_EXITING)
 
@@ -181,7 +179,7 @@ class ProcessHandle:
     def _has_threads(self) -> bool:
         try:
             fields = os.pread(self._stat_fd, 1024, 0).rpartition(b")")[2].split()
-        except (ProcessLookupError, FileNotFoundError):
+        except ProcessLookupError, FileNotFoundError:
             return False
         # A main thread that exited before the other threads is also a zombie.
         return bool(fields) and (fields[0] not in b"ZX" or int(fields[17]) > 1)

@@ -1,7 +1,5 @@
 """The logger for the lines that Holdfast prints for its user, and the level of all of Holdfast's logging."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

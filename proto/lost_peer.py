@@ -4,8 +4,6 @@ A connection breaks at once, but the news of the loss may have to wait for a hos
 rank's own cleanup. A rank that reported its error in the meantime would be blamed for the failure.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Final

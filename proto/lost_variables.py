@@ -4,8 +4,6 @@ A variable is *lost* if a new process begins with another value than training ha
 of the next steps overwrites the variable.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Parts of the messages that all processes print."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

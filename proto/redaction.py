@@ -3,8 +3,6 @@
 No list of spellings is complete, so a file that must keep a script's arguments is also readable only by its owner.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial

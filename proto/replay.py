@@ -1,7 +1,5 @@
 """The request that `holdfast replay` passes to the Trainers of the script that it runs."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field

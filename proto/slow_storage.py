@@ -7,8 +7,6 @@ While the storage answers, the caller waits for its call, so a process that is k
 remains that would make a fork unsafe.
 """
 
-from __future__ import annotations
-
 import atexit
 import math
 import os
@@ -17,9 +15,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
-from typing import Final, TypeVar
-
-T = TypeVar("T")
+from typing import Final
 
 WAIT_S: Final = 0.5
 """How long a caller waits for a write."""
@@ -64,7 +60,7 @@ def _run(call: Callable[[], None], wait_s: float) -> bool:
     return True
 
 
-def promptly(read: Callable[[], T]) -> T:
+def promptly[T](read: Callable[[], T]) -> T:
     """Return or raise what `read` does. Raises StoragePaused after READ_S, and leaves its thread behind."""
     results: list[T] = []
     errors: list[BaseException] = []

@@ -5,8 +5,6 @@
 The format is private to one version of Holdfast.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, field

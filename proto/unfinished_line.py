@@ -7,8 +7,6 @@
 That flag has no effect on a pipe, is shared by all processes that have inherited it, and outlives a killed rank.
 """
 
-from __future__ import annotations
-
 import atexit
 import fcntl
 import os

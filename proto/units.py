@@ -1,7 +1,5 @@
 """Formats sizes and durations for users, in the units that inputs/values.py parses. No I/O."""
 
-from __future__ import annotations
-
 from typing import Final
 
 NONE: Final = "\N{EN DASH}"

@@ -1,7 +1,5 @@
 """Parses the versions of installed software. A vendor's or developer's build must never raise an error here."""
 
-from __future__ import annotations
-
 import functools
 import re
 

@@ -5,8 +5,6 @@ Invariant: it only reads the state, so a recorded run computes what any other ru
 The first training that reaches the last step ends the script, so the code after its loop does not run.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import math

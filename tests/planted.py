@@ -12,8 +12,6 @@ If a bug is not found, add a cheap test instead of making the bug easier to find
 changed, update the bug's entry. The working tree is never modified.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

@@ -10,8 +10,6 @@ Each block of a function sets a byte in a file that all processes map. coverage.
 exit, but Holdfast's processes are forks that get killed, and tracing would make the ranks miss their deadlines.
 """
 
-from __future__ import annotations
-
 import ast
 import json
 import sys

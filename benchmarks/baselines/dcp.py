@@ -1,7 +1,5 @@
 """The checkpoints of the torchrun baselines: DCP, into two folders in turn. The file `latest` commits one."""
 
-from __future__ import annotations
-
 from concurrent.futures import Future
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 Only Holdfast's systems import its runtime. `setup_s` in the log is the time to create the group, model and data.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import sys

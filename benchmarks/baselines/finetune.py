@@ -4,8 +4,6 @@ Its checkpoints are transformers' own, asynchronous ones of DCP, or none. Each k
 with the same weights.
 """
 
-from __future__ import annotations
-
 import argparse
 import time
 from concurrent.futures import Future

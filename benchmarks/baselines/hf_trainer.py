@@ -3,8 +3,6 @@
 It has the workloads of step_cost, and takes turns with other jobs.
 """
 
-from __future__ import annotations
-
 import argparse
 import resource
 import time

@@ -1,7 +1,5 @@
 """The pipeline of the baselines: torch.distributed.pipelining, with one stage on each rank of the default group."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import torch

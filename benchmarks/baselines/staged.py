@@ -4,8 +4,6 @@ It is protected by Holdfast, or else resumes from its newest DCP checkpoint. Nei
 it loads. Each step is logged when it begins.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import math

@@ -1,7 +1,5 @@
 """A model under torchft. Import this module only in torchft's environment."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from datetime import timedelta

@@ -8,8 +8,6 @@ and the host's shared memory. From the first to the last tenth of the cycles, th
 grow by at most 5 %.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

@@ -10,8 +10,6 @@ failure rate and no measurement from this second run. With `--hosts 4`, which ne
 Goal: the prediction is within 5 %. The exit code is 1 otherwise.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

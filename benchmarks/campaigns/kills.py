@@ -8,8 +8,6 @@ every fault fired, and only the affected ranks have a new pid. The exit code is 
 reproduced from its seed.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 from collections import Counter

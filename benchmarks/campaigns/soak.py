@@ -7,8 +7,6 @@ a single process. Every observed loss, and the final weights and optimizer state
 root and a C compiler.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -6,8 +6,6 @@ turns in each round. Sources are in the page cache, and no dirty pages remain wh
 compared bit for bit. Holdfast writes checksums and calls fsync; DeepSpeed's tools do neither.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

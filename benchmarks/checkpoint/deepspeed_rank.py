@@ -5,8 +5,6 @@
 Each step trains on one short sequence, because only the files matter.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

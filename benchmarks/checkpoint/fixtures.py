@@ -3,8 +3,6 @@
 A fixture's folder gets its final name only when it is complete.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -7,8 +7,6 @@ protect() takes in the next launch.
 Goal: ten times the tensors take at most twelve times as long.
 """
 
-from __future__ import annotations
-
 import argparse
 import functools
 import statistics

@@ -1,7 +1,5 @@
 """many_tensors_rank.py PARAMETERS STEPS: trains tiny parameters, and prints when protect() began and its seconds."""
 
-from __future__ import annotations
-
 import sys
 import time
 

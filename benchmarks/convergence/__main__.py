@@ -11,8 +11,6 @@ failure probabilities determine which stage fails when, identically for all meth
 last line of output is JSON. The exit code is 1 if a real run differs from the simulator.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 from dataclasses import replace

@@ -6,8 +6,6 @@ change their results. Runs that are already in the file are skipped. Lines from 
 ignored.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import sys

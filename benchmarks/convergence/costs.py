@@ -3,8 +3,6 @@
 The ranks share this machine's cores and communicate over loopback, so the machine must otherwise be idle.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from contextlib import ExitStack

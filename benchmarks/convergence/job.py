@@ -6,8 +6,6 @@ Rank 0 appends one JSON line per step. A redone step appears again, and its last
 --turns, a benchmark releases the steps (harness/lockstep.py).
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 

@@ -1,7 +1,5 @@
 """Figures and table cells computed from a campaign's result lines. No I/O."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Iterable, Mapping, Sequence

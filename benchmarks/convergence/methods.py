@@ -15,8 +15,6 @@ With stale and rollback, the embedding and the head are restored with the rest o
 stale stage takes a tied weight from its live copy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final, Literal

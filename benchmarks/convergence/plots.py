@@ -4,8 +4,6 @@ The plots are skipped if matplotlib is missing. They use Okabe and Ito's colour-
 that colour is never the only distinction.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Mapping, Sequence

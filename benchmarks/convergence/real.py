@@ -4,8 +4,6 @@ The median step time, each recovery time and the job's wall time are also record
 communicate over loopback, so these times do not represent a cluster.
 """
 
-from __future__ import annotations
-
 import json
 import statistics
 import time

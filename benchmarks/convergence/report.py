@@ -1,7 +1,5 @@
 """Markdown tables of a campaign's results. Runs that have not been executed yet have no row."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The stored results of a campaign, indexed for the tables and plots."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path

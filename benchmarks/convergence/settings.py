@@ -8,8 +8,6 @@ The corpus is the user's text, or else the top-level *.py files of the standard 
 version. It is clamped to bytes 0..127, and the last 200 kB are held out. Its SHA-256 is recorded with every result.
 """
 
-from __future__ import annotations
-
 import hashlib
 import sysconfig
 from dataclasses import dataclass

@@ -8,8 +8,6 @@ Without failures the simulator must equal a single-process Trainer bit for bit (
 With failures, its losses must equal those of the six-rank job under `holdfast run --recovery` (real.py).
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Iterable

@@ -6,8 +6,6 @@ For a copy sent to another host every k iterations, o is its size relative to th
 the paper does not give are computed from the shape of its 500M model.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

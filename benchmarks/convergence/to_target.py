@@ -4,8 +4,6 @@ Exact recovery and redundant computation repeat the uninterrupted run bit for bi
 Their iterations are therefore derived from that run. Those of the inexact modes come from runs of their own.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass

@@ -8,8 +8,6 @@ survives both. The first iterations have no failures.
 Iterations are 1-based wall iterations, so a rollback does not encounter earlier failures again.
 """
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 from typing import Final

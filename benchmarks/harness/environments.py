@@ -4,8 +4,6 @@ A .pth file gives each environment access to the running one. Every baseline the
 and none is imported by jobs that do not measure it.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import json
 import os

@@ -1,7 +1,5 @@
 """Jobs with one rank on each of several emulated hosts. The hosts are network namespaces, which need root."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from holdfast.benchmarks.harness.launch import rendezvous_options

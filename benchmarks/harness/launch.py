@@ -1,7 +1,5 @@
 """Building the command line of a training job, and running one under `holdfast chaos`."""
 
-from __future__ import annotations
-
 import importlib.util
 import json
 import subprocess

@@ -6,8 +6,6 @@
 A rank that replaces a killed one connects by itself and receives the current target. Closing the socket ends the job.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Training jobs that run at their own pace, and that a benchmark follows through their step logs and events."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
@@ -10,7 +8,7 @@ import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import psutil
 
@@ -19,7 +17,6 @@ from holdfast.benchmarks.testing.report import lines
 DEADLINE_S = 900.0
 Entry = dict[str, Any]
 """A line of a step log, or an event."""
-T = TypeVar("T")
 
 
 def log_step(rank: int, step: int, **fields: object) -> None:
@@ -57,7 +54,7 @@ class LoggedJob(contextlib.ExitStack):
         """Return the end of the job's output."""
         return (self.folder / "log").read_text(errors="replace")[-3000:]
 
-    def wait(self, condition: Callable[[], T]) -> T:
+    def wait[T](self, condition: Callable[[], T]) -> T:
         """Return the first true result. Raises RuntimeError, with the job's output, if the job ends or stalls."""
         deadline_s = time.monotonic() + DEADLINE_S
         while True:

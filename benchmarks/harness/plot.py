@@ -3,8 +3,6 @@
 python plot.py compare|curves FILE < JSON
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import textwrap

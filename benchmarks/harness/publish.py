@@ -1,7 +1,5 @@
 """Table cells and destinations for the benchmarks that refresh their tables in benchmarks/results/README.md."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A row of a benchmark is a function from its options to result lines. This module runs it and reports the lines."""
 
-from __future__ import annotations
-
 import argparse
 import inspect
 import itertools

@@ -5,8 +5,6 @@ link has carried all bytes, by the job's own clock. A file is thus on the storag
 are free, because the client's cache has what it has just written. All threads of a writer wait, not only its own.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Mapping, Sequence
 from typing import Final

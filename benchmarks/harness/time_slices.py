@@ -5,8 +5,6 @@ only the ranks are stopped, or the daemons' timers would fire more often for eac
 processes are, because the launcher's and the daemons' work belongs to its start and its recoveries.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

@@ -1,21 +1,16 @@
 """Running the sides of a comparison in turns, and comparing their times."""
 
-from __future__ import annotations
-
 import random
 import statistics
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import TypeVar
 
 Times = dict[str, list[float]]
 """The "wall" and "cpu" seconds of each turn."""
-Name = TypeVar("Name")
-Result = TypeVar("Result")
 WARM_TURNS = 3
 
 
-def shuffled_turns(
+def shuffled_turns[Name](
     variants: Mapping[Name, Callable[[], object]],
     turns: int,
     seed: int = 0,
@@ -36,7 +31,9 @@ def shuffled_turns(
     return times
 
 
-def alternating_turns(sides: Collection[Name], turns: int, run: Callable[[Name], Result]) -> dict[Name, list[Result]]:
+def alternating_turns[Name, Result](
+    sides: Collection[Name], turns: int, run: Callable[[Name], Result]
+) -> dict[Name, list[Result]]:
     """Call `run` for each side in each turn, with the order reversed in every second one."""
     results: dict[Name, list[Result]] = {side: [] for side in sides}
     for turn in range(turns):

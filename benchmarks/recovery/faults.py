@@ -1,7 +1,5 @@
 """How the benchmarks of recovery launch a job, kill a part of it, time its recovery and compare the systems."""
 
-from __future__ import annotations
-
 import os
 import random
 import signal

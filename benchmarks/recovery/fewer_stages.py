@@ -1,7 +1,5 @@
 """Hosts are network namespaces with one rank each, which need root. The systems take turns."""
 
-from __future__ import annotations
-
 import argparse
 import random
 import time

@@ -25,8 +25,6 @@ Goals: at most 1.04 in `saves`, 0.95 in `slow_storage` and 1.02 in `dcp`; with k
 baseline's lost time. The exit code is 1 if a job fails or ends with other weights, or a model folder is missing.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import functools

@@ -4,8 +4,6 @@ Every contest pairs Holdfast with a baseline. The baseline's steps away from sav
 *unbroken* job, which has no failure and no checkpoint, on the machine as it was in that contest.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import random

@@ -1,7 +1,5 @@
 """The systems whose recovery from a killed rank is timed. A job has a seeded rank killed at a seeded time."""
 
-from __future__ import annotations
-
 import random
 import time
 from dataclasses import replace

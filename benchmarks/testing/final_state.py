@@ -1,7 +1,5 @@
 """Reads and compares the final states that the ranks of a job wrote with `Trainer.final_state()`."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Iterable, Mapping

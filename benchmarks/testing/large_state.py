@@ -3,8 +3,6 @@
 After step N, every weight of rank R is R + N. Each rank has weights of its own, like a shard.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -5,8 +5,6 @@ from the seed, slot and step, so a rebuilt snapshot can be checked without stori
 of a snapshot buffer.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

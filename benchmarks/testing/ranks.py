@@ -4,8 +4,6 @@ The ranks are forked from one process that has imported torch and the function, 
 function receives a `Rank` and returns a JSON value.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import importlib

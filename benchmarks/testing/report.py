@@ -4,8 +4,6 @@ A result file holds JSON lines. Each run starts with a `{"run": {...}}` line tha
 hardware, followed by the lines that the run printed. A new run replaces an earlier run of the same command.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import importlib.metadata

@@ -1,7 +1,5 @@
 """Plans seeded faults for the pretraining example, runs it with them, and checks the run against a reference."""
 
-from __future__ import annotations
-
 import json
 import random
 import subprocess

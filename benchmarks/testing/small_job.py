@@ -8,8 +8,6 @@ must end bit-identical to it. --step-seconds does not affect the result, and sto
 --hurry exists.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """`holdfast bench` finds every benchmark and campaign."""
 
-from __future__ import annotations
-
 import importlib
 import os
 import pkgutil

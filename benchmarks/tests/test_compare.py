@@ -1,7 +1,5 @@
 """The tables of `holdfast bench compare`, including baselines that cannot run. Nothing is measured here."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The convergence benchmark: its traces, its figures, and the simulator's equality with the runtime."""
 
-from __future__ import annotations
-
 import math
 import sys
 from dataclasses import replace

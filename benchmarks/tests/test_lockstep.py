@@ -1,7 +1,5 @@
 """The jobs whose steps a benchmark releases. Nothing is timed here."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

@@ -1,7 +1,5 @@
 """The arithmetic of `holdfast bench lost_time`, and of the recovery times. Nothing is timed here."""
 
-from __future__ import annotations
-
 import random
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The result files and Markdown tables of benchmarks."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from types import SimpleNamespace

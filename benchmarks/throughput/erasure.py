@@ -12,8 +12,6 @@ A library that is not installed is reported and skipped.
 Goals: encode / memcpy >= 0.8 and decode / memcpy >= 0.7.
 """
 
-from __future__ import annotations
-
 import argparse
 import ctypes
 import json

@@ -19,8 +19,6 @@ Goals: at most 1.02 for `short`, and 1.01 for SmolLM2 with retained memory.
 tenth, whose goal is 1.15. The sides are launched in turn, each alone on the machine.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import itertools

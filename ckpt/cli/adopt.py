@@ -6,8 +6,6 @@
 Every verb that is given `global_step100` finds the manifest next to it.
 """
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 from typing import Final

@@ -5,8 +5,6 @@ returns the exit code. Only the requested verb is imported. An unexpected except
 traceback.
 """
 
-from __future__ import annotations
-
 import importlib
 import shlex
 import sys

@@ -3,8 +3,6 @@
 This module opens no files. Every invalid argument raises UsageError, which is reported as one line with exit code 2.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 from pathlib import Path

@@ -6,8 +6,6 @@ Invariants: with --json, stdout contains exactly one JSON object; stderr contain
 terminal.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import math

@@ -9,8 +9,6 @@ the optimizer, so that does not count as a loss, but a second module that the fo
 drop a module only with --drop-modules, because nearly every conversion of a job needs --allow-lossy.
 """
 
-from __future__ import annotations
-
 import argparse
 from typing import Final
 

@@ -5,8 +5,6 @@ first. With --ulp or --abs, a tensor within that tolerance counts as equal. Meta
 by default. The output lists every file that was not compared.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 from collections import Counter

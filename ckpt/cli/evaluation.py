@@ -3,8 +3,6 @@
 Invariant: the command comes only from the command line, and no shell interprets it or the candidate's path.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

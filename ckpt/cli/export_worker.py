@@ -9,8 +9,6 @@ A folder is written in a hidden one beside it, and the commit point is a rename.
 * a hidden folder is renamed before it is deleted, so that a process that still writes there cannot publish it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

@@ -6,8 +6,6 @@ The rules see only the arguments. If an option has no effect because of the chec
 real run accepts.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ The output lists the format and source, the tensors by state and dtype, the opti
 accompanying files and, with --tensors, every tensor.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections import Counter
 from typing import Any, Final

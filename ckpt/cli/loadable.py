@@ -4,8 +4,6 @@ Every command that writes such a folder passes it through as_folder(), in transf
 wrong values is refused, and --allow-lossy does not override that.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import replace

@@ -4,8 +4,6 @@ Invariants: only transformers' own classes are built, and nothing is downloaded.
 import, so a checkpoint that is not in doubt never gets that far.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

@@ -5,8 +5,6 @@ Without either, the loss is the validation loss.
 Optimizer state is dropped unless `--moments average` is given. The weighting schemes are in universal/tools/weights.py.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 from collections.abc import Iterator, Sequence

@@ -3,8 +3,6 @@
 from_pretrained() gives random values to every tensor that it does not find under the model's own name.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections import Counter

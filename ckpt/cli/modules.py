@@ -8,8 +8,6 @@ name it, choose it and carry it along, but not to refuse an export.
 Invariant: a tensor is in the model, in one of other_modules(), or listed with the values that are left out.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterator, Mapping

@@ -6,8 +6,6 @@
 A checkpoint is made unreadable before any of its files is deleted: by a rename, or at a URL by deleting COMMIT.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 from collections.abc import Sequence

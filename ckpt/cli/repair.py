@@ -8,8 +8,6 @@ command ends with a full verification.
 The checkpoint must have digests: it is either in Holdfast's format or was adopted with --digest.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 from collections.abc import Iterator

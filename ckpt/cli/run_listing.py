@@ -5,8 +5,6 @@ nothing else in it is touched. Otherwise the candidates are a framework's number
 differ in more than their numbers form separate series, and each series retains its own newest.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Finds files that repeat a checkpoint's weights, as transformers saves them beside the files of FSDP or DeepSpeed."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from ..formats.registry import open_any

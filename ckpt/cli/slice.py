@@ -8,8 +8,6 @@ Hugging Face folder. It also has the model's ties and configuration, for a later
 than weights and buffers are named NAME::STATE.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

@@ -8,8 +8,6 @@ Renaming a score's file commits its trial, so a crash loses at most the current 
 output is complete.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import fcntl

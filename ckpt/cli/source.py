@@ -4,8 +4,6 @@ Only headers are read. The readers for other frameworks' formats are imported on
 Holdfast's format.
 """
 
-from __future__ import annotations
-
 import argparse
 from contextlib import suppress
 from dataclasses import replace

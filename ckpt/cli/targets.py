@@ -1,7 +1,5 @@
 """The part of `--help` that lists the targets of --to, with every option that the registry accepts."""
 
-from __future__ import annotations
-
 from typing import Final
 
 TO: Final = """\

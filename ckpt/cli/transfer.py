@@ -6,8 +6,6 @@ Invariant: after any failure, the target path holds either a complete checkpoint
 not cover a power loss or disk failure right after the write.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import threading

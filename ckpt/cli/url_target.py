@@ -5,8 +5,6 @@ file. A failed upload removes its objects in the reverse order. If the process i
 object. A URL that already holds an object is refused.
 """
 
-from __future__ import annotations
-
 import contextlib
 import tempfile
 from collections.abc import Iterator

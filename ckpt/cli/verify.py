@@ -6,8 +6,6 @@ Invariants: if the checkpoint has digests, --full detects every changed byte, an
 The output lists every file that was not checked.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import itertools

@@ -10,8 +10,6 @@ write(reader, target, ...), and is imported on first use. Invariants:
 * a writer's target appears complete or not at all, and never replaces an existing path.
 """
 
-from __future__ import annotations
-
 from .registry import FORMATS, TARGETS, Target, detect, open_any, parse_target, write_as
 
 __all__ = ["FORMATS", "TARGETS", "Target", "detect", "open_any", "parse_target", "write_as"]

@@ -9,8 +9,6 @@ the first of two pieces that cover the same region, and lists the second as its 
 * a group lists each parameter once, integral steps are ints, and metadata is JSON.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field

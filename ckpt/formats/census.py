@@ -5,8 +5,6 @@ every tensor must be in a slab, in a replica of one, or explained in the ledger.
 leaves tensors over, instead of becoming a smaller model. Files that are copied or left out are inventory.py's concern.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """The config.json, generation_config.json and adapter_config.json of Hugging Face folders."""
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final
 

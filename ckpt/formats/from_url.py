@@ -7,8 +7,6 @@
 The result and every error name the URL instead of the copy.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection
 from dataclasses import replace

@@ -4,8 +4,6 @@ Invariant: only the parser lists tensors. A layout's reader can explain their by
 reports what is neither converted nor explained.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from contextvars import ContextVar

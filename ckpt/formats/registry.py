@@ -10,8 +10,6 @@ Invariant: an unknown kind, variant or option raises a UsageError that lists the
 for writing.
 """
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ The launcher takes the step from here, and the ranks take the rest (runtime/fore
 depend only on the checkpoint, so that all of them agree.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Any, Final
@@ -83,7 +81,7 @@ def epoch_steps_of(checkpoint: Checkpoint) -> int | None:
         if loop["epoch_loop.batch_progress"]["is_last_batch"]:
             return int(current) or None
         return int((step - current) // earlier) or None if earlier > 0 else None
-    except (LookupError, TypeError):
+    except LookupError, TypeError:
         return None
 
 

@@ -12,8 +12,6 @@ Opening a checkpoint reads only the headers. transformers, vLLM and others load 
 * a tied parameter is written once under its owner's name, as Hugging Face does; its aliases go into the header.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

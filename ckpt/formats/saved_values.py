@@ -3,8 +3,6 @@
 A key is a path such as "optimizers.0". A tensor appears as {"$tensor": NAME}.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Final
 

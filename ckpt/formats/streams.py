@@ -6,8 +6,6 @@ Invariants:
 * a stream uses one buffer however large the tensor is, so a block is valid only until the next one is requested.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """Explains a path that is in no supported format, by naming the checkpoints inside it."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from itertools import islice

@@ -7,8 +7,6 @@ has exited. Exit code 2 means bad arguments, and 3 means that another process ow
 neither torch nor numpy.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import errno

@@ -4,8 +4,6 @@ Each proof is an HMAC over its side, the job and both nonces, so it cannot be re
 encrypt or sign the traffic that follows. With --encrypt-transfers, they and that traffic travel inside TLS.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import os

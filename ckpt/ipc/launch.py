@@ -5,8 +5,6 @@ daemon's side. Every daemon runs in its own session with the job's stop signals 
 its environment, and reports in JSON lines, of which the first means that it is ready.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -15,8 +15,6 @@ Invariants:
 * A received descriptor is either taken by a request that announces one or closed with the connection.
 """
 
-from __future__ import annotations
-
 import hmac
 import json
 import logging

@@ -1,7 +1,5 @@
 """Socket helpers: IPv4 and IPv6 listeners, peer credentials, and waiting on a single descriptor."""
 
-from __future__ import annotations
-
 import select
 import socket
 import struct

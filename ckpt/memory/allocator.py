@@ -3,8 +3,6 @@
 Invariant: allocations run side by side only if all of them fit, so none is admitted to memory that another will take.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import logging

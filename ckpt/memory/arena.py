@@ -25,8 +25,6 @@ does. This module opens no files and allocates no shared memory. Invariants:
 * The step, fill, plan and incarnation are repeated in the digested table, so a flipped header bit is detected.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import IntEnum

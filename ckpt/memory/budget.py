@@ -1,7 +1,5 @@
 """The total memory that snapshots and parity need on one host, checked before any of it is allocated."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -10,8 +10,6 @@ PeerLost the client is closed, but its buffers remain mapped and can be offered 
 and tensors stay in shared memory and never cross the socket. A returned MappedBuffer owns the received descriptor.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final

@@ -5,8 +5,6 @@
 Invariant: as in metadata.py, decoding returns the same types and bits, and never runs code that the data names.
 """
 
-from __future__ import annotations
-
 import binascii
 import json
 import struct

@@ -1,7 +1,5 @@
 """Extends deadlines for work that grows with the size of the state."""
 
-from __future__ import annotations
-
 from typing import Final
 
 SLOWEST_BYTES_PER_S: Final = 100_000_000

@@ -7,15 +7,13 @@ Invariant: an unexpected exception in a job is recorded as a `fault`, which term
 that can no longer compute digests must not appear healthy.
 """
 
-from __future__ import annotations
-
 import itertools
 import threading
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from dataclasses import dataclass
 from queue import PriorityQueue
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import xxhash
 
@@ -25,7 +23,6 @@ from ..util.parallel import map_spans, usable_cpus
 
 DIGEST_BYTES: Final = 16
 DIGEST_BLOCK_BYTES: Final = 1 << 20
-_Result = TypeVar("_Result")
 
 
 def digest_of(data: memoryview | bytes, *more: memoryview | bytes) -> bytes:
@@ -130,9 +127,9 @@ class DigestWorker:
         for _ in range(usable_cpus()):
             threading.Thread(target=self._run, name="smp-worker", daemon=True).start()
 
-    def submit(self, job: Callable[[], _Result], *, urgent: bool = False) -> Future[_Result]:
+    def submit[Result](self, job: Callable[[], Result], *, urgent: bool = False) -> Future[Result]:
         """Queue `job`. Urgent jobs run before all others."""
-        future: Future[_Result] = Future()
+        future: Future[Result] = Future()
         self._jobs.put((not urgent, next(self._order), job, future))
         return future
 

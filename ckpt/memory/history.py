@@ -11,8 +11,6 @@ Invariants:
 * Equal lists have equal histories, however they have grown.
 """
 
-from __future__ import annotations
-
 import copy
 import sys
 from collections import OrderedDict

@@ -23,8 +23,6 @@ another manager owns the socket. Invariants:
 * ranks are tracked by handle, so a process that reuses a dead rank's pid is never mistaken for it.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import logging
@@ -313,7 +311,7 @@ def _kill_sessions(leaders: set[int]) -> None:
 def _session(pid: int) -> int:
     try:
         return os.getsid(pid)
-    except (ProcessLookupError, PermissionError):
+    except ProcessLookupError, PermissionError:
         return 0
 
 

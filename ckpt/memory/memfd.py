@@ -12,8 +12,6 @@ descriptor, its mapping and a ArenaBuffer, depends on the contents. Invariants:
 * a mapping outlives close() while a view of it is alive.
 """
 
-from __future__ import annotations
-
 import contextlib
 import mmap
 import os

@@ -14,8 +14,6 @@ code. The caller decides what counts as a tensor, and tensors are encoded as ref
 * a history (history.py) is decoded as its list or dict. Its chunks stay `bytes`, which table.dumps() writes as strings.
 """
 
-from __future__ import annotations
-
 import binascii
 import math
 import struct

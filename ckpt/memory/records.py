@@ -8,8 +8,6 @@ to another host (parity/record_relay.py). runtime/base/snapshot/local_state.py d
 Invariant: a record becomes visible with its last frame, so a rank that dies while it sends one leaves the earlier ones.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

@@ -15,8 +15,6 @@ tensors nor interprets metadata. Invariants:
 * memory that is in use stays mapped until its last user is done, even if it is replaced in the meantime.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

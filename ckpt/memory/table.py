@@ -8,8 +8,6 @@ arena.py stores and digests what this module encodes. Invariants:
 * decoded() never returns an entry outside the given bounds.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

@@ -12,8 +12,6 @@ Once it is listening, the process reports {"address": "host:port"} to the agent.
 - 1: any other failure.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import signal

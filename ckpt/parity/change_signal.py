@@ -7,8 +7,6 @@ The service chains two counters. Local changes wake both peers and local threads
 threads. With a single counter, hosts would keep waking each other forever.
 """
 
-from __future__ import annotations
-
 import threading
 
 

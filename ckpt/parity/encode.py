@@ -13,8 +13,6 @@ the next change; training never waits for it. Invariants:
 - Data that is overwritten during an attempt aborts it, so a fill never mixes rows of two steps.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import threading

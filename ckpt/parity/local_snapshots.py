@@ -9,8 +9,6 @@ the seal. Invariants:
 - A buffer keeps its record until the next fill begins, even if some blocks are corrupt: the others are usable.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import mmap

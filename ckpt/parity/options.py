@@ -1,7 +1,5 @@
 """Timeouts and sizes of the parity service. No I/O."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -12,8 +12,6 @@
 The requester decides what to read or write, and verifies what it reads against the seal record.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Any, Final

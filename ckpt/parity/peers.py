@@ -7,8 +7,6 @@ waiters. A host that does not respond is treated as holding nothing. Invariants:
 - A record is cached under its host, slot, step, fill token and placement.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging

@@ -4,8 +4,6 @@ The reader asks its host's service only for the addresses of all services, and t
 Invariants: every block is verified against its seal record, and a snapshot keeps at most WINDOWS windows in memory.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 Invariant: a rank never waits for the network. A record that cannot be sent is dropped.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import threading

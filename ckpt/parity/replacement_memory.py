@@ -4,8 +4,6 @@ Allocation takes about a second per GB, so a spare does it while it waits. The s
 so with `--redundancy none` it prepares nothing.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from itertools import zip_longest

@@ -8,8 +8,6 @@ The record suffices to verify a single block, rewrite a header, and verify an en
 are ordered, do not overlap, and are within the image. from_json() enforces this for records from any sender.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass

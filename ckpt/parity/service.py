@@ -10,8 +10,6 @@ through ChangeCounter. The process exits when its snapshot manager does or when 
 when a thread fails unexpectedly, because a service that protects nothing must not appear healthy.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import socket
@@ -339,7 +337,7 @@ def _parse_topology(call: Call) -> tuple[int, int, dict[int, str], Placement | N
     for name, address in hosts.items():
         try:
             valid = name.isdigit() and split(address)[1] > 0
-        except (ValueError, AttributeError):
+        except ValueError, AttributeError:
             valid = False
         if not valid:
             raise ProtocolViolation("invalid host number or address", host=name[:20], address=str(address)[:60])

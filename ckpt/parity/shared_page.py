@@ -9,8 +9,6 @@ The page covers only this host: a step is safe once the *minimum* over all hosts
 always gets a pair that was stored together, and a new page reads as (-1, -1).
 """
 
-from __future__ import annotations
-
 import contextlib
 import mmap
 import os

@@ -12,8 +12,6 @@ Invariants:
 - Bytes are stored only while their fill is open. One lock covers both the check and the write.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -10,8 +10,6 @@ A block is returned only if its digest matches the seal record, so the decoder's
 - Each stream holds one block in memory and has at most twice `window` blocks in flight.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections import deque

@@ -7,8 +7,6 @@ No data blocks are read here. A host that does not respond in time is treated as
 from any sender are validated when they are parsed, and a tail is verified against the digest of its table.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Mapping
 from dataclasses import dataclass, field

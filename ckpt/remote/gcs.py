@@ -3,8 +3,6 @@
 A large object is a resumable upload. The service does not list those, and discards an unfinished one after a week.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import functools

@@ -5,8 +5,6 @@ folder named `s3:`. Its methods raise OSError (store.py). Unlike those of Path, 
 store cannot answer, because an outage must not look like a missing checkpoint.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import re
@@ -15,7 +13,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 from stat import S_IFREG
-from typing import Final, TypeVar
+from typing import Final
 from urllib.parse import unquote
 
 from holdfast.proto.inputs.limits import InputError
@@ -152,7 +150,6 @@ class Location:
 
 Place = Path | Location
 """Where a checkpoint or a folder of checkpoints is."""
-AnyPlace = TypeVar("AnyPlace", Path, Location)
 
 
 def locate(given: str | os.PathLike[str] | Location, what: str = "") -> Place:

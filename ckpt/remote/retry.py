@@ -5,8 +5,6 @@ exponential backoff and jitter. Exactly one layer retries a request: this module
 are turned off, and gcsfs for Google Cloud Storage.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import math
@@ -14,9 +12,7 @@ import random
 import threading
 import time
 from collections.abc import Callable, Iterator
-from typing import Any, Final, TypeVar
-
-T = TypeVar("T")
+from typing import Any, Final
 
 TRIES: Final = 8
 FIRST_PAUSE_S: Final = 0.25
@@ -54,7 +50,7 @@ class RenewingClient:
         self._renewed_at = -math.inf
         self._lock = threading.Lock()
 
-    def call(self, request: Callable[[Any], T]) -> T:
+    def call[T](self, request: Callable[[Any], T]) -> T:
         """Call `request` with the client, and once more if that is refused and there is a newer one. Any thread."""
         client = self._client
         try:
@@ -97,7 +93,7 @@ def pause_s(failures: int, fraction: float) -> float:
     return fraction * min(PAUSE_MAX_S, FIRST_PAUSE_S * 2.0 ** (failures - 1))
 
 
-def retried(request: Callable[[], T]) -> T:
+def retried[T](request: Callable[[], T]) -> T:
     """Call an idempotent request until it stops raising UnavailableError, at most TRIES times."""
     for failures in range(1, TRIES):
         try:

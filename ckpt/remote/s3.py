@@ -1,7 +1,5 @@
 """Amazon S3 and compatible servers, through s3fs, which supplies the credentials, the endpoint and the connections."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import re

@@ -5,8 +5,6 @@ object, PermissionError, UnavailableError once the retries are used up, and plai
 with its complete content or not at all.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final, Protocol

@@ -16,8 +16,6 @@ state is on disk, 1 if it is not, and 2 for bad arguments. Each written or faile
 or to the user if a rank started the saver. Unless that line is EXPORT_LAST, model folders are left to the next saver.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import hmac

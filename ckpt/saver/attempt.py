@@ -22,8 +22,6 @@ silence with its own clock, which stands still while the storage keeps that host
 Invariant: no host waits longer than SILENT_S for a host without heartbeats, or waits for a removed attempt.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -3,8 +3,6 @@
 A file appears with its complete content. The methods raise OSError.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

@@ -3,8 +3,6 @@
 a rank saves them (runtime/base/state/tokenizer.py) ──▶ the host's private folder ──▶ companions() ──▶ each checkpoint
 """
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

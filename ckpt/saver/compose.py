@@ -14,8 +14,6 @@ for each rank in its encoded form, so that the same layout restores it exactly. 
 * Shares from different generations are rejected.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import struct

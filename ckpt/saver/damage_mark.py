@@ -1,7 +1,5 @@
 """The mark that a rank leaves in a checkpoint whose bytes are wrong, so that the next start passes over it."""
 
-from __future__ import annotations
-
 import contextlib
 
 from ..remote.location import Place

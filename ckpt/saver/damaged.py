@@ -7,8 +7,6 @@ Invariants: only the job that owns the folder moves a checkpoint, nothing moves 
 error of the storage never counts as damage.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Mapping
 from pathlib import Path

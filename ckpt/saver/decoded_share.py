@@ -3,8 +3,6 @@
 Invariant: memory holds only the ranges that are being written, so a host needs no room for the state of a lost one.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Final

@@ -4,8 +4,6 @@ Old checkpoints are normally pruned after a new one is committed, which needs sp
 same ones are pruned before the write. Invariant: the newest committed checkpoint is never removed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

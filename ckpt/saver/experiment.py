@@ -6,8 +6,6 @@ The record moves with the folder. Only the saver that leads writes it, by one re
 * a default deletes nothing that an earlier launch may have been told to keep, also if its record is lost.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging

@@ -7,8 +7,6 @@ and exits with the saver. The host that commits a checkpoint exports it, and com
 Invariant: finish() names a model folder unless every checkpoint that was queued here has one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
@@ -186,6 +184,6 @@ class Exporter:
             assert child.stdout is not None
             child.stdin.write(request.encode() + b"\n")
             return dict(json.loads(child.stdout.readline()))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             self._child = None
             return _DIED

@@ -6,8 +6,6 @@ as they do on a multiple of steps.
 A time counts from the end of the previous write.
 """
 
-from __future__ import annotations
-
 import re
 from datetime import timedelta
 from typing import Final

@@ -7,8 +7,6 @@ A small state is copied and verified first instead, so that its ranks need not w
 finish() has returned, all bytes that were read belong to the snapshots that were sealed.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """A folder of checkpoints on a local or shared file system, where a rename commits."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

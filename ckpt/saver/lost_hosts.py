@@ -6,8 +6,6 @@
 Invariant: a host that the roster excludes neither starts nor commits such a checkpoint (roster.py).
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable, Collection
@@ -82,7 +80,7 @@ class LostHosts:
         self._interval_s = min(2 * self._interval_s, SURVEY_MAX_S)
         try:
             self.check_side()
-        except (PeerLost, CheckpointError):
+        except PeerLost, CheckpointError:
             return NO_STEP
         survivors = self.survey()
         step = survivors.coverage.newest(slots)

@@ -19,8 +19,6 @@ service.py has the main loop and the handling of failures. Invariants:
 * A failed attempt leaves either no folder or one that the next leader removes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

@@ -1,7 +1,5 @@
 """A folder of checkpoints in object storage, which has neither renames nor locks, and may be unreachable."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging

@@ -11,8 +11,6 @@ A claim names its folder, because a copy of the folder has the claim too. Anothe
 another mount of the same folder. A job whose folder was moved away never claims another experiment's at the old path.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging

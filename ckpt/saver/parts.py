@@ -13,8 +13,6 @@ Invariants:
 * merge() rejects a part that differs from what was assigned to its host.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Mapping, Sequence

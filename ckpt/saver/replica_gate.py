@@ -4,8 +4,6 @@ The ranks compute the checksums (runtime/base/snapshot/replica_check.py). Invari
 only if all of them have checksums, and those are equal.
 """
 
-from __future__ import annotations
-
 from holdfast.proto.errors import SnapshotError, SnapshotIncomplete
 from holdfast.proto.messages.replicas import disagree
 
@@ -35,5 +33,6 @@ def _objection(composed: Composed) -> str:
         return "its replicas may differ, and have not been compared"
     must_agree = bool(sharing) or any(stamp["must_agree"] for stamp in stamps)
     sums_differ = must_agree and disagree(stamp["sums"] for stamp in stamps)
-    is_partly_shared = disagree(dict.fromkeys(rank.get("replica_groups", ()), rank.get("shared")) for rank in ranks)
+    shared = [dict.fromkeys(rank.get("replica_groups", ()), rank.get("shared")) for rank in ranks]
+    is_partly_shared = disagree(shared)
     return "its replicas differ" if sums_differ or (is_partly_shared and composed.copies_differ) else ""

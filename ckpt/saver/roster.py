@@ -4,8 +4,6 @@ The most senior host of a side with a quorum rewrites the list whenever a host i
 that of a job that has started again. A host is identified by the address of its parity service.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re

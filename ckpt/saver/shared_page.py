@@ -16,8 +16,6 @@ The agent creates the one-page file before the saver and the ranks start. Each w
 atomically. Invariants: an unset due step reads as NO_STEP, and a loss is always read together with its step.
 """
 
-from __future__ import annotations
-
 import contextlib
 import mmap
 import os

@@ -5,8 +5,6 @@ folder/step-00000010  step-00000020 ...     every committed checkpoint counts, w
 due = 20:   snapshots of all ranks ──▶ first step >= 20 that is complete on all ──▶ pick() ──▶ step-00000020
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections.abc import Callable, Collection, Iterable, Mapping
@@ -17,7 +15,7 @@ from typing import Any, Final
 from holdfast.proto.ids import NO_STEP
 
 from ..memory.client import BufferInfo
-from ..remote.location import AnyPlace, Place
+from ..remote.location import Location, Place
 from ..remote.retry import within
 from ..universal.disk import explained, place_of
 from ..universal.errors import CheckpointError
@@ -64,7 +62,7 @@ def name_of(step: int) -> str:
     return f"step-{step:08}"
 
 
-def target_of(folder: AnyPlace, step: int, is_users: Callable[[AnyPlace], bool]) -> AnyPlace:
+def target_of[P: (Path, Location)](folder: P, step: int, is_users: Callable[[P], bool]) -> P:
     """Where to write `step`. Its name gets a further zero while the user has taken it. Raises CheckpointError."""
     places = [folder / f"step-{step:0{digits}}" for digits in range(8, 16)]
     with explained(folder, "naming a checkpoint"):

@@ -4,8 +4,6 @@ The two commit differently: by a rename (universal/write/writer.py), or by a con
 (universal/write/object_commit.py). Invariant: in both, a checkpoint is either complete or not committed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Protocol
 

@@ -11,8 +11,6 @@ does not cover is left out and listed, so a writer cannot drop a new kind of sta
 * a tensor has the same dtype and bits in the target, or is listed as having a wider dtype there.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping

@@ -11,8 +11,6 @@ first use, so that commands that need neither start quickly. Invariants:
 * decompress() returns exactly the requested number of bytes or raises, and never allocates more than that.
 """
 
-from __future__ import annotations
-
 from itertools import accumulate
 from typing import Any, Final
 

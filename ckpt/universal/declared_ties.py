@@ -4,8 +4,6 @@ transformers saves a tied tensor once and ties it again when it loads the folder
 tensor's names, which follow from the model's class. Invariant: a stored tensor never becomes an alias.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable
 from dataclasses import replace

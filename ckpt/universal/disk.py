@@ -8,8 +8,6 @@ depend on the checkpoint format. Invariants:
   system cannot sync folders).
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import functools

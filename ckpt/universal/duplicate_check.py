@@ -6,8 +6,6 @@ Diverged replicas indicate a bug in the run that saved them. Only a comparison r
 silently uses one replica. Memory use is one block per side, regardless of the tensor's size.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Iterator
 from dataclasses import replace

@@ -14,8 +14,6 @@
 Scripts rely on these exit codes. An error's fields identify the tensor, state, file and byte range.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar, Final
 
 from holdfast.proto import exit_codes as exits

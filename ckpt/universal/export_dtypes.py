@@ -1,7 +1,5 @@
 """Chooses each tensor's dtype when weights are converted, as from_pretrained(dtype=...) would. No I/O."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Final

@@ -4,8 +4,6 @@ The kind decides which targets receive a copy: an export takes the tokenizer but
 weights that Holdfast did not read, because they would contradict the exported ones.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Final, Literal

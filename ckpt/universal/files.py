@@ -8,8 +8,6 @@ In Holdfast's own format, a symbolic link that leads out of the folder is reject
 because Hugging Face's cache consists of them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import mmap
 import os

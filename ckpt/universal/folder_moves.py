@@ -10,8 +10,6 @@ In another format, the last file of commit_order() takes the place of COMMIT. Th
 * a process that removes an unfinished folder first takes its pending marker, so that the writer's commit fails.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

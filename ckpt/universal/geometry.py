@@ -23,7 +23,7 @@ from .errors import CorruptError, IncompleteError, UsageError
 from .model import Box, Checkpoint, Flat, Region, Slab, TensorState
 
 if TYPE_CHECKING:
-    from typing_extensions import TypeIs
+    from typing import TypeIs
 
 
 def row_major(shape: Sequence[int]) -> tuple[int, ...]:

@@ -6,8 +6,6 @@ A parameter group stores plain numbers, which are readable and comparable. "$ten
 tensors, so that a writer can restore them. Invariant: the restored tensors are bit-identical to the originals.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import struct

@@ -4,8 +4,6 @@ A reader opens the files that it understands. `with_files()` then puts every oth
 where writers copy it, or into `Checkpoint.skipped`. accounting.py decides which target receives which file.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import stat

@@ -9,8 +9,6 @@ as {"$float":"inf"}, "-inf" and "nan". Invariants:
 * parse() raises CorruptError for malicious input within the limits, and never recurses beyond DEPTH_MAX.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections import Counter

@@ -8,8 +8,6 @@ Within a file, tensors are ordered by element size, so that all are aligned with
 depends only on the arguments, and every byte of a file belongs to the header or to a slab.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -3,8 +3,6 @@
 Files are examined only after a failure, so a successful read costs nothing.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Iterator
 from itertools import chain, islice

@@ -5,8 +5,6 @@ removed when `complete`, which the checkpoint holds, is garbage collected, or at
 only from files that were downloaded completely.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

@@ -5,8 +5,6 @@ numbers and torch's wrappers, and after the renamings of the model's hooks, the 
 The files are not touched: only the index is renamed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any, Final

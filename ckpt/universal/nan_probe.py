@@ -5,8 +5,6 @@ that a checkpoint is finite. Jobs check their complete state before they snapsho
 frameworks did not.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from .dtype_conversion import FLOATS, convert

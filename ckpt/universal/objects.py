@@ -5,8 +5,6 @@
 Nothing is read ahead, so a rank requests only its own ranges and the small gaps between them.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable, Iterable, Mapping

@@ -9,8 +9,6 @@ An offset, path or size is used only after it has been checked against the file 
 * a failed request to an object store raises ObjectStoreError, and never looks like damage or absence.
 """
 
-from __future__ import annotations
-
 import os
 import posixpath
 import stat

@@ -4,22 +4,18 @@ Invariants: an entry is Holdfast's only if its content shows that, and any other
 A damaged record therefore counts as the user's.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from holdfast.proto.inputs.limits import TEXT_BYTES, InputError
 from holdfast.proto.inputs.text import decode, parse_json
 
 from ..remote.location import Location, Place
 from .objects import read_range
-
-_P = TypeVar("_P", bound=Place)
 
 
 def head_of(file: Place, nbytes: int) -> bytes | None:
@@ -44,7 +40,7 @@ def read_record(file: Place) -> dict[str, Any] | None:
     return parse_record(head_of(file, TEXT_BYTES + 1) or b"")
 
 
-def own_place(wanted: _P, is_own: Callable[[_P], bool]) -> _P:
+def own_place[P: Place](wanted: P, is_own: Callable[[P], bool]) -> P:
     """Of NAME, NAME-2 and so on, the first that `is_own`, or else the first that is free. Raises OSError."""
     if is_own(wanted):
         return wanted
@@ -56,7 +52,7 @@ def own_place(wanted: _P, is_own: Callable[[_P], bool]) -> _P:
     names = [wanted.name, *(f"{stem}-{number}{suffix}" for number in range(2, len(taken) + 2))]
     own = (name for name in names if name in taken and is_own(folder / name))
     free = (name for name in names if name not in taken)
-    place: _P = folder / next(itertools.chain(own, free))
+    place: P = folder / next(itertools.chain(own, free))
     return place
 
 

@@ -11,8 +11,6 @@ neighbouring blocks share a request, and several requests run at once (objects.p
 * reading an element that no slab holds raises, instead of returning the buffer's previous contents.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial

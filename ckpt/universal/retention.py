@@ -14,8 +14,6 @@ deletion of COMMIT, and a request that fails raises ObjectStoreError. Invariants
 * plan_prune() never selects the newest committed checkpoint or a protected one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import math

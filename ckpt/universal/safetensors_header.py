@@ -8,8 +8,6 @@ This module reads no tensor data. Invariants of a parsed header:
 * each entry has exactly the size that follows from its dtype and shape.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Mapping, Sequence

@@ -3,8 +3,6 @@
 A job's saver and `holdfast ckpt prune` both ask here. Removal is irreversible, so anything doubtful stays.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections import deque
@@ -85,7 +83,7 @@ def _addition(path: Place) -> str:
         )
         try:
             listed = topics(parse_canonical(read_range(path / MANIFEST, 0, MANIFEST_BYTES_MAX), MANIFEST))[2]
-        except (FileNotFoundError, CheckpointError):
+        except FileNotFoundError, CheckpointError:
             return "its manifest cannot be read"
     added = sorted(set(files) - {*listed, COMMIT, MANIFEST, JOURNAL, MARK})
     return f"{added[0]} has been added to it" if added else ""

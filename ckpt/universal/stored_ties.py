@@ -1,7 +1,5 @@
 """The ties that config.json declares, and that a source has stored as two copies, as DCP and FSDP do."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from .declared_ties import declared_ties

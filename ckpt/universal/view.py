@@ -8,8 +8,6 @@ A view's tensors have no slabs, and read() computes only the requested region. I
 * memory use is a few times the region's size, so a caller that reads in blocks needs only a few blocks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 

@@ -4,8 +4,6 @@ A stream can only be decompressed from its start. A cursor therefore stays open 
 block by block decompresses it once. Reading backwards starts the stream again.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from typing import Any, Final

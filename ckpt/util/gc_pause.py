@@ -5,8 +5,6 @@ That also scans all of torch's objects, which was measured at a quarter of a sec
 Pausing blocks nothing else in the process: garbage is only collected a little later.
 """
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -9,8 +9,6 @@ it. Loading into new memory then takes a third less time.
 `allocate` gets all pages of fresh memory in one call, for blocks that are mostly too small for huge pages.
 """
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 from collections.abc import Callable

@@ -5,8 +5,6 @@ extra threads start only while the process has fewer of them than CPUs. Nested a
 wait for each other nor oversubscribe the host.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os
@@ -14,13 +12,12 @@ import threading
 from collections.abc import Callable
 from functools import cache
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 THREADS_MAX: Final = 16
 """More threads than this contend for the GIL and for memory bandwidth."""
 SPAN_BLOCKS_MIN: Final = 16
 """A thread is not worth starting for fewer blocks of 1 MiB."""
-_Result = TypeVar("_Result")
 
 
 def usable_cpus(cgroup: Path = Path("/sys/fs/cgroup")) -> int:
@@ -41,7 +38,7 @@ def _threads() -> tuple[int, threading.Semaphore]:
     return count, threading.Semaphore(count - 1)
 
 
-def map_spans(work: Callable[[range], _Result], blocks: range) -> list[_Result]:
+def map_spans[Result](work: Callable[[range], Result], blocks: range) -> list[Result]:
     """Split `blocks` into consecutive spans, call `work` on each in parallel, and return the results in order.
 
     Every call has ended when this returns or raises. If calls raise, the error of the first span is raised.
@@ -50,7 +47,7 @@ def map_spans(work: Callable[[range], _Result], blocks: range) -> list[_Result]:
     count = 1
     while count < min(most, len(blocks) // SPAN_BLOCKS_MIN) and permits.acquire(blocking=False):
         count += 1
-    results: dict[int, _Result] = {}
+    results: dict[int, Result] = {}
     errors: dict[int, BaseException] = {}
 
     def run(index: int) -> None:

@@ -7,8 +7,6 @@ State that only callbacks touch needs no lock. An exception in a callback does n
 `on_crash`, which ends the job in an orderly way.
 """
 
-from __future__ import annotations
-
 import contextlib
 import heapq
 import itertools

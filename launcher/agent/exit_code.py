@@ -7,8 +7,6 @@ Invariants:
   so a cause that would recur (an error in the script, a disk that refuses writes) is a failure.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

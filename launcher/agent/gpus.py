@@ -3,8 +3,6 @@
 Invariant: nothing here initialises the driver. NVML reads the GPUs without creating a context.
 """
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Mapping
 from typing import Final

@@ -5,8 +5,6 @@ HostServices ─┬─ HostDaemons       coordinator, snapshot manager, checkpoi
               └─ HostShutdown      stops all of the above in the right order
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

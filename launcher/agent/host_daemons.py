@@ -3,8 +3,6 @@
 services/ defines how each daemon is run and restarted. This module decides which ones the host needs.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

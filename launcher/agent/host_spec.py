@@ -1,7 +1,5 @@
 """This host's position in the job, as settled by the rendezvous."""
 
-from __future__ import annotations
-
 import importlib.metadata
 from dataclasses import dataclass
 

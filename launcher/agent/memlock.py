@@ -1,7 +1,5 @@
 """Whether RLIMIT_MEMLOCK is too low for NCCL, whose buffers count against it when they are registered for RDMA."""
 
-from __future__ import annotations
-
 import os
 import re
 import resource

@@ -1,7 +1,5 @@
 """Finds out which folders are on a network file system."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from pathlib import Path

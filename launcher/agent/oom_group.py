@@ -3,8 +3,6 @@
 This is only reported. A rank near the limit may never reach it, so replacing it in advance could harm a sound job.
 """
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 from typing import Final

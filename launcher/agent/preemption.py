@@ -6,8 +6,6 @@ towards a second one, because the scheduler's own signal is expected to follow a
 The time limit is read once from SLURM_JOB_END_TIME, which does not follow later changes of the limit.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import signal

@@ -5,8 +5,6 @@ If the job's hosts have changed, every host restarts its services.
 Only scripts without protected state go through this more than once.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 from typing import Any

@@ -3,8 +3,6 @@
 The run's folder is --log-dir, or holdfast-runs/JOB by default, or a temporary folder if that cannot be written.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

@@ -5,8 +5,6 @@ outlast it (services/write_limit.py). After `close()` no process or temporary fi
 start-up had progressed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import threading

@@ -6,8 +6,6 @@ torchrun's rendezvous is complete by then and would keep the host waiting foreve
 are started with the environment that torchrun would give them. The coordinator decides which host gets which rank.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import time

@@ -4,8 +4,6 @@ The guard interrupts calls to the rendezvous store and replaces their error with
 whether the script or a lost host is to blame when a rank fails before any rank has protected its state.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

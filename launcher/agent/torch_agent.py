@@ -12,8 +12,6 @@ The command line, environment, rendezvous, logs, error files, signals and exit c
 checks at start-up that the overridden private methods exist.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -5,8 +5,6 @@ are checked at start-up. Each function here has a test that fails if torch chang
 torch is imported only inside functions, because `holdfast run` starts the fork server before it imports torch.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import importlib

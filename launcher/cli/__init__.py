@@ -4,8 +4,6 @@ A subcommand is a module with `main(argv) -> int`. Invalid arguments produce a o
 work is done.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import importlib

@@ -4,8 +4,6 @@ The command only evaluates the model in ../goodput_model.py and starts no job. U
 event record, or from options.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 from collections.abc import Sequence
@@ -159,7 +157,7 @@ def _costs(arguments: argparse.Namespace, work: Workload) -> LayerCosts:
     try:
         with naming("--measured", arguments.measured):
             return replace(goodput.calibrated(costs, work, read_events(text)), **given)
-    except (KeyError, TypeError, OverflowError):
+    except KeyError, TypeError, OverflowError:
         raise ConfigError(f"--measured {arguments.measured} is not an event record of holdfast run") from None
 
 

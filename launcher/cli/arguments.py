@@ -5,8 +5,6 @@
 launcher/option_table.py declares each option. This module has the rules that involve several.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

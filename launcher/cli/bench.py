@@ -3,8 +3,6 @@
 The benchmarks are installed as `holdfast.benchmarks`.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

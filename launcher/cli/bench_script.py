@@ -3,8 +3,6 @@
 for each recovery mode: a run without faults ──▶ a run for each kind of fault          a run under torchrun
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

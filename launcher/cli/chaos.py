@@ -6,8 +6,6 @@ The exit code is the job's if the job failed, 3 if a fault did not fire or an in
 arguments. To inject a fault at an exact point of a step, use `holdfast run --faults`.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import itertools
@@ -347,7 +345,7 @@ def _reference(path: Path | None) -> History:
         return history
     except ConfigError as error:
         raise ConfigError(f"--reference {path} is not a report of holdfast chaos --json: {error}") from None
-    except (ValueError, KeyError, TypeError, AttributeError):
+    except ValueError, KeyError, TypeError, AttributeError:
         raise ConfigError(f"--reference {path} is not a report of holdfast chaos --json") from None
 
 

@@ -3,8 +3,6 @@
 two uninterrupted runs ──▶ deterministic? ──▶ run with kills ──▶ equal at every step? ──▶ verdict
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import io

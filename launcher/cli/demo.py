@@ -6,8 +6,6 @@ exit code is 0 only if the job survived every fault, the rank returned, and all 
 bit-identical. The verdict is read from the event log and the final states, never from the list of planned faults.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os
@@ -95,7 +93,7 @@ def readmit(job: str) -> bool:
     try:
         with client_of(registry.find(job)) as client:
             refused, _ = client.drain(str(GONE), ANSWER_S, undo=True)
-    except (ConfigError, PeerLost):
+    except ConfigError, PeerLost:
         return False
     return not refused
 

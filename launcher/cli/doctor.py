@@ -5,8 +5,6 @@ then trains a small decoder with Trainer and with protect(), kills one rank and 
 with a run without faults. Each line is a pass, a skip, or a failure with its remedy. A failure gives exit code 1.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """`holdfast drain`: removes a rank or a host from a running job, or adds it back."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

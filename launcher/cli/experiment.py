@@ -4,8 +4,6 @@ Invariant: a part yields to the user's option for it, and to any option that it 
 learn the names of the parts, so that the script's own arguments beat them too.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Mapping
 from pathlib import Path

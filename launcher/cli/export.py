@@ -1,7 +1,5 @@
 """`holdfast export`: writes a run as TensorBoard scalars, a Perfetto trace, or CSV."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import sys

@@ -8,8 +8,6 @@
 Requests come from children/sitecustomize.py. A command starts again only if it has protected nothing so far.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import ctypes

@@ -8,8 +8,6 @@
 The command of a plain script is not changed. Nothing here imports torch, because the fork server starts afterwards.
 """
 
-from __future__ import annotations
-
 import argparse
 import getopt
 import json
@@ -176,7 +174,7 @@ def _check_environment(name: str, interpreter: str, environment: Mapping[str, st
     ask = [interpreter, "-c", "import sysconfig; print(sysconfig.get_path('purelib'))"]
     try:
         answer = subprocess.run(ask, env=environment, capture_output=True, text=True, timeout=PROBE_S, check=True)
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         raise ConfigError(f"{name} cannot be run, because {interpreter} does not start") from None
     if not any(_same_file(answer.stdout.strip(), folder) for folder in sys.path):
         raise ConfigError(

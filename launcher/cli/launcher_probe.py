@@ -6,8 +6,6 @@ The launcher reads its own arguments and configuration files, so Holdfast knows 
 After a failure, the last line on stderr is the reason. No rank is started, and no other host is contacted.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib
 import json

@@ -1,7 +1,5 @@
 """Reads the sizes of a transformers model from its config. No weights are loaded, and no code from a hub is run."""
 
-from __future__ import annotations
-
 import copy
 import difflib
 import inspect

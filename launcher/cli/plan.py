@@ -4,14 +4,12 @@ The command runs proto/planning/elastic_planner.py and contacts no job. It compa
 repartitioning. Given a model, it estimates memory instead (plan_memory.py).
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json
 from collections.abc import Callable, Mapping, Sequence
 from itertools import accumulate, pairwise
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from holdfast.ckpt.cli.console import table
 from holdfast.proto.errors import ConfigError
@@ -27,8 +25,6 @@ from holdfast.proto.units import format_size
 
 from . import plan_memory
 from .values import OneLineParser, given_options, naming, positive, refuse_unused
-
-Number = TypeVar("Number", int, float)
 
 ROOM: Final = 2.0
 RANKS_MAX: Final = 1 << 15
@@ -219,7 +215,7 @@ def _costs(arguments: argparse.Namespace) -> Costs:
     return Costs(seconds, nbytes)
 
 
-def _column(name: str, values: object, kind: Callable[[Any], Number]) -> tuple[Number, ...]:
+def _column[Number: (int, float)](name: str, values: object, kind: Callable[[Any], Number]) -> tuple[Number, ...]:
     if not isinstance(values, list) or not values:
         raise ConfigError(f'"{name}" must be a list with one number per layer (see holdfast plan --help)')
     _within("the number of layers", len(values), limits.LAYERS)

@@ -1,7 +1,5 @@
 """`holdfast plan MODEL`: lists the layouts of a model with their memory and overhead (proto/planning)."""
 
-from __future__ import annotations
-
 import argparse
 import math
 from collections.abc import Mapping, Sequence

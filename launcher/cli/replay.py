@@ -6,8 +6,6 @@ The script runs in this process, so that a debugger sees it. Its Trainer finds t
 ends the process after the step (runtime/trainer/replay/). The run's folder and its checkpoints are only read.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shlex
@@ -184,7 +182,7 @@ def _given_checkpoints(path: str, step: int, trainer: int) -> dict[int, str]:
             found = {int(open_checkpoint(path).metadata["trainer"]["step"]): path}
         except CheckpointError as error:
             raise ConfigError(f"--checkpoint {path}: {error}") from None
-        except (KeyError, TypeError, ValueError):
+        except KeyError, TypeError, ValueError:
             raise ConfigError(f"--checkpoint {path} was not written by a training run") from None
     if min(found) >= step:
         raise ConfigError(f"--checkpoint {path} has the state after step {min(found)}: pass one before step {step}")

@@ -1,7 +1,5 @@
 """`holdfast report`: writes an HTML report of one run or a comparison of two, or prints their summaries as JSON."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Sequence

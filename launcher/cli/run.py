@@ -7,8 +7,6 @@ proto/exit_codes.py defines the exit codes. A usage error is reported as one lin
 inside functions, so that the fork server can be started first and import it at the same time.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import difflib
@@ -203,7 +201,7 @@ def check_torchrun(arguments: argparse.Namespace) -> tuple[int, int, int]:
 
     try:
         least, most = parse_min_max_nnodes(arguments.nnodes)
-    except (RuntimeError, ValueError):
+    except RuntimeError, ValueError:
         raise ConfigError(f"--nnodes must be N or MIN:MAX, got {arguments.nnodes!r}") from None
     if not 0 < least <= most:
         raise ConfigError(f"--nnodes must be at least 1, with MIN not above MAX, got {arguments.nnodes!r}")
@@ -241,7 +239,7 @@ def _check_script(arguments: argparse.Namespace) -> None:
             sys.path.insert(0, os.getcwd())  # as `python -m` will in the ranks
         try:
             found = importlib.util.find_spec(script) is not None
-        except (ImportError, ValueError):
+        except ImportError, ValueError:
             found = False
         finally:
             sys.path[:] = before

@@ -3,8 +3,6 @@
 Only the presentation changes. The parser's options, aliases, defaults and abbreviations are not touched.
 """
 
-from __future__ import annotations
-
 import argparse
 import copy
 from typing import Final

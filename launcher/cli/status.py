@@ -1,7 +1,5 @@
 """`holdfast status`: prints the current state of a running job, as reported by its coordinator."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections import Counter

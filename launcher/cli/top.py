@@ -1,7 +1,5 @@
 """`holdfast top`: a live terminal view of a job. It reads the run's records and never connects to the job."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

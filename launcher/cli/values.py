@@ -1,7 +1,5 @@
 """The argument parser shared by the commands, and the types of their numeric options. Every error is one line."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -77,7 +75,7 @@ def _identity(path: Path) -> Path | None:
     """Return the resolved path, or None if writing does not replace its content, as with a pipe."""
     try:
         return path.resolve() if path.is_file() or not path.exists() else None
-    except (OSError, RuntimeError):
+    except OSError, RuntimeError:
         return None
 
 

@@ -13,8 +13,6 @@ generation is formed there are no voters, so it leads again.
 The process exits when its standard input, which the agent holds open, is closed.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -1,7 +1,5 @@
 """Routes each message and deadline to the function that decides on it, and answers `holdfast status`. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from functools import partial

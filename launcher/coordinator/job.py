@@ -1,7 +1,5 @@
 """The leader's state of a job. The functions in generation/ and events/ change it. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any

@@ -5,8 +5,6 @@ FOLDER/settings.json, and appends a line to FOLDER/checks.jsonl for each check. 
 writes the reason to FOLDER/lost.txt.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

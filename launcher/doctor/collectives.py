@@ -1,7 +1,5 @@
 """Measures a collective between each host and both of its neighbours, so that a slow host differs from its partners."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """Runs a small job on all hosts twice, the second time through a kill and a hang, and compares the runs."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

@@ -1,7 +1,5 @@
 """Reads one host's versions, limits and load, and has its devices measured."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib.metadata
 import json

@@ -1,7 +1,5 @@
 """The program that imports frameworks, and lists the private names that they lack: names.py OUT LIBRARY ..."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 from collections.abc import Iterator

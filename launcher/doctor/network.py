@@ -1,7 +1,5 @@
 """Measures one TCP connection from each host to the next, on the interface that parity uses."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

@@ -1,7 +1,5 @@
 """Exchanges results among the hosts, so that all of them reach the same verdicts and take the same next step."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket
@@ -96,7 +94,7 @@ class Peers:
                     if silent > SILENT_BEATS:
                         self._store.set(LOST, f"host {self.next} does not answer")
                     reason = self._store.get(LOST).decode() if self._store.check([LOST]) else ""
-            except (RuntimeError, HoldfastError):
+            except RuntimeError, HoldfastError:
                 reason = "host 0 does not answer"
         if not done.is_set():
             on_lost(reason)

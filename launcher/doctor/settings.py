@@ -1,7 +1,5 @@
 """What `holdfast doctor` was asked to check. The values are plain, because they reach another process as JSON."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

@@ -3,8 +3,6 @@
 Invariant: everything is written and removed inside one new hidden folder, so a job may be using the location.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

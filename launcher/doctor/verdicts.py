@@ -4,8 +4,6 @@ Each function takes the hosts' results in the order of their numbers. A result h
 "error" in place of its values if the measurement failed. Invariant: every failure has a remedy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final, Literal

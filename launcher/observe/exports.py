@@ -7,8 +7,6 @@ A trace has no slices within a step. Scalars that are written while the job runs
 steps then appear twice.
 """
 
-from __future__ import annotations
-
 import csv
 import json
 import math

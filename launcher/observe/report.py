@@ -8,8 +8,6 @@ Invariants: the file size is bounded regardless of the run's length, the page st
 records is redacted and escaped.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import math

@@ -5,8 +5,6 @@
 Colours are mid-tones that are readable on light and dark backgrounds. No information is conveyed by colour alone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import groupby

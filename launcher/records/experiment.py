@@ -4,8 +4,6 @@ Generations are numbered through, so the steps that a later launch repeats count
 moved in time to close the gaps, so a wait in a queue is not wall time, and the newest launch keeps its clock.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from dataclasses import replace

@@ -10,8 +10,6 @@ Every file has one writer, so the folder may be on a network file system. A part
 read. Hosts without a shared file system each have a part of the records, and the parts are merged by time.
 """
 
-from __future__ import annotations
-
 import contextlib
 import heapq
 import os
@@ -147,7 +145,7 @@ def _event(line: bytes) -> dict[str, Any]:
     try:
         event: dict[str, Any] = json_of(line.decode("utf-8-sig"))
         return event if 0 < event["time"] < LAST_TIME else {}
-    except (ValueError, TypeError, KeyError):
+    except ValueError, TypeError, KeyError:
         return {}
 
 

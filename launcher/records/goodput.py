@@ -8,8 +8,6 @@ the step that the failure interrupted, count as "resume". Rolled-back steps are 
 Invariant: no part is negative, and the parts add up to the wall time unless a clock was set back.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Sequence
 from typing import Final

@@ -3,8 +3,6 @@
 Invariants: a loss of rank 0's is never replaced, and the commits in each file are ordered by generation and step.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable
 from pathlib import Path
@@ -36,7 +34,7 @@ def with_losses(commits: Commits, others: Iterable[Path]) -> Commits:
         start = bisect_left(other, _position(commits[0]), key=_position)
         part = other[start : bisect_right(other, _position(commits[-1]), key=_position)]
         losses = dict(zip(part[["generation", "step"]].tolist(), part["loss"].tolist(), strict=True))
-        lacks = np.isnan(commits["loss"]) if losses else []
+        lacks: np.ndarray | list[bool] = np.isnan(commits["loss"]) if losses else []
         commits["loss"][lacks] = [losses.get(key, np.nan) for key in commits[lacks][["generation", "step"]].tolist()]
     return commits
 

@@ -4,8 +4,6 @@ Times are seconds since the epoch on the clock of the host that recorded them. M
 recoveries, not with the number of steps. Events of unknown kinds are ignored.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections import Counter, deque
@@ -325,7 +323,7 @@ class RunModel:
             for part in (self._membership, self._training, self._stalls, self._protection, self._hardware):
                 part(event["event"], time, event)
             self._saw(time)
-        except (KeyError, TypeError, ValueError, AttributeError, OverflowError):
+        except KeyError, TypeError, ValueError, AttributeError, OverflowError:
             self.damaged += 1
 
     def _saw(self, time: float) -> None:

@@ -8,8 +8,6 @@ Invariant: only the variables in VARIABLES are recorded or applied, and argument
 Only its owner can read the command, because other arguments may be secrets too.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

@@ -8,8 +8,6 @@ A step's *position* is its number plus the steps of the script's earlier trainer
 on how the commits are batched.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

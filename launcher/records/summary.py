@@ -1,7 +1,5 @@
 """The summary figures of a run that all views share, and their formatting. No I/O."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterable, Sequence

@@ -6,8 +6,6 @@ Invariant: every difference counts, unless a recovery that is inexact by design 
 inexact is compared all the same. With digests, so is every execution of a step, even if a later recovery discards it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Runs the first steps of the user's job on this host, isolated from the real job, and undoes what they save."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

@@ -9,8 +9,6 @@ Under dynamic loss scaling, `nan` and `flip` look like overflows and count as un
 checked here; `holdfast bench campaign cycles` does that.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 

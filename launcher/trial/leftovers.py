@@ -4,8 +4,6 @@ Invariant: only files that have appeared during a run, in a folder that this run
 paths. They are moved, not deleted. Any other difference is only listed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

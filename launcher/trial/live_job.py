@@ -6,8 +6,6 @@
 This process is a subreaper, so the job's processes are exactly its descendants. No other process is ever signalled.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

@@ -1,7 +1,5 @@
 """The record of one run of a job: the ranks' trace and the event record, and the results in them. No I/O."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

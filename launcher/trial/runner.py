@@ -7,8 +7,6 @@
 Invariant: an exception such as KeyboardInterrupt stops the job before it propagates.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import math

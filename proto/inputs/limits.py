@@ -3,8 +3,6 @@
 Each limit is far above real use. Its purpose is a quick, clear refusal in place of a hang or an exhausted memory.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from ..errors import ConfigError

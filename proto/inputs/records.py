@@ -3,21 +3,17 @@
 Invariant: whatever a file holds, these use bounded memory, never wait for a pipe, and raise only OSError or ValueError.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import stat
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, BinaryIO, TypeVar
+from typing import Any, BinaryIO
 
 from ..units import format_size
 from . import limits
 from .text import too_deep
 from .typed import as_type
-
-_T = TypeVar("_T")
 
 
 def open_record(path: Path) -> BinaryIO:
@@ -49,7 +45,7 @@ def record_lines(path: Path) -> Iterator[bytes]:
                 yield line
 
 
-def load_record(path: Path, kind: type[_T]) -> _T:
+def load_record[T](path: Path, kind: type[T]) -> T:
     """Read a JSON file as a value of that type. See as_type()."""
     return as_type(json_of(record_bytes(path)), kind)
 

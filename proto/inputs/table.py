@@ -1,17 +1,14 @@
 """Tables as people and spreadsheets write them. A line is a title, a header, a row, a comment, blank, or an error."""
 
-from __future__ import annotations
-
 import csv
 import itertools
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final, TypeVar
+from typing import Final
 
 from .limits import InputError, excerpt
 
-T = TypeVar("T")
 Columns = Sequence[Sequence[str]]
 """For each column, in the default order, its name and then other names that a header may use."""
 
@@ -43,7 +40,7 @@ class TableRow:
         return cell.replace(",", ".")
 
 
-def read_table(
+def read_table[T](
     text: str, columns: Columns, parse: Callable[[TableRow], T], *, required: int, delimiters: str = "\t;,| "
 ) -> Iterator[T]:
     """Yield the value of each row. A header is optional; it may use any case and put the columns in any order.

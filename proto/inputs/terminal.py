@@ -1,7 +1,5 @@
 """Robust terminal output: escapes control characters in users' text, and tolerates any locale and a closed pipe."""
 
-from __future__ import annotations
-
 import io
 import os
 import sys

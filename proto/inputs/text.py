@@ -1,7 +1,5 @@
 """The one reader for text files that users supply, and for the JSON in them. Each function raises InputError."""
 
-from __future__ import annotations
-
 import io
 import json
 from collections import Counter

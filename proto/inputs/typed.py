@@ -1,22 +1,19 @@
 """Checks a JSON value against a type annotation. No I/O."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import is_dataclass
 from functools import cache
 from types import UnionType
-from typing import Any, TypeVar, get_args, get_origin, get_type_hints
+from typing import Any, get_args, get_origin, get_type_hints
 
 from . import limits
 
-_T = TypeVar("_T")
 _fields_of = cache(get_type_hints)
 
 
-def as_type(value: Any, kind: type[_T]) -> _T:
+def as_type[T](value: Any, kind: type[T]) -> T:
     """Return the value with its dataclasses and tuples built. Raises ValueError, also if a number is not finite."""
-    found: _T = _converted(value, kind)
+    found: T = _converted(value, kind)
     return found
 
 
@@ -32,7 +29,7 @@ def _converted(value: Any, kind: Any) -> Any:
     if is_dataclass(kind) and type(value) is dict:
         try:
             return origin(**{key: _converted(item, _fields_of(origin)[key]) for key, item in value.items()})
-        except (KeyError, TypeError):
+        except KeyError, TypeError:
             raise ValueError(f"it has other fields than a {origin.__name__}") from None
     if kind in (Any, object) or _is_scalar(value, kind):
         return value

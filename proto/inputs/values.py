@@ -1,18 +1,14 @@
 """The one parser each for paths, sizes, durations and numbers. Each raises InputError."""
 
-from __future__ import annotations
-
 import argparse
 import math
 import re
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from . import limits
 from .limits import InputError, excerpt
-
-T = TypeVar("T")
 
 _NUMBER: Final = r"(?:\d[\d_]*\.?[\d_]*|\.\d[\d_]*)(?:e[+-]?\d+)?"
 _URL: Final = re.compile(r"[a-z][a-z0-9+.:_-]*://", re.IGNORECASE)
@@ -135,7 +131,7 @@ def _comma_advice(text: str) -> str:
     return "; write a decimal point, and no thousands separators" if re.search(r"\d,\d", text) else ""
 
 
-def argument_type(parse: Callable[[str], T]) -> Callable[[str], T]:
+def argument_type[T](parse: Callable[[str], T]) -> Callable[[str], T]:
     """Adapt a parser for argparse's `type=`, so that its error is reported with the option's name."""
 
     def parsed(text: str) -> T:

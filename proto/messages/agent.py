@@ -1,7 +1,5 @@
 """The messages between agents and the coordinator. Those that describe hosts are in launcher/messages.py."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from ..global_batch import GlobalBatch

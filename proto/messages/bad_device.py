@@ -1,7 +1,5 @@
 """A device that a job does not use, as agents and the coordinator report it to each other. No I/O."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The reports of a step that was computed again, because its result was suspicious or its device had an error."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -3,8 +3,6 @@
 Ranks take fingerprints (runtime/base/snapshot/fingerprints.py) and the coordinator compares them (verification.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Final

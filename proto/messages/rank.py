@@ -1,7 +1,5 @@
 """The messages between ranks and the coordinator."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from enum import IntEnum

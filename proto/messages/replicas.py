@@ -1,7 +1,5 @@
 """The report by which replicas are compared, and what to say if they differ. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final

@@ -1,7 +1,5 @@
 """The messages of --skip-bad-steps: a step has failed, and all ranks must pass over it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final

@@ -1,7 +1,5 @@
 """The phases of a step in which a rank can be slow, and how to report one that is. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

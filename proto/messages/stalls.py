@@ -3,8 +3,6 @@
 monitor thread ── Whereabouts, in the lease page ──▶ agent ── Stalls ──▶ coordinator ── KillRank, CheckDevice ──▶ agent
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final, Literal

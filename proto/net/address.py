@@ -3,8 +3,6 @@
 A host on its own has no brackets, because the socket API does not accept them.
 """
 
-from __future__ import annotations
-
 PORT_MAX = 65535
 
 

@@ -7,8 +7,6 @@
 * Bandwidth probes are off. The messages are small, and each would be followed by a ping and its reply.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hmac
 from collections.abc import Iterable, Iterator

@@ -6,19 +6,16 @@ Any dataclass works that has the name and the fields of a message in control.pro
 the encoded one, except for fields that are marked `local` (messages.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import fields, is_dataclass
 from enum import EnumType
 from functools import cache, partial
 from types import NoneType
-from typing import Any, Final, TypeVar, get_args, get_origin, get_type_hints
+from typing import Any, Final, get_args, get_origin, get_type_hints
 
 from ..gen import control_pb2 as pb
 from ..planning.plan import Partition
 
-Value = TypeVar("Value")
 RECENT: Final = 64
 """How many decoded values are cached per message type. This exceeds the number of distinct ones in one Join."""
 
@@ -51,7 +48,7 @@ def to_proto(value: Any) -> Any:
     return message(**{one: _field(types[one], getattr(value, one)) for one, *_ in _sent(kind)})
 
 
-def of_proto(kind: type[Value], message: Any) -> Value:
+def of_proto[Value](kind: type[Value], message: Any) -> Value:
     """Decode a message into a dataclass. Optional fields that are absent keep the dataclass's defaults."""
     zeros, readers = _reading(kind)  # type: ignore[arg-type]
     values = zeros.copy()

@@ -4,8 +4,6 @@ The result depends only on the model, so that every rank and every replacement f
 device's free memory, and bounds each stage by the split that needs the least.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final

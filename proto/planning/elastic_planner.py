@@ -25,15 +25,13 @@ Invariants:
 * Every rank of a plan is a member, is in one stage, and has at least one microbatch.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, chain, pairwise
 from types import MappingProxyType
-from typing import Final, TypeVar
+from typing import Final
 
 import numpy as np
 import numpy.typing as npt
@@ -59,7 +57,6 @@ UNLIMITED: Final[Mapping[int, int]] = MappingProxyType({})
 
 Floats = npt.NDArray[np.float64]
 Integers = npt.NDArray[np.int64]
-Kind = TypeVar("Kind", tuple[int, int], tuple[float, float])
 Cut = list[tuple[int, slice]]
 """For each stage, its number of layers and its slice of the line of ranks."""
 Window = tuple[float, float]
@@ -291,7 +288,8 @@ class _Search:
         least, most = window
         inside = (self._work >= least * (1 - 1e-9)) & (self._work <= most * (1 + 1e-9))
         allowed = inside[..., None] & (self._state[..., None] <= self._room)
-        return np.where(allowed, np.minimum(counts, self._microbatches), 0.0)
+        limits: np.ndarray = np.where(allowed, np.minimum(counts, self._microbatches), 0.0)
+        return limits
 
     def _fits(self, time: float, window: Window) -> bool:
         """Whether a step can be that short."""
@@ -354,7 +352,7 @@ class _Search:
         return most
 
 
-def _tally(kinds: Sequence[Kind]) -> tuple[list[Kind], Floats]:
+def _tally[Kind: (tuple[int, int], tuple[float, float])](kinds: Sequence[Kind]) -> tuple[list[Kind], Floats]:
     """Return the distinct kinds, and how often each occurs among the first 0, 1, 2, ... items."""
     listed = sorted(set(kinds))
     counts = np.zeros((len(listed), len(kinds) + 1))

@@ -7,8 +7,6 @@ That figure assumes fused attention and balanced routers. No weight counts as fr
 `tp_plan` is trusted, whereas Trainer tests each module and may leave more of them replicated.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ All figures are for one step, and relative to the computation of a perfectly div
 overlap with computation, so they rank layouts but do not predict a step's duration.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

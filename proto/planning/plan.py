@@ -21,8 +21,6 @@ construction:
 * No rank shadows a layer that it works on, or one that no rank works on.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Sequence

@@ -12,8 +12,6 @@ runtime/trainer/pipeline/schedule.py, and layouts after failures in elastic_plan
 * No partition has a smaller largest part. Among the best ones, layer counts are as even as possible.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence

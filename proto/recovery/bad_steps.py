@@ -7,13 +7,8 @@ The coordinator decides for a script, and for the exceptions of both APIs (launc
 ranks of a Trainer decide alike about their state, because they need no new processes for a retry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from enum import Enum, auto
-from typing import TypeVar
-
-Group = TypeVar("Group")
 
 
 class Remedy(Enum):
@@ -39,7 +34,7 @@ def remedy_for(
     return Remedy.SKIP if may_skip else Remedy.STOP_AFTER_RETRY
 
 
-def unequal_replica(
+def unequal_replica[Group](
     first: dict[Group, tuple[int, int]], rank: int, checksums: Iterable[tuple[Group, int]]
 ) -> tuple[Group, int] | None:
     """Compare a rank's checksums with the `first` (rank, checksum) of each group of replicas, and add new groups to it.

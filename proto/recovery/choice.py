@@ -10,8 +10,6 @@ The blocks of a pretrained model differ far more from each other than from their
 it can be the other way round. Invariant: all ranks pass the same losses, so they decide alike without a vote.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

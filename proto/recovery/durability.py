@@ -7,8 +7,6 @@ script, the coordinator collects them (launcher/coordinator/script/retention.py)
 count them in its store. Invariant: the same holdings give the same result in every process.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple

@@ -25,8 +25,6 @@ gradients. Invariants:
 * The same reports give the same result.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Final, Literal

@@ -7,19 +7,16 @@ Invariant: every interval is a power of two. Ranks that briefly follow different
 snapshots of the longer one in common.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from functools import partial
 from numbers import Real
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal
 
 from ..errors import ConfigError
 
 AUTO: Final = "auto"
 Every = int | Literal["auto"]
-_Function = TypeVar("_Function", bound=Callable[..., Any])
 INTERVALS: Final = tuple(1 << power for power in range(11))
 """The longest bounds the steps that a failure repeats if failures are much more frequent than expected."""
 MTBF_S: Final = 3 * 3600.0
@@ -38,7 +35,7 @@ class _Default(int):
 DEFAULT_EVERY: Final = _Default(1)
 
 
-def marks_default(name: str) -> Callable[[_Function], _Function]:
+def marks_default[Function: Callable[..., Any]](name: str) -> Callable[[Function], Function]:
     """Make a function get DEFAULT_EVERY if the keyword argument `name` is omitted. Its signature shows a plain 1."""
 
     def mark(function: Any) -> Any:

@@ -11,8 +11,6 @@ Invariant: families do not depend on roles. A role is read from attributes that 
 among the sources that a family has.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import pairwise

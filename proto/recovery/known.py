@@ -5,8 +5,6 @@ exact one, then the newest stale one, then that of the first rebuilt layer.
 Invariant: once the routes are carried out, all copies of a weight are equal.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from ..messages.rank import Source

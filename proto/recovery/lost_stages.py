@@ -9,8 +9,6 @@ All ranks have restarted, so the survivors' state is in their snapshots. Invaria
 * If one rank of a sharded stage is lost, all its ranks are rebuilt, so that their optimizer states have the same age.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 

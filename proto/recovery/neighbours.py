@@ -20,8 +20,6 @@ Invariants:
 * A weight is never 0, so neither is a sum of weights.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass

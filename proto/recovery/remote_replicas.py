@@ -1,7 +1,5 @@
 """Chooses the replica on another host that saves a rank's last step if none survives on its own. No I/O."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 

@@ -19,8 +19,6 @@ by all or redone by all. Invariants:
 * The same reports give the same result, in any order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import groupby

@@ -1,7 +1,5 @@
 """Decides when a host saves a job that cannot continue because hosts are missing. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import IntEnum

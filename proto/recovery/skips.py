@@ -4,8 +4,6 @@ Invariant: all ranks of a generation have equal ledgers, because each is made of
 and the coordinator's Form.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Remembers a rank's slow phases for as long as they may recur, because they extend its lease. No I/O."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -1,20 +1,15 @@
 """Background work whose result or error the main thread collects."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import TypeVar
 
 import torch
 
 from .device.streams import adopt, current_stream
 
-T = TypeVar("T")
 
-
-def in_background(work: Callable[[], T], name: str, device: torch.device | None = None) -> Future[T]:
+def in_background[T](work: Callable[[], T], name: str, device: torch.device | None = None) -> Future[T]:
     """Run `work` in a daemon thread: an executor's thread would keep the process alive while it waits for a peer.
 
     With a `device`, the thread uses the caller's current stream on it, so that its kernels follow the caller's.

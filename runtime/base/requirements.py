@@ -1,7 +1,5 @@
 """Checks the installed libraries when a feature starts in a rank, and warns once about an untested version."""
 
-from __future__ import annotations
-
 import functools
 import os
 from collections.abc import Collection, Iterable

@@ -11,8 +11,6 @@ compat/torch_table.py, and are checked before their feature starts. The callers 
 this module changes nothing.
 """
 
-from __future__ import annotations
-
 import inspect
 import json
 import os
@@ -507,8 +505,10 @@ def is_registered(group: Any) -> bool:
     return group in _c10d._world.pg_map
 
 
-
-
+def world_store() -> Store:
+    """The store of the default group, with the group's prefix."""
+    store: Store = _c10d._world.pg_map[_c10d.group.WORLD][1]
+    return store
 
 
 def replace_store(group: Any, store: Store) -> None:
@@ -535,7 +535,7 @@ def completed_work(result: list[torch.Tensor]) -> Any:
     """The work of an operation that has already completed."""
     future: Any = torch.futures.Future()
     future.set_result(result)
-    return torch._C._distributed_c10d._create_work_from_future(future)  # type: ignore[attr-defined]
+    return torch._C._distributed_c10d._create_work_from_future(future)
 
 
 # ---- the flight recorder ------------------------------------------------------------------------------------

@@ -3,8 +3,6 @@
 Invariant: two objects get the same part only if --resume-map says so, and the order of the parts never decides.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final

@@ -7,8 +7,6 @@ it sets one itself. Wherever that cannot be observed, the user decides.
 After a change of the schedule, the script's rate applies, and with ReduceLROnPlateau the saved one does.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import Enum, auto
 from typing import Any, Final

@@ -11,8 +11,6 @@ If several keys fit a module, it gets the one of its own name. Otherwise the tra
 `state_dict`, and a copy gets the only key that is left.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final

@@ -3,8 +3,6 @@
 A saved dictionary fits an object if it has exactly the keys of the object's state_dict().
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from contextlib import suppress

@@ -4,8 +4,6 @@ Recorded names come first. Numbered states go to the parameters at the same posi
 load_state_dict(). A Trainer's rank has only a part of the optimizer, so there the model's order takes its place.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any

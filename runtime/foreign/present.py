@@ -10,8 +10,6 @@ A checkpoint of a Trainer counts as foreign to a protect() script, and the rever
 its initial value unless the user says so, and each tensor on either side is matched or reported.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace

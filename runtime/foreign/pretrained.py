@@ -4,8 +4,6 @@ transformers saves fused experts one by one, and many vision-language models und
 read in place. A joined or split one has no slabs, and is computed when it is read, one at a time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial

@@ -1,7 +1,5 @@
 """Connects the heuristics that act in a script's setup, and those that the agent finishes. It imports no torch."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Mapping

@@ -3,8 +3,6 @@
 The output of such a function depends on every earlier sample, so its stream cannot skip to a position.
 """
 
-from __future__ import annotations
-
 import dis
 import itertools
 import random

@@ -3,8 +3,6 @@
 These functions otherwise take a seed from the operating system, even in a script that seeds all global generators.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 import os

@@ -1,7 +1,5 @@
 """The public interface of `holdfast.protect()`. The implementation is in loop.py."""
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Iterable, Iterator, Mapping

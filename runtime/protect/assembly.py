@@ -3,8 +3,6 @@
 register the state ──▶ create the parts ──▶ agree on the newest step that all ranks have ──▶ restore it (restorer.py)
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """The checks before a script's step is counted. Each may warn, or end the script."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Says at a job's start what will keep it from resuming in another layout, while the user can still change that."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 

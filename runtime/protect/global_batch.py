@@ -7,8 +7,6 @@
 A framework needs it that early, because it derives its number of steps and its schedule from the accumulation.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from dataclasses import replace

@@ -3,8 +3,6 @@
 A schedule that is sized by len(loader) changes with the number of ranks.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Callable, Iterator

@@ -8,8 +8,6 @@ A job without parity has no other connection between its hosts' snapshots. Invar
 the same order, so they cannot deadlock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

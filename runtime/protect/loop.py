@@ -8,12 +8,10 @@ The loop adds no collectives. If one rank is lost, all ranks restart and run the
 facade in api.py; the frameworks use frameworks/driver.py.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch.utils.hooks import RemovableHandle
@@ -44,9 +42,6 @@ from .snapshot.snapshotter import Snapshotter
 from .state.script_state import ScriptState
 from .step_counter import StepCounter
 from .uneven_inputs import JoinWatch
-
-Batch = TypeVar("Batch")
-AnyBatches = TypeVar("AnyBatches", bound=Batches)
 
 
 class ProtectedLoop:
@@ -237,7 +232,9 @@ class ProtectedLoop:
         else:
             self._complete()
 
-    def track_position(self, make: Callable[[], AnyBatches], batches_per_step: int = 1) -> AnyBatches:
+    def track_position[AnyBatches: Batches](
+        self, make: Callable[[], AnyBatches], batches_per_step: int = 1
+    ) -> AnyBatches:
         """Create the batch iterator with `make`, move it to the restored position, and snapshot its position."""
         if self.progress.batches is not None:
             self._session.refuse(
@@ -258,7 +255,7 @@ class ProtectedLoop:
         """Iterate over a loader's batches, so that a rank which waits for them can be named."""
         return self._counter.reading(batches, has_workers)
 
-    def note_batch(self, batch: Batch) -> Batch:
+    def note_batch[Batch](self, batch: Batch) -> Batch:
         """Include a batch of the current step in the step's fingerprint, and return it."""
         self._reporter.note_batch(batch)
         for observer in self._observers:

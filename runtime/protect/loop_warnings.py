@@ -1,7 +1,5 @@
 """Warns about a loop that is less protected than its author may think."""
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable

@@ -8,8 +8,6 @@ wins until the first snapshot is complete. A checkpoint that the user has named 
 one that a recovery has left behind the script's, because only repeating the undone steps is sure to be exact.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Callable, Mapping

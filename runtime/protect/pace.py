@@ -6,8 +6,6 @@ The wait for the loader is timed in any script. The optimizer and the other code
 because a pipeline's stages wait for each other there.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 import zlib

@@ -1,7 +1,5 @@
 """Refuses a script that has no protected loop yet."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import NoReturn
 

@@ -5,8 +5,6 @@ shows that: the loop may accumulate gradients, or step its scheduler once in an 
 loop sets its own learning rate.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import torch

@@ -1,7 +1,5 @@
 """Declares what a script's loop protects, to the code that looks for other state."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 

@@ -9,8 +9,6 @@ The recipes, the average and the higher learning rate are Trainer's. Invariant: 
 same snapshots, so their copies are equal and their optimizer states have the same age.
 """
 
-from __future__ import annotations
-
 import copy
 import logging
 import math

@@ -4,14 +4,12 @@ before_script() ──▶ the setup, with the other ranks ──▶ end_setup() 
 before_script() ──▶ the setup, alone from that record ──▶ end_setup(), where a warm standby waits
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import os
 from collections.abc import Callable, Collection
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch.distributed import Store, TCPStore
@@ -32,7 +30,6 @@ from .restart.groups.setup_record import NotRecorded, SetupRecord
 from .snapshot.sequence import repeats_script
 from .state.adapters import bare
 
-Prepared = TypeVar("Prepared")
 _await_promotion: Callable[[], None] | None = None
 
 
@@ -54,7 +51,9 @@ def is_running() -> bool:
     return ProcessGroups.installed is None or ProcessGroups.installed.in_setup
 
 
-def end_setup(objects: Collection[Any] = (), prepare: Callable[[], Prepared | None] = lambda: None) -> Prepared | None:
+def end_setup[Prepared](
+    objects: Collection[Any] = (), prepare: Callable[[], Prepared | None] = lambda: None
+) -> Prepared | None:
     """The script has reached protect() with these objects. Only the first call has an effect. Raises NotRecorded.
 
     A warm standby calls `prepare` before it waits, and returns the result. Any other process returns None.

@@ -1,7 +1,5 @@
 """The commit point of a script's step: the agent and the coordinator learn of it."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any

@@ -4,8 +4,6 @@ A recovery or checkpoint combines the ranks' states of one step number, which wo
 with even inputs, around an evaluation, or around the last steps of the loop does not have that effect.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import Any, ClassVar, Final

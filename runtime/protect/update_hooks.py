@@ -1,7 +1,5 @@
 """Observes the updates of a script's optimizers, each of which must wait for the snapshot's copy."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from torch.optim import Optimizer

@@ -1,7 +1,5 @@
 """Fault tolerance for training loops that use Lightning Fabric. Start the script with `holdfast run`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import Any, Literal

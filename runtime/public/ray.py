@@ -6,8 +6,6 @@
 Ray only starts and replaces agents. None of the job's state or decisions pass through it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

@@ -1,7 +1,5 @@
 """Fault tolerance for transformers.Trainer."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from typing import Any, Literal

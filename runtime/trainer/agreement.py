@@ -7,8 +7,6 @@ Stages may otherwise have different groups and learning rates (layer-wise rates,
 other than numbers and strings are not compared, because a function has a different address in every process.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 from collections.abc import Iterable, Mapping, Sequence

@@ -7,8 +7,6 @@ After one loop has ended, a script may train again with another Trainer. A repla
 the last result of each earlier Trainer. worker.py implements steps and recovery.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import sys

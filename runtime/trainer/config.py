@@ -1,7 +1,5 @@
 """The arguments of a Trainer, validated before anything is built."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal

@@ -9,8 +9,6 @@ the microbatches to check that the ranks read the same data (parallel/step_barri
 recomputed after a failure has the same microbatches, or the recovery is reported as inexact (Position.differs).
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from typing import Any, Protocol

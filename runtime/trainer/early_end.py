@@ -7,8 +7,6 @@ in every later Join, and the Form ends the loops of replacements there.
 Invariant: no rank waits for another one until its script has ended or starts another Trainer.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from typing import Final

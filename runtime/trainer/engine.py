@@ -3,8 +3,6 @@
 step.py computes steps on it. Snapshots, checkpoints and recovery capture and load it as a StateOwner.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, cast

@@ -8,8 +8,6 @@ Invariant: weights do not change while they are sent, because the next update ne
 Buffers do change in the next forward pass, so they are copied at each commit.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import logging

@@ -3,8 +3,6 @@
 For a tied weight, a hook of `register_post_accumulate_grad_hook()` sees only its first use on a rank.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import Final
 

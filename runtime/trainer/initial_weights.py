@@ -5,8 +5,6 @@ the weights that it hosts, except the lowest one, which compares all. A rank tha
 them and is preferred as a source, because a failure or a repartition before the first step repeats this exchange.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 
 import torch

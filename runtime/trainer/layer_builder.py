@@ -1,7 +1,5 @@
 """Builds the layers that a plan assigns to one rank, and their training state, whenever the plan changes."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from functools import partial
 from typing import Any, Final

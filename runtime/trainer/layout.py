@@ -12,8 +12,6 @@ shapes, without initialising weights. (The meta device would also work, but an a
 820 modules, and seconds in every replacement.) Ranks compare a digest of the plan when they join.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final

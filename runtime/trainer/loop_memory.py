@@ -10,8 +10,6 @@ lacks the memory of most of them. Invariant: no rank snapshots such a step, or o
 failure returns to the same snapshot.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterable, Mapping
 from typing import Any, Final

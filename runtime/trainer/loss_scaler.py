@@ -5,8 +5,6 @@ skipped (Micikevicius et al., Mixed Precision Training, 2018; the constants are 
 always a power of two, so scaling and unscaling are exact.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Literal
 

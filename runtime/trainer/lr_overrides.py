@@ -11,8 +11,6 @@ exchange their overrides by parameter name. The parameters of a lost rank take t
 settings; if there is no such group, the step is not exact.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -12,8 +12,6 @@ that it has changed are therefore cached with the data, while snapshots contain 
 parallel/step_barrier.py compares the data between ranks in every step.
 """
 
-from __future__ import annotations
-
 import copy
 import logging
 from collections import defaultdict

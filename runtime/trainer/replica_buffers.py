@@ -3,8 +3,6 @@
 The comparison rides on the step's barrier, so it needs messages of its own only to name a buffer that differs.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from holdfast.proto.planning.plan import Plan

@@ -1,7 +1,5 @@
 """Snapshot retention for a Trainer, whose ranks learn at each step's barrier which steps all of them hold."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable, Sequence

@@ -10,8 +10,6 @@ uninterrupted run. These copies are made once per step and are small compared wi
 replaces a buffer or weight with another tensor, the original is restored too.
 """
 
-from __future__ import annotations
-
 import copy
 import math
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Lets a resumed job keep the `tensor_slices` of its checkpoint, on which its rounding depends."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """A Trainer's membership in the job: a Session with its own connections to the other ranks."""
 
-from __future__ import annotations
-
 import logging
 import sys
 

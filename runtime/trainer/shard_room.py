@@ -5,8 +5,6 @@ Only the shards, their gradients and their snapshots count, so a size that passe
 The activations are not known at the start, and all stages are taken to shrink evenly.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from holdfast.ckpt.memory.memfd import room

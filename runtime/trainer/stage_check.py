@@ -5,8 +5,6 @@ with an optimizer that only trains the head, or one that clips each group and ha
 may later be cut between any two layers, so there they must be in one layer.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator, Sequence
 

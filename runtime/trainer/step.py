@@ -415,7 +415,7 @@ class StepRunner:
         try:
             with rng.seeded(engine.device.device, rng.key(engine.config.seed, _UPDATE, step)):
                 state.apply_gradients(gradients, running, step_all)
-        except (Fenced, PeerLost):
+        except Fenced, PeerLost:
             if engine.lossy.allowed:
                 engine.roll_forward.applied(step, gathered)
                 engine.roll_forward.pending = PendingStep(step, None, Undo(state, engine.device.device))

@@ -14,8 +14,6 @@ A view that the script took before the step is not gathered, and only hooks on t
 returns run here. A hook that combines parameters of several stages is detected only with `model=`.
 """
 
-from __future__ import annotations
-
 import functools
 import logging
 import sys

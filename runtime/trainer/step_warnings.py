@@ -1,7 +1,5 @@
 """Warns, once for each cause, when a step differs from that of a plain loop over the same microbatches."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from holdfast.proto.log import terminal

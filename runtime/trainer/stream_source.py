@@ -4,8 +4,6 @@ State outside the stream's `state_dict()` is checked only in the first step afte
 the same microbatch.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Mapping

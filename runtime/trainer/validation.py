@@ -4,8 +4,6 @@ It is a collective that runs forward passes in the training layout, changes no s
 result. validation_data.py divides the data into rounds, and validation_weights.py weights the microbatches.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Iterator

@@ -7,8 +7,6 @@ A round takes the place of a step in the executor, so plans, message tags and ac
 data. Invariant: the rounds and their random numbers are the same in every layout and in every validation.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterator, Mapping
 from itertools import accumulate, chain, count, islice

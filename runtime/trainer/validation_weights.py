@@ -8,8 +8,6 @@
 A model's own loss with several terms has each of its cross-entropies scaled beforehand, as in training.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 The model's own `save_pretrained()` reads them through a mapping of a temporary file, whose pages the kernel can drop.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import tempfile

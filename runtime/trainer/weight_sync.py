@@ -12,8 +12,6 @@ with a different split or more layers. Layers passed as functions exist only on 
 starts after the other ranks have exited reads the weights from the snapshots on its host.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any

@@ -8,8 +8,6 @@ then may the buffer of an older snapshot be overwritten. A step is therefore kno
 barrier. step.py computes a step, and rank/session.py forms generations.
 """
 
-from __future__ import annotations
-
 import itertools
 import logging
 import time

@@ -1,7 +1,5 @@
 """Hosts in one shared working directory, without --log-dir and --checkpoint-dir: recipes for torchrun have neither."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

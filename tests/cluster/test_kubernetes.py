@@ -3,8 +3,6 @@
 The operators of JobSet and Kubeflow do not run here: `job_of` adds what they would.
 """
 
-from __future__ import annotations
-
 import copy
 import re
 import time

@@ -1,7 +1,5 @@
 """examples/clusters/on_ray.py on a real Ray: a head without resources, and nodes of one CPU, all on this machine."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

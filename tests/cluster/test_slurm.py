@@ -1,7 +1,5 @@
 """examples/clusters/*.sbatch on a real Slurm of four nodes."""
 
-from __future__ import annotations
-
 import os
 import random
 import re

@@ -47,8 +47,6 @@ def test_a_trainer_keeps_its_bits_through_a_kill_and_uses_nccl(uninterrupted, tm
     assert_same(ended, uninterrupted("trainer", *STEPS))
 
 
-
-
 def test_transformers_with_fsdp2_keeps_its_bits_through_a_kill(tmp_path, monkeypatch):
     script = gpu_jobs.SCRIPT.with_name("transformers_fsdp2.py")
     if FSDP2_PACKAGES.exists():

@@ -3,8 +3,6 @@
 Its kernels may round differently from the CPU's, so each job is compared with a single rank on the same device.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Iterator

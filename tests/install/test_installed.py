@@ -3,8 +3,6 @@
 They install the last commit, not the working tree, into environments that reuse the packages of the running one.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -6,8 +6,6 @@ These tests train for minutes, so they run only on request (make test-interop). 
 installed are skipped with a reason. Checkpoints that several tests use are created once per session.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import json
 import os

@@ -1,7 +1,5 @@
 """A job resumes from the checkpoint of another framework, and a framework's trainer resumes with other batches."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """An unmodified transformers script under --protect and --audit-every, on a device that computes wrong products."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """`holdfast run --protect`, and scripts that train more than once."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import shutil

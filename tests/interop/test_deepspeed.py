@@ -6,8 +6,6 @@ exactly. Another world size changes the order of summation, so those tests compa
 checkpoint path, or use float32 and a tolerance of a few units in the last place.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -3,8 +3,6 @@
 CI runs SAMPLE. With HOLDFAST_LONG, every two values of DIMENSIONS meet in some layout.
 """
 
-from __future__ import annotations
-
 import shutil
 
 import covertable

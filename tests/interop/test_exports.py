@@ -1,7 +1,5 @@
 """The model folders of --export-dir equal those that transformers saves, also after kills during an export."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

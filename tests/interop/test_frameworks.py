@@ -1,7 +1,5 @@
 """transformers, Lightning and Accelerate: killing a rank twice changes no loss."""
 
-from __future__ import annotations
-
 import importlib.util
 import json
 import os

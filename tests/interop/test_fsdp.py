@@ -1,7 +1,5 @@
 """Real FSDP2 and torch.distributed.checkpoint save and load, and DeepSpeed resumes where FSDP2 stopped."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

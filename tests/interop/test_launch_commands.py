@@ -1,7 +1,5 @@
 """The commands that users type, with and without `holdfast run --protect` in front of them."""
 
-from __future__ import annotations
-
 from importlib.metadata import version
 from pathlib import Path
 

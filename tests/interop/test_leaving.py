@@ -1,7 +1,5 @@
 """A job's converted checkpoint is continued by its framework without Holdfast, with the losses of the unbroken run."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import runpy

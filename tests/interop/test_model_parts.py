@@ -1,7 +1,5 @@
 """Jobs whose ranks hold different parts of a model recover and resume with the bits of the original under torchrun."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A protected script ends with the same weights as the script without Holdfast, even if it is killed during the run."""
 
-from __future__ import annotations
-
 import importlib.util
 import json
 import os

@@ -3,8 +3,6 @@
 `make test-versions` runs this with the oldest and newest supported releases, and `make test-latest` without pins.
 """
 
-from __future__ import annotations
-
 import copy
 import importlib.util
 import sys

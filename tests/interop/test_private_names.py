@@ -1,7 +1,5 @@
 """A library that lacks any name of its table is refused in one line when the feature starts."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import inspect

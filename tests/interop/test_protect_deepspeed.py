@@ -1,7 +1,5 @@
 """protect() with DeepSpeed engines. The rows of test_stacks.py cover a kill under each stage and framework."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

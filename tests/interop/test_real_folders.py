@@ -1,7 +1,5 @@
 """Folders that diffusers, FSDP and DeepSpeed write are read completely, and the outputs load in their owners."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 from pathlib import Path

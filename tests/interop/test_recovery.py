@@ -3,8 +3,6 @@
 test_stacks.py has the variants, which are long tests.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import re
 from pathlib import Path

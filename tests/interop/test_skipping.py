@@ -1,7 +1,5 @@
 """--skip-bad-steps and --skip-steps in the frameworks' loops, against torchrun's job without those updates."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -8,8 +8,6 @@ Run them with `make interop-smoke`. The long tests (`make test-interop`) cover o
 Losses are compared exactly with those of the uninterrupted run.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

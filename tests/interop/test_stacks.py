@@ -5,8 +5,6 @@
 A script takes `--out DIR`, whose files are compared, and `--plain`, with which it does not call Holdfast.
 """
 
-from __future__ import annotations
-
 import importlib.util
 from pathlib import Path
 

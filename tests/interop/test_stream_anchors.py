@@ -1,7 +1,5 @@
 """A Hugging Face stream resumes with the batches of the plain loader, and reads a bounded number of samples again."""
 
-from __future__ import annotations
-
 import copy
 import json
 import random

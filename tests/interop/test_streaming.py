@@ -1,7 +1,5 @@
 """Streaming datasets and Fabric's loader continue with the same batches after a restart."""
 
-from __future__ import annotations
-
 import copy
 import json
 from collections.abc import Iterator

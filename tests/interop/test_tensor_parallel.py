@@ -4,8 +4,6 @@ The references are the output of ds_to_universal for the same checkpoint, and th
 from that output. The short versions of these tests are in test_smoke.py.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A job that recovers twice has the runs and the output folder of one that never fails. The trackers are offline."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Common configurations of transformers, TRL and Lightning whose state outlives a step."""
 
-from __future__ import annotations
-
 import importlib.util
 from pathlib import Path
 

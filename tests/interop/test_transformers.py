@@ -3,8 +3,6 @@
 T5 shares its embedding among three stacks and the head, and BART among two and the head. ALBERT repeats one block.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import json
 import sys

@@ -9,8 +9,6 @@ times as long as the early ones of a second job, with which it takes turns. Its 
 log. A shorter run reaches the log of a long one with --entries.
 """
 
-from __future__ import annotations
-
 import argparse
 import signal
 import statistics

@@ -12,8 +12,6 @@ and cases already in it are skipped, so an interrupted campaign can resume. A ca
 and number. The exit code is 1 if any case failed.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import io

@@ -14,8 +14,6 @@ counts as shown if its job passed. This tests correctness, not speed: leases are
 machine is not declared lost.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import itertools

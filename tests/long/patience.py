@@ -6,8 +6,6 @@ Two-rank jobs run one after another while --load processes keep the CPU busy. In
 in a particular way, for longer than the 2 s that a proven hang may last. The exit code is 1 if any job fails.
 """
 
-from __future__ import annotations
-
 import argparse
 import ctypes
 import json

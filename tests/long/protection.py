@@ -8,8 +8,6 @@ again on a host that has exited with 75 or was killed. After its last fault, a h
 save its last step if it is stopped, and end with the bits of an unbroken run.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

@@ -8,8 +8,6 @@ clipping and validation. With width 18, its parameters do not divide evenly amon
 anything differs.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

@@ -6,8 +6,6 @@ One core checks about 17 seeds per second. The exit code is 1 if any seed fails.
 its scenario with SIM_SEED=N.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

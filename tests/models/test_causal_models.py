@@ -3,8 +3,6 @@
 With tensor parallelism, each one that has a plan is either right or refused.
 """
 
-from __future__ import annotations
-
 import copy
 import warnings
 

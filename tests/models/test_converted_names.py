@@ -1,7 +1,5 @@
 """For every model type whose tensors transformers converts on loading, a resume and an export are right or refused."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 import transformers

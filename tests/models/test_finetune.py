@@ -1,7 +1,5 @@
 """examples/finetune.py on the real SmolLM2: two stages and two replicas, with two kills. Downloads 270 MB."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

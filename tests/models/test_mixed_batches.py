@@ -1,7 +1,5 @@
 """Each causal and image-text model type equals a plain loop on padded, packed and mixed data, or is refused at once."""
 
-from __future__ import annotations
-
 import pytest
 
 from support import tiny_models

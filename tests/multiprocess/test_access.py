@@ -1,7 +1,5 @@
 """Who can reach a job: the sockets and files of a one-host job, and the hosts that a job of several admits."""
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import json

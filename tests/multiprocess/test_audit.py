@@ -1,7 +1,5 @@
 """protect() jobs under --audit-every, on devices that compute wrong products."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Whole CPU jobs in which a device keeps failing, or in which a bug looks like that."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import sys

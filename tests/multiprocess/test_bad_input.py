@@ -5,8 +5,6 @@ raises ConfigError directly. Mistakes that a real job could report differently (
 middle of a step, other ranks waiting) are tested as jobs.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import socket

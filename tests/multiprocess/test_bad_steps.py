@@ -1,7 +1,5 @@
 """Real Trainer jobs with corrupted values, a bad sample, a bad update and a device that computes wrongly."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 from typing import Any

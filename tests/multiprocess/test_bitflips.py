@@ -5,8 +5,6 @@ manager or the protector. The other readers, ranks and the checkpoint saver, are
 the saver's unit tests.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """The same faults in jobs with a Trainer and with protect(). A job that recovers ends with the unbroken run's bits."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

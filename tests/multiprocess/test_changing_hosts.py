@@ -1,7 +1,5 @@
 """A job outlasts unfit replacements, and the loss of a host while another one hands over its ranks."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 import sys

@@ -1,7 +1,5 @@
 """`holdfast chaos` on a real job. Faults of whole hosts are in `holdfast bench campaign soak`."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

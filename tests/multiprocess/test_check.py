@@ -1,7 +1,5 @@
 """`holdfast check` on real jobs: it flags every kind of unprotected state and raises no false alarms."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Jobs write checkpoints and resume from them in any layout, bit-identical to the uninterrupted run."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Ranks are lost permanently, leave and return. The job continues and ends bit-identical to a single process."""
 
-from __future__ import annotations
-
 import os
 import random
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Elastic jobs on several hosts: stop notices, protected scripts, growth. `make test` runs one of each."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

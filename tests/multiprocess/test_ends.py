@@ -1,7 +1,5 @@
 """Jobs without --checkpoint-dir that end early: what they leave on disk and what they print."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """The engine's results are bit-identical to torch.distributed.pipelining and to a single process."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Exit codes of real jobs on one and two hosts: 0 means that the result is on disk, 75 that a restart can help."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """protect(checkpoint_dir=...) under another launcher, or none: exit code 0 means that the last step is on disk."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -6,8 +6,6 @@
 Each test therefore shows that neither the layout nor the failures affect the result.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -4,8 +4,6 @@
 Exit behaviour is compared in tests/unit/launcher/agent/forkserver/test_run_script.py.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Hosts, agents and daemons are stopped and woken. Each job ends bit-identical to the uninterrupted run."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """`holdfast run --protect` with a program that starts other processes to train."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Checkpoints that several hosts write together resume bit-identically in any layout."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """Emulated hosts are killed, cut off and brought back. Each job ends bit-identical to the uninterrupted run."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -4,8 +4,6 @@ These tests use plain sockets, so that a failure in another multi-host test cann
 on one host repeatedly calls an echo server on another, and prints each round-trip time and how the connection ended.
 """
 
-from __future__ import annotations
-
 import secrets
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """With automatic snapshots, survivors save the last step after a failure. Every job ends with the unbroken bits."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import random

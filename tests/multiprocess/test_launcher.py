@@ -1,7 +1,5 @@
 """Black-box tests of `holdfast run` with real processes and signals. The ranks only talk to the agent."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -4,8 +4,6 @@ Every job must end bit-identical to a plain process that applies the expected re
 recovery must be reported.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The scripts and sessions of the README and the manual work in an empty folder and print what they show."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import re

@@ -1,7 +1,5 @@
 """Real architectures under Trainer(model=...): every layout, with any kill, is bit-identical to one rank."""
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Jobs without a shared folder save to a real S3-compatible server (SeaweedFS), and resume from it bit-identically."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -4,8 +4,6 @@ Each host is a real snapshot manager and a real protector on loopback, and this 
 content of a rebuilt buffer follows from the seed. The tests wait for pages, lists and answers instead of sleeping.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

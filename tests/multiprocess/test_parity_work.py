@@ -1,7 +1,5 @@
 """What protectors encode: large stripes on several threads, but neither unchanged blocks nor spare buffers."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.ckpt.memory.arena import SPARES

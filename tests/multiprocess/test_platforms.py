@@ -1,7 +1,5 @@
 """A job recovers exactly and saves its checkpoint on a machine that refuses everything optional."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """CheckFree+ with real kills: edge layers return exactly, end stages from partners, and inexactness is reported."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

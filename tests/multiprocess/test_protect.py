@@ -1,7 +1,5 @@
 """Ordinary scripts that use protect() end bit-identical to the uninterrupted run, wherever ranks are lost."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from pathlib import Path

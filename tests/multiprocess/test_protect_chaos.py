@@ -3,8 +3,6 @@
 HOLDFAST_LONG=N gives one fault of each kind, and another round for each ten of N. CHAOS_SEED picks their order.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

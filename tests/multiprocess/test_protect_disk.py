@@ -1,7 +1,5 @@
 """Checkpoints of protect() scripts: whenever a job is stopped, its last step is saved and the job can resume."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """protect() scripts under external launchers: dead ranks do not affect the result, and jobs leave nothing behind."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """protect() scripts lose hosts: all ranks restart on the survivors and end bit-identical to the uninterrupted run."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

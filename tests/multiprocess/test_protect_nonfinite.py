@@ -1,7 +1,5 @@
 """A protect() job whose state becomes non-finite: the step is redone, and then passed, skipped or refused."""
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -1,7 +1,5 @@
 """Parity comes back after a host's snapshot manager or protector was lost, and the job warns while it does not."""
 
-from __future__ import annotations
-
 import signal
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The README's command, word for word and in fresh processes, gives torchrun's result through a kill and requeues."""
 
-from __future__ import annotations
-
 import importlib.util
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Snapshots and parity stay within their memory bound, and too little memory is refused before training."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.proto.errors import SnapshotError

@@ -1,7 +1,5 @@
 """Jobs whose setup was not written to run twice."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`holdfast replay` on real jobs: one process reproduces the recorded bits, and finds non-finite tensors."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

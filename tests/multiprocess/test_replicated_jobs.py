@@ -1,7 +1,5 @@
 """Data-parallel jobs on several hosts: the parity of their shares recovers lost hosts."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A script that trains twice is one job: its second trainer survives failures as the first does."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Snapshots of FSDP2 and HSDP ranks restore bit-identically to the gathered state on any other number of ranks."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """--skip-bad-steps and --skip-steps give the bits of a job that omits those updates."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -3,8 +3,6 @@
 Ranks are real processes that are killed with SIGKILL. They report their progress on a pipe, so no test sleeps.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

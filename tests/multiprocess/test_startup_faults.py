@@ -3,8 +3,6 @@
 Two combinations always run. HOLDFAST_LONG adds a sample of the others, and STARTUP_FAULTS=all runs all of them.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import random

@@ -1,7 +1,5 @@
 """At a stop, living ranks save their last step: in every recovery mode, and also if a daemon has just died."""
 
-from __future__ import annotations
-
 import signal
 
 import pytest

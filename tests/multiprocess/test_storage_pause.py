@@ -1,7 +1,5 @@
 """Jobs whose logs, output, checkpoints and rendezvous file are on storage that pauses, as in the cluster recipes."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

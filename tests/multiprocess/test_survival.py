@@ -1,7 +1,5 @@
 """Jobs under faults end bit-identical to the uninterrupted run, and only the affected ranks are replaced."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os
@@ -135,7 +133,7 @@ class Live:
                 ours = ours or process.pid in descendants
                 if ours and process.pid != self.process.pid and process.status() != psutil.STATUS_ZOMBIE:
                     found.append(process)
-            except (psutil.NoSuchProcess, psutil.AccessDenied):
+            except psutil.NoSuchProcess, psutil.AccessDenied:
                 continue
         return found
 

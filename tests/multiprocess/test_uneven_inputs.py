@@ -1,7 +1,5 @@
 """A loop under torch's Join recovers exactly, or is refused."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A host loses power and none replaces it. The survivors save the job, which resumes with the unbroken run's bits."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

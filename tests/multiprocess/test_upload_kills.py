@@ -1,7 +1,5 @@
 """Checkpoints in a real S3-compatible server (SeaweedFS) survive the death of a saver and of the server."""
 
-from __future__ import annotations
-
 import collections
 import itertools
 import os

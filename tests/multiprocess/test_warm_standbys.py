@@ -1,7 +1,5 @@
 """--warm-standbys: recoveries skip the script's setup if they can, and the result is the same either way."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

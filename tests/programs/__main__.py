@@ -1,7 +1,5 @@
 """Run real programs without Holdfast, and with it through a kill and a requeue. Exit with 1 if a row fails."""
 
-from __future__ import annotations
-
 import argparse
 import importlib.metadata
 import subprocess

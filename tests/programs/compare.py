@@ -1,7 +1,5 @@
 """Compares what a row's two jobs have left, and finds Holdfast's warnings."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable

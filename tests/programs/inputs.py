@@ -1,7 +1,5 @@
 """Tiny random models and data that several rows use. They are written to the working directory."""
 
-from __future__ import annotations
-
 import json
 import random
 from collections.abc import Iterator

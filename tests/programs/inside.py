@@ -1,7 +1,5 @@
 """The steps that need a program's environment: `prepare ROW`, and `digest FILE...`, which writes digests.json."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import sys

@@ -1,7 +1,5 @@
 """Installs the programs. Holdfast itself is only put on their path, so one environment serves all of its revisions."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Runs a row's jobs. Each has a network namespace with no route out, a home folder, and a copy of the inputs."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """What a row of the table consists of."""
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The recorded results, and the manual's table of them."""
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import asdict, dataclass

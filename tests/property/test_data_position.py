@@ -1,7 +1,5 @@
 """Every epoch reads each sample once, however the ranks, batch size and accumulation change at a resume."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

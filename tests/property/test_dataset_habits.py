@@ -3,8 +3,6 @@
 Beside shared memory that changes, the samples may differ, but only if the job has warned before the failure.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The dyadic sum gives the same bits in every layout; a plain sum does not."""
 
-from __future__ import annotations
-
 import random
 
 import torch

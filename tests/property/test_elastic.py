@@ -1,7 +1,5 @@
 """Compares elastic plans with an exhaustive search for few ranks, and checks invariants for any number of ranks."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from hypothesis import given, settings

@@ -4,8 +4,6 @@ The reference in this file multiplies with logarithms and inverts no matrix. Hol
 inverts by elimination. pyeclib's API uses different matrices, so each test states what must agree.
 """
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 from typing import Any, Final

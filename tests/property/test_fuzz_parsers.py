@@ -5,8 +5,6 @@ opened, read and verified. It is a bug if a parser raises anything but Checkpoin
 uses memory or time out of proportion to the file. The tests are deterministic and take a few seconds each.
 """
 
-from __future__ import annotations
-
 import io
 import resource
 import shutil

@@ -5,8 +5,6 @@
 test_fuzz_parsers.py mutates bytes, which mostly breaks unpickling. These tests mutate the unpickled values.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 import shutil

@@ -1,7 +1,5 @@
 """After a restart in the third epoch, a generated loader gives plain PyTorch's samples, or says that it may not."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -3,8 +3,6 @@
 Mapped views are also read in random regions, which must match the result of reading the entire tensor.
 """
 
-from __future__ import annotations
-
 import itertools
 import tempfile
 from pathlib import Path

@@ -8,8 +8,6 @@ contents come from the job, not from Holdfast's reader. A conversion with losses
     a real program on 2 ranks ─▶ its own checkpoint ─▶ `ckpt reshard` ─▶ the same program on 3 ranks ─▶ the same losses
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import random

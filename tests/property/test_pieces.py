@@ -1,7 +1,5 @@
 """Checks operations on pieces against sets of element indices."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

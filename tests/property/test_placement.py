@@ -1,7 +1,5 @@
 """Placement rules hold for any hosts, racks, images and replica sets; the answers agree with brute force."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections import Counter

@@ -5,8 +5,6 @@ always correct, so each side's set is drawn from the hosts that are really dead.
 are only unreachable are in neither set.
 """
 
-from __future__ import annotations
-
 import itertools
 
 from hypothesis import given

@@ -1,7 +1,5 @@
 """For any rank reports, every rank can carry out the chosen recovery, and the recovery is exact whenever possible."""
 
-from __future__ import annotations
-
 from hypothesis import example, given
 from hypothesis import strategies as st
 

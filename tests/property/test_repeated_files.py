@@ -1,7 +1,5 @@
 """A generated folder, setup and training leave the files of plain Python, however often the setup is repeated."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

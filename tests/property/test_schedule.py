@@ -1,7 +1,5 @@
 """Schedules for any layout are complete and cannot deadlock, and standard layouts get the textbook schedules."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from itertools import accumulate, pairwise

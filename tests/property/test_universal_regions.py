@@ -1,7 +1,5 @@
 """Checks regions of tensors, for any sharding and storage layout, against numpy slices of the full tensor."""
 
-from __future__ import annotations
-
 import itertools
 import tempfile
 from pathlib import Path

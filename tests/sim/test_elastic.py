@@ -3,8 +3,6 @@
 The simulator and its invariants are in support/simhosts; this file has the scenarios. Replay a seed with SIM_SEED=N.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections import Counter
@@ -214,6 +212,6 @@ def test_the_simulation_detects_a_broken_elasticity_rule(mutant: str, monkeypatc
     for seed in range(400):
         try:
             simulate(seed, dwindling)
-        except (AssertionError, KeyError, ValueError):
+        except AssertionError, KeyError, ValueError:
             return
     raise AssertionError("the bug was not detected")

@@ -1,7 +1,5 @@
 """Elections and recovery times when hosts freeze and wake. support/simhosts/elections.py has the invariants."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -3,8 +3,6 @@
 The simulator and its invariants are in support/simhosts; this file has the scenarios. Replay a seed with SIM_SEED=N.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Callable
@@ -309,7 +307,7 @@ def found(make_scenario: Callable[[int], Scenario], chosen: range) -> bool:
     for seed in chosen:
         try:
             world = simulate(seed, make_scenario)
-        except (AssertionError, KeyError):
+        except AssertionError, KeyError:
             return True
         if make_scenario in (promised, promised_uneven) and not world.done:
             return True

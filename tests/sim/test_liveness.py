@@ -1,7 +1,5 @@
 """Protection comes back after every fault. The invariant is in support/simhosts/liveness.py."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

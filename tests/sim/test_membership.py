@@ -4,8 +4,6 @@ Ranks, agents and snapshot managers are small models around the real Job and the
 with SIM_SEED=N.
 """
 
-from __future__ import annotations
-
 import heapq
 import os
 import random

@@ -1,7 +1,5 @@
 """Bursts of stop notices and losses, and unfit replacements. Replay a seed with SIM_SEED=N."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 from typing import Any

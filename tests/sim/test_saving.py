@@ -1,7 +1,5 @@
 """Jobs that cannot continue save what they hold. The invariants are in support/simhosts/savers.py."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -3,8 +3,6 @@
 test_hosts.py has the losses of hosts, for both APIs. Replay a seed with SIM_SEED=N.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from dataclasses import replace

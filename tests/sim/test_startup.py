@@ -3,8 +3,6 @@
 A failing seed is replayed with SIM_SEED=N.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """Jobs with a rendezvous file lose contact with exactly half of their hosts. Replay a seed with SIM_SEED=N."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

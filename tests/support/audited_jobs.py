@@ -1,7 +1,5 @@
 """Runs scripts/audited.py, and checks what --audit-every must do with its faults."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

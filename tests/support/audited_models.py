@@ -1,7 +1,5 @@
 """Tiny models that use the operators which an audit repeats, and those that it must leave alone."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial

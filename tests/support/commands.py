@@ -1,7 +1,5 @@
 """Runs the commands that users type, as fresh processes."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """A real coordinator `Job` with scripted hosts and ranks, for tests of single decisions."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

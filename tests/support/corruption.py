@@ -8,8 +8,6 @@
 Shared by tests and by tests/long/checkpoint_faults.py.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os

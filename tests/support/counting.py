@@ -1,7 +1,5 @@
 """Measures work in executed lines, which unlike time do not depend on the machine or its load."""
 
-from __future__ import annotations
-
 import gc
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Reads a loader as plain PyTorch does, and as a protected loop that may start from a snapshot."""
 
-from __future__ import annotations
-
 import json
 import random
 from collections import deque

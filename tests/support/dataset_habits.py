@@ -1,7 +1,5 @@
 """Habits of datasets, which combine as base classes. `inputs` stands for the files and settings of one launch."""
 
-from __future__ import annotations
-
 import multiprocessing
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """The groups of all ranks in one process and one thread: what is received must have been sent before."""
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from typing import Any
 

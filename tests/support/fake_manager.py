@@ -1,7 +1,5 @@
 """A fake snapshot manager client for the checkpoint saver, backed by real buffers that the test fills."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

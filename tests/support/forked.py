@@ -6,8 +6,6 @@
 The fresh process is the oracle. This module does not define any expected results.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import json

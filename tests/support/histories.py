@@ -4,8 +4,6 @@ The oracle is the same history under torchrun, with the framework's own resume. 
 trains, at which rates, and which files remain. expected() lists where Holdfast differs on purpose, and why.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -11,8 +11,6 @@ This module adds warm processes, jobs and link shaping to launcher/trial/faults/
 netem if the kernel has it. Otherwise relay.py delays frames between the host's port and the switch.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json

@@ -6,8 +6,6 @@
 A job that does not finish by its deadline is terminated and fails the test.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -4,8 +4,6 @@ Keeper(owner, rank, world_size, smp).keep() ──▶ snapshot manager ──▶
 Keeper(another, ...).from_memory(step)  ◀──┘                              └──▶ .from_disk(step, folder)
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -4,8 +4,6 @@ It sends heartbeats, expands variables, probes readiness, keeps the grace period
 which pods exist and where. Images, volumes and resource limits are ignored.
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import re

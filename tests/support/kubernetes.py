@@ -4,8 +4,6 @@ Start it inside `Hosts.attached()`. That network namespace has no route out, and
 installs the programs.
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

@@ -1,7 +1,5 @@
 """Samplers, datasets and collators with state, as programs write them, and the loaders that a seed makes of them."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections import deque

@@ -1,7 +1,5 @@
 """A job of several hosts on the loopback interface, one `holdfast run` each. Needs no namespaces."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Models whose own losses have different terms, and the comparison of one step with plain torch."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

@@ -4,8 +4,6 @@ A Python block with a `title` is a complete script, and a `console` block is a s
 blocks are excerpts, and other commands need a cluster or the reader's files, so the tests only parse them.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from pathlib import Path

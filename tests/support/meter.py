@@ -1,7 +1,5 @@
 """Counts the bytes between parity services, so that tests of traffic do not rely on Holdfast's own counters."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

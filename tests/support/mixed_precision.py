@@ -1,7 +1,5 @@
 """A small 16-bit job for the tests of master weights, and the hand-written loop that it must equal."""
 
-from __future__ import annotations
-
 import copy
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Compares a split model of transformers with its plain forward and backward, on every kind of microbatch."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

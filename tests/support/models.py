@@ -1,7 +1,5 @@
 """Writes and reads checkpoints of small synthetic models, given as numpy arrays keyed by (name, state)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any

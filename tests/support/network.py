@@ -1,7 +1,5 @@
 """Real endpoints of several ranks in one process, from generation to generation. No coordinator."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from holdfast.runtime.trainer.comm.communicator import Communicators

@@ -4,8 +4,6 @@ Each fixture sets dummy credentials and its endpoint in the environment, which c
 client looks for a metadata service or a real account.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging

@@ -1,7 +1,5 @@
 """Brute-force reference implementations that tests compare the real algorithms with."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from itertools import combinations, pairwise, product
 

@@ -1,7 +1,5 @@
 """Calls with which a test's script makes its outcome independent of the machine's speed."""
 
-from __future__ import annotations
-
 import math
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Stripe-by-stripe checks of what a placement survives."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from holdfast.ckpt.parity.placement.place import survivable

@@ -1,7 +1,5 @@
 """Resumes from a folder of save_pretrained() and exports the job's checkpoint, with from_pretrained() as the oracle."""
 
-from __future__ import annotations
-
 import copy
 import json
 

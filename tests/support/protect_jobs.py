@@ -1,7 +1,5 @@
 """Runs protect() scripts as real jobs, and compares their final states."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

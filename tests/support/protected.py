@@ -1,7 +1,5 @@
 """The parity cluster of `holdfast.benchmarks.testing`, with services forked from a warm process to start quickly."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Mapping
 from typing import Any

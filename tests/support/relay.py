@@ -5,8 +5,6 @@
 It imports only the standard library, because a test waits for it to start while a job is running.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import heapq

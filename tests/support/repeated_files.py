@@ -1,7 +1,5 @@
 """Runs a script's setup and training in forks, with the life cycle that a rank gives them but without a job."""
 
-from __future__ import annotations
-
 import os
 import time
 import traceback

@@ -1,7 +1,5 @@
 """A single host's checkpoint saver in a thread, with snapshots of two ranks to save."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The checkpoint savers of several hosts, each in a thread, writing to one folder."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from pathlib import Path

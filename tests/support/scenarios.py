@@ -6,8 +6,6 @@
 A job that fails at one fault hides the later ones. `pytest FILE --fault NAME` leaves out the others and their tests.
 """
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import pickle

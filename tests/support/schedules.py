@@ -1,7 +1,5 @@
 """Checks the invariants of pipeline/schedule.py for a given schedule, independently of its algorithms."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from itertools import accumulate
 

@@ -3,16 +3,12 @@
 A filter binds the calling thread, and the threads and processes that it starts afterwards.
 """
 
-from __future__ import annotations
-
 import ctypes
 import platform
 import struct
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Final, TypeVar
-
-T = TypeVar("T")
+from typing import Final
 
 _X86: Final = platform.machine() == "x86_64"
 NUMBERS: Final = {
@@ -50,7 +46,7 @@ def refuse(calls: Iterable[str], error: int) -> None:
     assert prctl(22, word(2), struct.pack("HP", len(program), ctypes.addressof(code)), word(0), word(0)) == 0
 
 
-def without(calls: Iterable[str], error: int, action: Callable[[], T]) -> T:
+def without[T](calls: Iterable[str], error: int, action: Callable[[], T]) -> T:
     """Run `action` in a thread for which `calls` fail with `error`."""
     with ThreadPoolExecutor(1, initializer=refuse, initargs=(calls, error)) as pool:
         return pool.submit(action).result()

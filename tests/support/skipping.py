@@ -1,7 +1,5 @@
 """Runs scripts/skipping.py with bad samples, and compares the result with a torchrun job that omits those updates."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

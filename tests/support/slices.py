@@ -1,7 +1,5 @@
 """Runs one microbatch on every member of a tensor-parallel group, as threads that take turns."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 

@@ -5,8 +5,6 @@ address and name, and can be powered off. proctrack/linuxproc sends Slurm's sign
 the harder case. The binaries come from tests/cluster/unpack_slurm.sh.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys

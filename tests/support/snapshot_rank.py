@@ -1,7 +1,5 @@
 """A minimal rank that writes real snapshots."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any

@@ -3,8 +3,6 @@
 Every process is a fork of an image that has imported the framework, as a job's own fork server has after its start.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import json
 import os

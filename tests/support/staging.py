@@ -3,8 +3,6 @@
 Each stage has its own copy of the model with only its own weights, and receives only tensors from the other stages.
 """
 
-from __future__ import annotations
-
 import copy
 from itertools import pairwise
 

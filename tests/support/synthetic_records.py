@@ -1,7 +1,5 @@
 """Event and step records of a simulated run, as input for the reporting tools."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

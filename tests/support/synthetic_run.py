@@ -1,7 +1,5 @@
 """Records of a simulated run, for the tests of the reporting tools."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from holdfast.launcher.event_log import records_folder

@@ -1,7 +1,5 @@
 """A handwritten checkpoint with numbered elements and metadata on how to split it over tensor-parallel ranks."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from pathlib import Path

@@ -8,8 +8,6 @@ What is faked: processes, sockets, who tells whom that somebody died, and snapsh
 often, unless there is a manager).
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import functools

@@ -3,8 +3,6 @@
 No processor can be built offline, so the forms of images that processors give are tried until the model accepts one.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 import warnings

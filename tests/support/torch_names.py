@@ -5,8 +5,6 @@ object may be unknown, even to mypy, so its attribute counts as missing if a dev
 in this one. A name that its function tests with hasattr() or reads with getattr() is never missing.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterable, Iterator, Mapping

@@ -5,8 +5,6 @@
 CI reads these files, because each release takes gigabytes. `make test-versions` compares them with the releases.
 """
 
-from __future__ import annotations
-
 import ast
 import importlib.metadata
 import importlib.util

@@ -1,7 +1,5 @@
 """Observe a cluster job through its shared folder: Holdfast writes FOLDER/run, and hosts print to FOLDER/*.out."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

@@ -1,7 +1,5 @@
 """Small universal checkpoints with known tensors, and a disk that fails or kills the process at a chosen call."""
 
-from __future__ import annotations
-
 import errno
 import os
 import signal

@@ -1,7 +1,5 @@
 """Divides the parameters and seeds of a test between CI and the long tests."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from typing import Any

@@ -1,19 +1,16 @@
 """Waits for something that another process or thread does without a notification."""
 
-from __future__ import annotations
-
 import subprocess
 import time
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
-Found = TypeVar("Found")
 BUSY_SHARE = 0.02
 """A predicate that reads logs or lists processes is polled less often, to use about this share of a core."""
 STRETCH_MAX = 6
 
 
-def wait_for(
+def wait_for[Found](
     predicate: Callable[[], Found],
     deadline_s: float,
     what: Any = "",

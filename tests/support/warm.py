@@ -16,8 +16,6 @@ the one that lacks the last of them, so lists that begin alike share their impor
 services that a test starts itself come from an image without torch, which is much cheaper to fork.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import fcntl

@@ -1,7 +1,5 @@
 """A device that computes some matrix products wrongly. It replaces kernels, so it is below every dispatch mode."""
 
-from __future__ import annotations
-
 import random
 import warnings
 from collections.abc import Callable, Iterator

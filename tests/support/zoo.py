@@ -1,7 +1,5 @@
 """Tiny versions of real architectures, with data, for the tests of Trainer(model=...)."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import torch

@@ -4,8 +4,6 @@ The launcher and the runtime use parts of torch that change between releases: th
 and DCP's metadata.
 """
 
-from __future__ import annotations
-
 import pytest
 import torch
 import torch.distributed.checkpoint as dcp

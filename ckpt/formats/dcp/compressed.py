@@ -8,8 +8,6 @@ While the checkpoint is being built, an item counts as a file of its own, under 
 labels by the locations of the streams.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections import deque

@@ -4,8 +4,6 @@ dcp.load() looks up the keys of the job's own state dict, so a reshard must have
 record is part of the topic `source`, which Holdfast's format retains.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Final
@@ -81,7 +79,7 @@ class KeyLayout:
             layout = KeyLayout(**{**record, "optimizers": [OptimizerKeys(**entry) for entry in record["optimizers"]]})
             if layout.optimizers and set(layout.folders.values()) <= set(FSDP_SUBFOLDERS):
                 return layout
-        except (TypeError, LookupError, AttributeError):
+        except TypeError, LookupError, AttributeError:
             pass
         raise CorruptError("the record of the source's keys cannot be read", topic="source")
 

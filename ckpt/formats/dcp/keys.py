@@ -14,8 +14,6 @@ have several optimizers under any names.
 Invariants: each key has exactly one meaning, and no two keys have the same one. An unrecognized key is a client value.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, replace

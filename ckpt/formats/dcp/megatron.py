@@ -9,8 +9,6 @@ Before version 0.14, the distributed optimizer stores each block of a parameter 
 Invariant: a state that is assigned to a parameter has the parameter's shape and element order.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator
 from itertools import product

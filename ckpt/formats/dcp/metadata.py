@@ -9,8 +9,6 @@ rather than rejected.
 Invariant: every file that the metadata refers to exists and is long enough.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace

@@ -12,8 +12,6 @@ optimizer state by their paths (keys.py) or by Megatron's conventions (megatron.
 * anything unrecognized is kept among the job's own values and does not prevent reading the rest.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

@@ -10,8 +10,6 @@ job's own values, and the master copies become the parameters, because FSDP2 sha
 Invariant: .metadata covers every byte written and is written last, and the folder appears atomically.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import partial

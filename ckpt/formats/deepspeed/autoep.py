@@ -6,8 +6,6 @@
 Below ZeRO-3, each expert's weights also have a file, under names such as mlp.experts.w1.3.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, fields, replace

@@ -11,8 +11,6 @@ autoep.py describes the other kind of experts.
 Invariant: each expert parameter comes from exactly one expert-parallel rank.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace

@@ -10,8 +10,6 @@ Only `latest` and the folder listing are read. Invariant: an accepted checkpoint
 files are reported with a picture of the grid, before anything large is read.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass, field

@@ -8,8 +8,6 @@ has that key, so the module is recognized by its shapes and, if several files fi
 Invariant: every layer gets a name. One that is not recognized as tied keeps its number, by which DeepSpeed loads it.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping

@@ -10,8 +10,6 @@ This is the inverse of the rules in zero.py. Invariants:
 * a rank's local expert names count from 0, as DeepSpeed's do.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any

@@ -5,8 +5,6 @@ The only tensor data that is read is that of the job's own values, to compare th
 Invariant: roles (param, frozen, buffer) come from the files and are never guessed from a name.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -8,8 +8,6 @@ Muon orthogonalizes complete matrices, so a rank has the momentum of every matri
 offloaded optimizer, and under ZeRO-3, the momentum is partitioned like the masters.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

@@ -12,8 +12,6 @@ universal_checkpoint_info describes (tp.py); without it, the checkpoint is rejec
 * states and steps stay per parameter, and hyperparameters per group.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

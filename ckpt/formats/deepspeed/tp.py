@@ -7,8 +7,6 @@ tp_rules.py decides which element goes where. Invariants: a rank's view returns 
 however the reads are divided; a slab stays within the saved tensor.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from typing import Any

@@ -10,8 +10,6 @@ checkpoint is rejected. Invariants:
 * the information written for another tensor-parallel size contains nothing that holds only for the source's size.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass

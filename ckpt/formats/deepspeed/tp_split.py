@@ -11,8 +11,6 @@ Invariants:
 tp_rules.py chooses the split, and Builder.checkpoint() validates that the pieces cover the complete tensor.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -10,8 +10,6 @@ Shapes, groups, buffers and frozen parameters come from the model files.
 Invariant: every parameter that the model lists has an fp32 state. Otherwise the error names the missing ones.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import replace

@@ -11,8 +11,6 @@ group's hyperparameters and a single step to all groups, and it loads neither bu
 files (write.py) have none of these limits. The invariants of write.py apply here too.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import replace

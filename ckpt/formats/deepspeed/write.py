@@ -17,8 +17,6 @@ the user's consent. Invariants:
 Each group is stored in its widest dtype, and a parameter that never had a gradient gets zero state.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final

@@ -19,8 +19,6 @@ Invariants:
 * the ranks' slices add up to each parameter. Builder.checkpoint() rejects gaps, and `sliced` rejects any excess.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field

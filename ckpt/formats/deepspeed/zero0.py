@@ -10,8 +10,6 @@ and reported as absent. Each tensor is read once, in blocks.
 Invariant: a state is assigned to a parameter only if its weight equals the rounded master copy with that number.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Mapping
 from pathlib import Path

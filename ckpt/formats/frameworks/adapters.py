@@ -3,8 +3,6 @@
 Invariant: the adapter includes every tensor that is known to differ from the pretrained base model.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Writes the folders that transformers' Trainer resumes from and that Accelerate's load_state() reads."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping
 from pathlib import Path

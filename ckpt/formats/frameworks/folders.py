@@ -6,8 +6,6 @@ metadata. The tensors of Accelerate's additional models are named "model_1.NAME"
 those of a model in a subfolder, as diffusers saves them, "SUBFOLDER.NAME".
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Collection, Iterable, Mapping
@@ -220,7 +218,7 @@ def _training_state(root: Path, names: Iterable[str]) -> tuple[dict[str, Any], d
     for name in names:
         try:
             values[name] = read_torch(root, name)
-        except (UnsafeError, UnsupportedError):  # not damaged, so the framework decides whether to load it
+        except UnsafeError, UnsupportedError:  # not damaged, so the framework decides whether to load it
             values[name] = None
         except CheckpointError as error:
             advice = error.fields.get("next")

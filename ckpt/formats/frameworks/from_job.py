@@ -8,8 +8,6 @@
 All of it comes from the ranks' own state, so checkpoints of earlier releases are translated as far as they hold it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 from functools import cmp_to_key

@@ -1,7 +1,5 @@
 """The private state of each rank in a job's checkpoint, and the additions that a target format needs from it."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, field
 from typing import Any

@@ -4,8 +4,6 @@ Objects beyond plain data, paths, tensors, numpy values, dtypes and Namespace be
 configurations, which load_from_checkpoint() then needs again.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any, Final
 

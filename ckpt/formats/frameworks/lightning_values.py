@@ -1,7 +1,5 @@
 """The values of a Lightning checkpoint other than weights and optimizers, made from the state of its job."""
 
-from __future__ import annotations
-
 import copy
 from itertools import accumulate, pairwise
 from typing import Any, Final

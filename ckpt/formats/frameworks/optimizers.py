@@ -9,8 +9,6 @@ The second form is used when the files do not show which parameter a state belon
 framework with every state under its original number, even if an inferred owner was wrong.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path

@@ -3,8 +3,6 @@
 Invariant: the list overrides any match that a reader has inferred, and a state keeps its position in its optimizer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final

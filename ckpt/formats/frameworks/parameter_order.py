@@ -6,8 +6,6 @@ shape therefore get an owner only if their order is known: from the file, from t
 the table of architectures below. In any other case the answer is None, never an arbitrary choice.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping, Sequence
 from functools import cmp_to_key

@@ -4,8 +4,6 @@ Lightning does not record a score's step, so a score counts only in its ModelChe
 same `step=N`. A callback that saves by steps or time does so before validating, so its validation scores do not count.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from pathlib import Path, PureWindowsPath

@@ -1,7 +1,5 @@
 """The files with which transformers' Trainer resumes, made from the state of a job that it trained."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterable, Mapping, Sequence
@@ -28,7 +26,8 @@ _NO_SETTINGS: Final = (
 def trainer_state(fields: Mapping[str, Any], callbacks: Iterable[tuple[str, Any]] = ()) -> str:
     """Return trainer_state.json. The Trainer cannot save again unless it has an entry for each stateful callback."""
     listed: dict[str, list[Any]] = {}
-    for name, state in (*callbacks, ("TrainerControl", {"args": {}, "attributes": {}})):
+    control: dict[str, Any] = {"args": {}, "attributes": {}}
+    for name, state in (*callbacks, ("TrainerControl", control)):
         listed.setdefault(name, []).append(state)
     stateful = {name: states if len(states) > 1 else states[0] for name, states in listed.items()}
     return json.dumps({**fields, "stateful_callbacks": stateful}, indent=2, sort_keys=True) + "\n"

@@ -5,8 +5,6 @@
 FSDP1's optimizer keeps flat tensors whose layout is in no file, so its state is listed as not read.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import replace

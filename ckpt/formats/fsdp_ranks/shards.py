@@ -4,8 +4,6 @@ Invariant: a shard's position comes from its placements and mesh coordinate, or 
 order of the files. Its stored shape must be the one that follows from them.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass

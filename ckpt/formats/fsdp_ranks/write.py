@@ -4,8 +4,6 @@ A pickled DTensor contains its device mesh, which must equal the loading job's. 
 attributes of its torch release are therefore the source's.
 """
 
-from __future__ import annotations
-
 import json
 import struct
 from collections.abc import Mapping

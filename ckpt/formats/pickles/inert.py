@@ -9,8 +9,6 @@ This module never imports, calls or looks up anything that an input names.
 Invariant: a key is a scalar, a short tuple of scalars, or an Instance (hashed by identity), so hashing it is cheap.
 """
 
-from __future__ import annotations
-
 import copy
 import re
 import sys

@@ -10,8 +10,6 @@ Persistent. Invariants:
 * a value of an unsupported type is an error.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -88,7 +86,7 @@ class _Writer:
             emit(b"]")
             self.batches(value, b"e")
         elif isinstance(value, tuple):
-            self.tuple(value)
+            self.write_tuple(value)
         else:
             self.other(value)
 
@@ -118,7 +116,7 @@ class _Writer:
         else:
             self.parts.append(b"h%c" % index if index < 256 else b"j" + struct.pack("<I", index))
 
-    def tuple(self, value: tuple[Any, ...]) -> None:
+    def write_tuple(self, value: tuple[Any, ...]) -> None:
         if len(value) > 3:
             self.parts.append(b"(")
         for item in value:

@@ -7,8 +7,6 @@ A reference that closes a cycle, such as that of an OmegaConf node to its parent
 * a tensor keeps every path through containers and submodules that visits no object twice, so no weight loses a name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

@@ -17,8 +17,6 @@ or plain data built by one of Holdfast's functions. Invariants:
 * the result has passed `as_tree`, so a naive traversal terminates.
 """
 
-from __future__ import annotations
-
 import io
 import mmap
 import pickle

@@ -7,8 +7,6 @@
 Invariant: a storage is within the file and overlaps no other.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import re

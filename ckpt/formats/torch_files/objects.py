@@ -8,8 +8,6 @@ loader may trust Holdfast's output, so only allowlisted names are ever written i
 Invariant: an object that is not on the allowlist stays the plain dictionary that it is in the metadata.
 """
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Collection
 from functools import partial
@@ -113,7 +111,7 @@ def _key(key: str) -> Any:
     try:
         return ast.literal_eval(key.removeprefix("$key:"))
     # the key was an object, or a number that has no literal
-    except (ValueError, SyntaxError, RecursionError, MemoryError):
+    except ValueError, SyntaxError, RecursionError, MemoryError:
         return key
 
 

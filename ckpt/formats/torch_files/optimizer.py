@@ -10,8 +10,6 @@ Invariants: a state that is assigned to a parameter has its shape, or is a diffe
 scalar. Anything unrecognized stays unchanged among the job's own values.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Mapping, Sequence

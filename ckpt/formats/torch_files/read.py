@@ -10,8 +10,6 @@ on disk. Tensors that share a storage (tied parameters, views) have the same `ke
 * opening an archive reads no tensor data.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

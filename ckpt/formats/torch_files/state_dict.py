@@ -9,8 +9,6 @@ Invariants: tensors that share exactly the same memory are tied and stay tied. A
 metadata.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence

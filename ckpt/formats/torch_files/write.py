@@ -10,8 +10,6 @@ every member's position is fixed from the start. Its checksum is written into it
 * a Tensor object that appears twice is written as one storage, so tied tensors stay tied.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import struct

@@ -11,8 +11,6 @@ member's local header is read only when its data is requested. Invariants:
 * compressed members and encrypted, split or commented archives are rejected, because torch.save never writes them.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 from itertools import pairwise

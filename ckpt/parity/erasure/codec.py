@@ -23,7 +23,7 @@ from .isal import Bytes, engine
 from .matrix import Code, recipe
 
 if TYPE_CHECKING:
-    from typing_extensions import Buffer
+    from collections.abc import Buffer
 
 BLOCK_BYTES: Final = 1 << 20
 """A good shard length per call for block-wise callers. At 64 KiB the call overhead becomes noticeable."""

@@ -6,8 +6,6 @@ ISA-L, pyeclib, zfec and RAID-6 use the same field. The code is plain Python, bu
 and added as one integer, so inverting a 63 x 63 matrix takes milliseconds. The results do not depend on the machine.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Sequence
 from typing import Final

@@ -10,8 +10,6 @@ hold the GIL, so only the library is used. Invariants:
 - A library that fails the self-test is refused, because wrong parity would show only after a host's loss.
 """
 
-from __future__ import annotations
-
 import ctypes
 import functools
 import importlib.metadata

@@ -16,8 +16,6 @@ are scaled so that the first row and first column are all ones, which makes m = 
 - A recipe reads at most k shards, and none that it does not need.
 """
 
-from __future__ import annotations
-
 import functools
 from dataclasses import dataclass, field
 from typing import Final

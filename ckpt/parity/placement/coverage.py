@@ -1,7 +1,5 @@
 """Derives from the inventories of the surviving hosts which snapshots they hold, and which they can decode. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 

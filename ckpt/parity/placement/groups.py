@@ -11,8 +11,6 @@ whose joint failure loses state. If pipeline stages are given, hosts of adjacent
 - The same inputs in any order produce the same groups.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -20,8 +20,6 @@ would be fatal eight times as often (docs/adr/0023-parity-groups.md). Invariants
 - The same inputs in any order produce the same placement.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final

@@ -19,8 +19,6 @@ memory, but a rebuild reads k times the lost bytes. Failure domains have one lev
 if k+m is at most m times the number of equal domains.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

@@ -13,8 +13,6 @@ encoder. Both choices are made greedily and then balanced. Invariants:
 - No chain of moves can shift a parity chunk, or an encoder role, from one host to a host that has two fewer.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass

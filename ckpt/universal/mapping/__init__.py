@@ -9,8 +9,6 @@ A rule applies to every state of a parameter, so optimizer state is transformed 
 cannot execute code.
 """
 
-from __future__ import annotations
-
 from .language import MappingFile, load_layout, parse_layout
 from .mapped import Mapped
 

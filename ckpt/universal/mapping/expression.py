@@ -8,8 +8,6 @@ Invariants: "/" raises unless the division is exact, results and lengths are bou
 variable explains how to set it.
 """
 
-from __future__ import annotations
-
 import ast
 import operator
 import re
@@ -68,7 +66,7 @@ def _parsed(text: str) -> ast.expr:
     """The tokens are checked first, because Python's syntax has much more."""
     try:
         return ast.parse(" ".join(_spelled(kind, word) for kind, word in _tokens(text)), mode="eval").body
-    except (SyntaxError, RecursionError, MemoryError):
+    except SyntaxError, RecursionError, MemoryError:
         raise MappingError("cannot parse the expression", expression=text) from None
 
 

@@ -8,8 +8,6 @@ Invariants of a MappingFile: every operation is known and has its required argum
 a rule have the same placeholders, every variable is declared, and every rule is invertible or sets lossy = true.
 """
 
-from __future__ import annotations
-
 import difflib
 import re
 import tomllib

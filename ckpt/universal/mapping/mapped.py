@@ -12,8 +12,6 @@ is read again for each output block, which is correct but slow. A violation of t
   first parameter are used.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Final

@@ -6,8 +6,6 @@ MappingError is raised unless every name matches exactly one rule, every rule th
 every set is complete.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final

@@ -10,8 +10,6 @@ Invariants:
 * for any tree, the amount read from the leaves is within a small factor of the box's size.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from abc import ABC, abstractmethod

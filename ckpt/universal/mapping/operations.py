@@ -11,8 +11,6 @@ An operation builds a tree of nodes (nodes.py) for one state of the parameters a
 * sizes in the mapping file are checked against the tensors in both directions.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

@@ -7,8 +7,6 @@
 Invariant: calling substitute() with the bindings of a match returns the matched name.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import re

@@ -3,8 +3,6 @@
 Invariant: checkpoints whose names and shapes already agree keep them, unless the same names mean other values.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Iterator, Sequence

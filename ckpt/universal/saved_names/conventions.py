@@ -1,7 +1,5 @@
 """The saved names of common model families, for checkpoints that do not record their own. No I/O."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from typing import Any, Final

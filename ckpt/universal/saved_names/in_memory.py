@@ -5,8 +5,6 @@ This is the inverse of conventions.py, for folders of save_pretrained() and for 
 Invariant: a checkpoint that already has those names keeps them, and so does one whose optimizer uses its own names.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Iterable

@@ -3,8 +3,6 @@
 Names are separated by spaces. tests/models/test_converted_names.py compares the tables with the installed release.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 RELEASE: Final = "5.27"

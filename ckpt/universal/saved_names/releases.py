@@ -5,8 +5,6 @@ constant buffers. Invariant: a tensor gets only a name that another of the check
 bytes equal its owner's.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Collection, Sequence

@@ -11,8 +11,6 @@
 Invariants: bits are only moved, and the result has as many elements as the source.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping
 from dataclasses import replace

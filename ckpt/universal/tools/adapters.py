@@ -7,8 +7,6 @@ The two factors are averaged separately, which approximates the average update o
 adapters need `merge_and_unload()` first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

@@ -11,8 +11,6 @@ are compared. The caller decides what is close enough. Invariants:
 * memory use is a few blocks per job.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor

@@ -4,8 +4,6 @@ Invariants: the trials depend on the scores and contents of the checkpoints, not
 finite never wins.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass

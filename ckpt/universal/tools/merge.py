@@ -13,8 +13,6 @@ merge_base.py handles everything that is not averaged. Invariants:
 * tensors that cannot be averaged (integers, unknown dtypes) must be equal in all sources unless a policy is given.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from collections import Counter

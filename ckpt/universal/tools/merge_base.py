@@ -4,8 +4,6 @@ These come from one source, the base: the newest one with a non-zero weight. The
 the sources. Training state (scheduler, RNG, loop counters) is taken only together with averaged optimizer states.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -158,7 +156,7 @@ def _meaning(content: bytes) -> bytes:
     """Return JSON without its layout and incidental keys, and anything else unchanged."""
     try:
         items = json.loads(content).items()
-    except (ValueError, AttributeError, RecursionError):
+    except ValueError, AttributeError, RecursionError:
         return content
     # The keys of a vocabulary are words, and its values are numbers.
     is_vocabulary = all(type(value) is int for _, value in items)

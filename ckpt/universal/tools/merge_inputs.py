@@ -4,8 +4,6 @@ A constant buffer is left out. A part that only some have, such as the pooler of
 those, with the user's consent. Invariant: a missing layer, or a missing tensor of a common module, is never accepted.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Looks up the step and the metrics that a checkpoint records, for `merge` and `prune`. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 

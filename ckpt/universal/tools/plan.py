@@ -6,8 +6,6 @@ Only headers are needed. The time is a rough estimate from assumed disk speeds. 
 accounting.py. Invariant: check() rejects a conversion before its first byte is written.
 """
 
-from __future__ import annotations
-
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Removes selected kinds of state from a checkpoint."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import replace
 from typing import Any, Final

@@ -10,8 +10,6 @@ The penalty `a` is a single number for any number of checkpoints, and 0 makes ev
 which checkpoint is newer. Invariant: a checkpoint's weight does not depend on the order of the arguments.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final

@@ -8,8 +8,6 @@ One file at a time needs twice its disk space, and memory use is a few chunks. T
 before it leaves the complete raw file and possibly a .new file, which a resumed write overwrites.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Iterable, Iterator, Sequence

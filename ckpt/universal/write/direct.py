@@ -10,8 +10,6 @@ throttled when many pages are dirty. Direct writes still need an fsync to be dur
 * a network file system, or one without O_DIRECT, receives ordinary writes.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import threading

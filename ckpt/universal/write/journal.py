@@ -11,8 +11,6 @@ is ignored.
 The journal is also the lock of its folder. NFS and Lustre lock a regular file for all hosts, but a folder only for one.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import json

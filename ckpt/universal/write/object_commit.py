@@ -16,8 +16,6 @@ A writer that is delayed until its checkpoint has been pruned can still add a CO
 committed only with both COMMIT and MANIFEST.json (retention.py).
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

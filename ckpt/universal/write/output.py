@@ -8,8 +8,6 @@ folder that readers ignore, and a crash after it leaves the complete output. An 
 folder_moves.py describes the commit on a file system that cannot rename folders.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from pathlib import Path

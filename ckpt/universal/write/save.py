@@ -9,8 +9,6 @@ one. Apart from the parts, memory use is a few blocks. A part's data may be a fu
 thread when the bytes are needed. This runs in one process, so parts on other hosts must be fetched to it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace

@@ -10,8 +10,6 @@ folder; a crash before that leaves only this folder. Invariants:
 * put() may be called from several threads, and a finished chunk is never written again.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

@@ -7,8 +7,6 @@ object_commit.py makes the files a checkpoint. Each thread holds a few upload pa
 file of COMPRESSED_FILE_BYTES_MAX. The streams of a large checkpoint pass through upload_workers.py.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

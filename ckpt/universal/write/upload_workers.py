@@ -7,8 +7,6 @@ Invariants: a socket that ends before its empty block leaves no object; a worker
 bounds its memory; and it exits as soon as its parent closes its standard input or dies.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import json

@@ -12,8 +12,6 @@ data nor decides what belongs in a checkpoint. Invariants:
 * a staging folder has only one writer: it is locked, or has a unique name if the file system has no locks.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace

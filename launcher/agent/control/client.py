@@ -7,8 +7,6 @@ The outbox is swapped under the same lock under which the protocol chooses the f
 message is lost between two streams.
 """
 
-from __future__ import annotations
-
 import random
 import socket
 import threading
@@ -47,7 +45,7 @@ def answers(address: str, timeout_s: float = CONNECT_S) -> bool:
     try:
         with socket.create_connection(split(address), timeout_s):
             return True
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

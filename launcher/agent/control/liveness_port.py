@@ -7,8 +7,6 @@ Until a rank protects its state, an agent that exits because its script has ende
 so that the other hosts do not treat it as lost.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from collections.abc import Callable

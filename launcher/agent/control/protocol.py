@@ -16,8 +16,6 @@ order that all agents share, and leaves that follower only for a better one. So 
 * An agent that has promised a term accepts nothing from a coordinator of an older term.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterable
 from dataclasses import dataclass, replace
 from enum import Enum, auto
@@ -147,7 +145,7 @@ class HangUp:
 Deed = Promised | Acknowledged | Leaving | AgentOrder | Led | HangUp | Ping
 """A message to send or an action to take on this host. Most are the coordinator's orders."""
 
-Walk = Generator[Pause | Knock | PingAll | Dial, tuple[int, bool], None]
+Walk = Generator[Pause | Knock | PingAll | Dial, tuple[int, bool]]
 """Each step is answered with the current time and, for a Knock, whether the connection was accepted."""
 
 

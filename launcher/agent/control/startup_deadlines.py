@@ -6,8 +6,6 @@ Nothing has been trained yet, so an agent that gives up exits with 75. tests/fau
 the start-up with its deadline.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from ...messages import ClusterState

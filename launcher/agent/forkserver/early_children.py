@@ -4,8 +4,6 @@ A script that has not imported Holdfast may be a wrapper, whose child is the ran
 The file guard also learns of each command here.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import subprocess

@@ -3,8 +3,6 @@
 python -u -m holdfast.launcher.agent.forkserver.fresh [--hide-hash-seed] [-m] PROGRAM [ARGUMENT ...]
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import zlib

@@ -7,8 +7,6 @@
 torch and its libraries read hundreds of variables only once. A rank is never forked before these are known.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import importlib

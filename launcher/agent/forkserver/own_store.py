@@ -1,7 +1,5 @@
 """Lets a script choose the address of torch's store, although the agent has opened one for it."""
 
-from __future__ import annotations
-
 import functools
 import os
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Finds the file of a script or module without importing it."""
 
-from __future__ import annotations
-
 import os
 import sys
 from importlib.machinery import PathFinder

@@ -7,8 +7,6 @@ An import cannot be undone, so the server restarts without a package that turns 
 imports it is unsafe too. A false alarm about a common dependency therefore makes all later recoveries slow.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import json

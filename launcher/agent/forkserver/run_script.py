@@ -8,8 +8,6 @@ Only the teardown of preloaded modules is skipped. It takes half a second with t
 docs/guides/healthy-job.md and docs/reference/torchrun-compatibility.md list the remaining differences.
 """
 
-from __future__ import annotations
-
 import atexit
 import builtins
 import contextlib

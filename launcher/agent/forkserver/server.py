@@ -10,8 +10,6 @@ because one parallel region before a fork makes every child hang in its first ma
 when their socket closes, so neither outlives the agent.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import ctypes

@@ -8,8 +8,6 @@ way (`is_postponed`). The death of the server or of a standby costs only time, b
 process.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
@@ -212,7 +210,7 @@ class Standby:
         with self.socket:
             try:
                 self.send(assignment, stdout=stdout, stderr=stderr)
-            except (ConnectionError, TimeoutError):
+            except ConnectionError, TimeoutError:
                 self.discard()
                 return None
         return RankHandler(local_rank, AdoptedProcess(self.pid))

@@ -10,8 +10,6 @@ The memory that is logged for it omits the GPU's: a context, the weights, DDP's 
 compiling.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -9,8 +9,6 @@ Descendants count because a rank may be waiting for a compiler that it started. 
 kernel that hides system calls, counts as no evidence, so that detection takes longer.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re
@@ -51,7 +49,7 @@ def system_call(pid: int, thread: int) -> tuple[int, ...]:
     try:
         first, *rest = Path(f"/proc/{pid}/task/{thread}/syscall").read_text().split()
         return (int(first), *(int(word, 16) for word in rest[:6])) if int(first) >= 0 else ()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ()
 
 

@@ -10,8 +10,6 @@ A *place* is a local rank, together with the GPU that this number selects. coord
 rank.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence

@@ -3,8 +3,6 @@
 Invariant: no call waits for a child. A process that uses a broken GPU may be stuck in the driver even after SIGKILL.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -8,8 +8,6 @@ It exits with 0 if it found nothing wrong, and otherwise prints the reason. It h
 The agent runs this file by its path. It imports nothing of Holdfast, and torch only for a GPU, so that it starts fast.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import importlib

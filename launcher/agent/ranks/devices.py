@@ -6,8 +6,6 @@
 Each device has a file of its own, so hosts that share the folder never write the same one.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import time

@@ -7,8 +7,6 @@ An error that several ranks or a replacement repeat is shown once. A SIGKILL doe
 kernel counts an OOM kill before it sends the signal, so the count is up to date when the death is noticed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Iterator, Mapping

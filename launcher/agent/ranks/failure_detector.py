@@ -30,8 +30,6 @@ not make a rank look hung. Invariants:
 * Exit status 0 means finished, not dead, unless a replacement exits before it has caught up (`ends_early`).
 """
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace

@@ -7,8 +7,6 @@ process is gone. A replacement that starts before that runs out of memory. Readi
 Invariant: the event loop never calls NVML, which may block on a broken GPU.
 """
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 import threading
@@ -56,7 +54,7 @@ class GpuMemory:
         try:
             handle = handle_of(nvml, name)
             memory, before = nvml.nvmlDeviceGetMemoryInfo(handle), self._used_at_start[nvml.nvmlDeviceGetIndex(handle)]
-        except (nvml.NVMLError, KeyError):
+        except nvml.NVMLError, KeyError:
             return True
         held = self._by_process(handle) if shared else {}
         others = sum(nbytes for other, nbytes in held.items() if other != pid and other not in self._foreign)

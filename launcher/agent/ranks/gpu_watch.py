@@ -6,8 +6,6 @@ the agent records both for the probe (device_probe.py). Reading the GPUs needs t
 Invariant: once this object exists, the event loop never calls NVML, which may block on a broken GPU.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

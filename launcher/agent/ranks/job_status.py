@@ -1,7 +1,5 @@
 """Tracks whether the job has ended on this host, and with which error. The first error is the one that is reported."""
 
-from __future__ import annotations
-
 import threading
 import time
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Puts processes into slots, keeps torch's worker tables consistent with them, and reaps dead processes."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from dataclasses import dataclass

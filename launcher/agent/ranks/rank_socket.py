@@ -7,8 +7,6 @@ When the connection closes, the rank concludes that the agent is gone. Messages 
 socket, and only processes of the same user are accepted.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import socket
@@ -125,7 +123,7 @@ class AgentSocket:
         try:
             for line in lines:
                 self._handle(connection, json.loads(line))
-        except (ValueError, TypeError, KeyError, AttributeError):
+        except ValueError, TypeError, KeyError, AttributeError:
             self._drop(connection)
         if len(rest) > LINE_LIMIT:
             self._drop(connection)

@@ -4,8 +4,6 @@ A lost process is killed and disconnected, and its lease page is dropped, before
 its device is being checked, the slot gets none.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections import Counter

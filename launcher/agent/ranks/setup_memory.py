@@ -3,8 +3,6 @@
 Only anonymous memory counts, because the kernel can drop the pages of a mapped weight file.
 """
 
-from __future__ import annotations
-
 import contextlib
 import mmap
 from collections.abc import Iterable

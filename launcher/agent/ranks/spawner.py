@@ -8,8 +8,6 @@
 It also decides when the standby pool is refilled and what standbys import.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

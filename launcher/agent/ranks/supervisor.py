@@ -12,8 +12,6 @@ torch's handler and worker tables. A job is *managed* once one of its ranks has 
 * The ranks of a job that is not managed are left entirely to torchrun.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import threading

@@ -11,8 +11,6 @@ While every rank trains normally, samples are up to half a second apart, and a r
 (proto/exit_lock.py). At any other time, the agent checks the ranks every TICK_S.
 """
 
-from __future__ import annotations
-
 import contextlib
 import mmap
 import os
@@ -385,14 +383,14 @@ class Slot:
         """Whether the kernel reports the process as stopped (any thread)."""
         try:
             return parse_stat(os.pread(self.stat_fd, 1024, 0)).state == "T"
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return False
 
     def _kernel_view(self) -> tuple[int | None, bool]:
         """The wait status, if the process has exited or is certain to exit with it, and whether it is stopped."""
         try:
             stat = parse_stat(os.pread(self.stat_fd, 1024, 0))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return self._collect(), False
         if stat.state == "Z" and (status := self._collect()) is not None:
             return status, False

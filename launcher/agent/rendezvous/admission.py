@@ -13,8 +13,6 @@ Invariants: only public values and HMACs are published. A host accepts the terms
 --no-require-auth, has no secret but that in its home folder, and has never been in the job while it had a secret.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hmac
 import json
@@ -56,7 +54,7 @@ def unseal(key: str, purpose: str, text: str | bytes) -> tuple[Any, bool]:
     try:
         found = json_of(text)
         return found["value"], hmac.compare_digest(found["mac"], _mac(key, purpose, json.dumps(found["value"])))
-    except (ValueError, TypeError, KeyError):
+    except ValueError, TypeError, KeyError:
         raise _foreign() from None
 
 
@@ -130,7 +128,7 @@ class Admission:
         found, genuine = unseal(self.secret.key, "notice", text)
         try:
             first, origin = JobIdentity(**found["identity"]), found["origin"]
-        except (TypeError, KeyError):
+        except TypeError, KeyError:
             raise _foreign() from None
         self._check_identity([first], same_arguments=False)
         if not genuine and not origin == self.secret.origin == "home":
@@ -150,7 +148,7 @@ class Admission:
         try:
             strict = self._strict or any(host["strict"] for host, _ in hosts)
             founders = tuple(dict.fromkeys(JobIdentity(**host["identity"]) for host, _ in hosts))
-        except (TypeError, KeyError):
+        except TypeError, KeyError:
             raise _foreign() from None
         shared = all(genuine for _, genuine in hosts)
         if strict and not shared:
@@ -175,7 +173,7 @@ class Admission:
             job, given = found["job"], found["terms"]
             founders = tuple(JobIdentity(**one) for one in given["founders"])
             terms = Terms(str(given["nonce"]), bool(given["is_open"]), founders)
-        except (TypeError, KeyError):
+        except TypeError, KeyError:
             raise _foreign() from None
         if not founders or (terms.is_open and not terms.nonce):  # without a nonce, the token would be this host's key
             raise _foreign()

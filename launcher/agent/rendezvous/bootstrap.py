@@ -7,8 +7,6 @@ Anyone who can reach the rendezvous can read and write it, so the job's token is
 from what is (admission.py).
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import ipaddress
@@ -161,7 +159,7 @@ def running(endpoint: str, admission: Admission, *, spare: bool = False, timeout
                     phase = store.get(PHASE)
         with deadline(endpoint, timeout_s):
             return receive(store, admission) if phase == MANAGED else None
-    except (OSError, ValueError, RuntimeError):
+    except OSError, ValueError, RuntimeError:
         return None
 
 
@@ -172,7 +170,7 @@ def is_ours(endpoint: str) -> bool:
         family, _, _, _, address = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
         with socket.socket(family, socket.SOCK_STREAM) as probe:
             probe.bind((address[0], 0))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     return True
 

@@ -12,8 +12,6 @@ date. A round is stale when all its liveness ports refuse connections, or when t
 leases. file_format.py reads and writes the file.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import hmac

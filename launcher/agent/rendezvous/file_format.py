@@ -13,8 +13,6 @@ Invariants:
 * Only the owner can read the files, which contain neither the job's secret nor its token.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """The rendezvous handler that torch's agent is given. It wraps the handler of the backend that the user has chosen."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any

@@ -4,8 +4,6 @@ A name decides if there is one: --rdzv-id, and otherwise --job-id. Hosts without
 This prevents accidents, such as one user's two jobs on the default port. Only a secret keeps out an attacker.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import json

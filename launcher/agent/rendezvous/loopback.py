@@ -3,8 +3,6 @@
 torch's TCPStore listens on all addresses, whatever host name it is given, unless it gets a bound socket.
 """
 
-from __future__ import annotations
-
 import argparse
 import ipaddress
 import socket

@@ -5,8 +5,6 @@
 Holdfast creates the last two. Hosts that start at the same time all read the same complete secret (proto/exclusive.py).
 """
 
-from __future__ import annotations
-
 import codecs
 import hashlib
 import os

@@ -4,8 +4,6 @@ torch's store client has no timeout that works against a server that is frozen o
 forever, including the constructor. Shutting down this process's connections to the server makes the call raise.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket
@@ -128,7 +126,7 @@ def disconnect_from(endpoint: str) -> None:
     try:
         found = socket.getaddrinfo(*split(endpoint, RENDEZVOUS_PORT), type=socket.SOCK_STREAM)
         descriptors = [int(name) for name in os.listdir("/proc/self/fd")]
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return
     peers = {address[:2] for *_, address in found}
     for descriptor in descriptors:

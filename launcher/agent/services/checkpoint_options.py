@@ -5,8 +5,6 @@ training history, so the newest one never belongs to another run; and in a multi
 checkpoint to resume from.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import hmac

@@ -10,8 +10,6 @@ The snapshot manager deliberately outlives the agent by its TTL. If the agent wa
 remaining ranks and removes the job's files. process.py keeps each daemon running.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time
@@ -152,7 +150,7 @@ class SnapshotManager(Service):
         """Connect once it listens. This connection is its lease, without which it would exit."""
         try:
             self._client = self._connect("agent")
-        except (HoldfastError, OSError):
+        except HoldfastError, OSError:
             self.child.kill()
 
     def on_end(self, code: int) -> bool:
@@ -165,7 +163,7 @@ class SnapshotManager(Service):
         try:
             with self._connect("admin", timeout_s=1.0) as client:
                 client.stats()
-        except (HoldfastError, OSError):
+        except HoldfastError, OSError:
             return False
         return True
 
@@ -173,7 +171,7 @@ class SnapshotManager(Service):
         """Return its snapshot buffers, or nothing if it does not answer."""
         try:
             return self._client.list() if self._client is not None else ()
-        except (HoldfastError, OSError):
+        except HoldfastError, OSError:
             return ()
 
     def held(self) -> tuple[HeldBefore, ...]:
@@ -255,7 +253,7 @@ class Protection(Service):
             ParityServiceClient(
                 self.name, job=self.here.job, token=self.here.token, role="admin", timeout_s=1.0
             ).close()
-        except (HoldfastError, OSError):
+        except HoldfastError, OSError:
             return False
         return True
 

@@ -1,7 +1,5 @@
 """The agent's part of --export-dir: checking the folder, and notifying the user of what the saver reports."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping

@@ -9,8 +9,6 @@ A daemon runs in its own session with the job's stop signals blocked (ckpt/ipc/l
 to every process; only the agent reacts, and it stops each daemon once the daemon has no work left.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

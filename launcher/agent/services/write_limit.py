@@ -4,8 +4,6 @@ Invariant: only an explicit --checkpoint-grace or a second signal ends a write t
 the stop does not count as a signal.
 """
 
-from __future__ import annotations
-
 import math
 import signal
 from collections.abc import Iterator, Sequence

@@ -8,8 +8,6 @@ snapshots that it needs. Only the leader's host reports the job's figures, so th
 queries the coordinator once.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import socket

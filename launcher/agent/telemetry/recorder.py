@@ -8,8 +8,6 @@ The recorder has its own thread and mappings, and takes no lock. Neither a rank 
 so a full disk costs only records. While the storage pauses, it keeps emptying the rings, and queues their entries.
 """
 
-from __future__ import annotations
-
 import json
 import mmap
 import os

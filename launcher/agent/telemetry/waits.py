@@ -1,7 +1,5 @@
 """Reports the waits of a host that no leader can report: for the rendezvous, and those of `AgentProtocol.wait`."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

@@ -8,8 +8,6 @@ The lists are part of each `Host`, so the next leader has them. Invariant: of th
 is under suspicion at a time, and each excludes at most one device that passed its check in EXPIRY_STEPS steps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 

@@ -4,8 +4,6 @@ The evidence is a hang in which data does not arrive, or a lease that expires al
 excluded host counts as drained, so the next leader knows it and `holdfast drain --undo` returns it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any, Final
 

@@ -5,8 +5,6 @@ stop notice ─▶ heard ─▶ draining ─▶ released     or refused, if the 
 placement/handover.py keeps the state under parity until the release.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from holdfast.proto.messages.agent import Announce

@@ -3,8 +3,6 @@
 None of these is urgent, so each becomes a planned change (planned_change.py).
 """
 
-from __future__ import annotations
-
 from holdfast.proto.messages.agent import Announce
 from holdfast.proto.messages.rank import Pace
 from holdfast.proto.messages.slow_ranks import COMPUTE, describe_straggler

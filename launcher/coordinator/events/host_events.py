@@ -7,8 +7,6 @@ Invariant: ranks are reassigned only with a quorum, and only from a host that is
 itself, or whose lease has expired.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from holdfast.proto.messages.agent import Beat, StopJob

@@ -1,7 +1,5 @@
 """Decides what follows when a rank starts, joins, commits a step or exits. No I/O."""
 
-from __future__ import annotations
-
 from holdfast.proto.messages.agent import Announce, JobDone, RankExited, StopJob
 from holdfast.proto.messages.bad_steps import ProductDiffers, StepRedone
 from holdfast.proto.messages.rank import Fence, Hello, Join, Restored, SnapshotReport

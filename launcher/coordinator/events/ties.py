@@ -1,7 +1,5 @@
 """The leader claims the casting vote while it hears exactly half of the job, and gives it up afterwards. No I/O."""
 
-from __future__ import annotations
-
 from ..job import Job
 from ..state.actions import Action, Record
 from ..state.hosts import NO_VOTE, Casting, has_quorum

@@ -5,8 +5,6 @@ all joined ─▶ retire ranks without work ─▶ flush, if a planned change wo
                                          └─▶ nothing to resume from: wait for a host, ask again, or stop the job
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from dataclasses import replace
 from typing import Final

@@ -1,7 +1,5 @@
 """Ends the current generation and begins the next one. Every failure and planned change comes through here. No I/O."""
 
-from __future__ import annotations
-
 from holdfast.proto.messages.agent import Adopt, StopJob
 from holdfast.proto.messages.rank import RestartPolicy
 

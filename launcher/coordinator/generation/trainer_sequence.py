@@ -9,8 +9,6 @@ state alone and trains nothing, until it reaches the trainer in which the other 
 The loops of a `protect()` script count as trainers too. There all ranks restart, and each catches up in this way.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 

@@ -5,8 +5,6 @@ every agent. Invariant: ranks act on new hosts or a new placement only after the
 coordinator have acknowledged them (quorum.py).
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Any, Final
 

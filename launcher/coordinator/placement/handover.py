@@ -6,8 +6,6 @@ Until its release, a leaving host serves its snapshots and its parity of the ret
 no further change of the partition begins in the meantime. A host that is short of time ends these waits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import Enum, auto

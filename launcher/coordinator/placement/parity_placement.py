@@ -5,8 +5,6 @@ never changed, only followed by one with a higher number. Old placements are rem
 needed.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import replace

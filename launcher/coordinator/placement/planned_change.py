@@ -9,8 +9,6 @@ A rank that is interrupted between two steps resumes from a snapshot. Invariant:
 snapshotted step, and never ends the job.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Final
 

@@ -6,8 +6,6 @@ causes a warning. The ranks of a script may learn the outcome of a snapshot only
 snapshot that is not known to be complete counts as late only from then on.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Final
 

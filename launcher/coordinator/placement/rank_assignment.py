@@ -11,8 +11,6 @@ A job that starts with fewer than its maximum number of hosts has *extra* ranks,
 `Membership.world_size` includes them; `Partitioner.world_size` is the size that the job started with.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping
 

@@ -13,8 +13,6 @@ layers are unchanged. Invariants:
 * A Trainer whose layers cannot be repartitioned always has the script's own partition.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial

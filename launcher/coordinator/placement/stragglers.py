@@ -10,8 +10,6 @@ A rank without a replica that is slow from the start has no better time to compa
 A rank that is slow outside its passes is only reported: fewer layers would not help it.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from itertools import islice
 from statistics import median_low

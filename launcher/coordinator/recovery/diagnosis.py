@@ -1,7 +1,5 @@
 """Explains a job that makes no progress: groups the ranks that are at the same place, and names the odd one. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Final

@@ -11,8 +11,6 @@ that they wait for is still working. Invariants:
 * Nothing here has to survive the coordinator: a successor gets the same reports, and may need one more restart.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from dataclasses import replace
 from typing import Final

@@ -1,7 +1,5 @@
 """Decides whether a generation waits for a silent host that may hold the state that it needs. No I/O."""
 
-from __future__ import annotations
-
 from holdfast.proto.messages.agent import Announce
 
 from ...messages import Host

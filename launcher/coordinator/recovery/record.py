@@ -6,8 +6,6 @@ A failure during a recovery adds a cause; the spans then run from the earliest o
 Detection includes any election. All times are monotonic nanoseconds on the leader's host.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 

@@ -3,8 +3,6 @@
 failure ─▶ in progress ─ first step committed ─▶ resumed ─ recomputed steps compared ─▶ event and terminal line
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 

@@ -4,8 +4,6 @@ hangs.py covers a job whose ranks all run, and each agent covers the time withou
 job's state at each heartbeat, so no code that begins one has to report it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final

@@ -13,8 +13,6 @@ the last generation have sent it the cluster state and promised not to follow an
 * Orders go to the newest stream of a rank or host.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from math import inf

@@ -7,8 +7,6 @@ rank has a *line*, which lasts until its stream ends or the other side is gone. 
 arrive in order.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import itertools

@@ -5,8 +5,6 @@ liveness ports            ◀═ connect ═══▶ on_probe ─────�
 the loop's clock          ═══════════════▶ on_tick ───────────┘   Probe ▸ a port            Record ▸ the event log
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -222,6 +220,6 @@ class Control(control_pb2_grpc.ControlServicer):
             writer.close()
         except ConnectionRefusedError:
             refused = True
-        except (OSError, ValueError, TimeoutError):
+        except OSError, ValueError, TimeoutError:
             pass
         self._carry(self.protocol.on_probe(time.monotonic_ns(), host, refused=refused))

@@ -4,8 +4,6 @@ Commit point: the exclusive creation of the next file, whose creator has read al
 when its round of the rendezvous is over, so that the hosts of that round win no more ties.
 """
 
-from __future__ import annotations
-
 import json
 import tempfile
 from pathlib import Path

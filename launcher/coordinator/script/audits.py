@@ -7,8 +7,6 @@ Invariant: under any API, a step counts as audited only if every rank of one gen
 Nothing here has to survive the coordinator: a successor only needs one more mismatch to blame a device.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from holdfast.proto.messages.agent import Announce

@@ -4,8 +4,6 @@ Invariant: a doubt is settled only by a comparison that can see its subject. Equ
 average that does not influence them.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 from typing import Final

@@ -7,8 +7,6 @@ A device's error ends its process, so the agent compares the two failures (agent
 The ranks store the skips with their state, and report those that count against the limit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 

@@ -8,8 +8,6 @@ Under --skip-bad-steps, failed_steps.py decides about the second report, and abo
 Nothing here has to survive the coordinator: a successor finds the same step again, at the cost of more restarts.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Final
 

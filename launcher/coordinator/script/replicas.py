@@ -6,8 +6,6 @@
 Nothing here has to survive the coordinator: a successor finds the difference again.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass
 from typing import Final

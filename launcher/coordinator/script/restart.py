@@ -8,8 +8,6 @@ An agent ignores an order for an incarnation that it has started before, so a re
 * A coordinator never continues another's restart. It begins its own.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping
 from typing import Final

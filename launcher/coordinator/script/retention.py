@@ -8,8 +8,6 @@ equally often, until that step is decided: it may be waiting for parity or the c
 would trigger a decision.
 """
 
-from __future__ import annotations
-
 from collections.abc import Set
 from dataclasses import replace
 

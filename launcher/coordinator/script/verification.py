@@ -11,8 +11,6 @@ Nondeterministic kernels change a step's result, but not its batch, settings or 
 and the result close. Later steps start from other weights, so they are not compared.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Actions that events return and protocol.py carries out, in addition to messages from proto/messages/."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from holdfast.proto.messages.agent import Adopt, AgentWelcome, Announce, JobDone, Retire, StopJob

@@ -8,8 +8,6 @@ and carries over to a run that resumes from a checkpoint. Invariant: `since` is 
 state from before it, or if it rests only on doubts that evidence has settled.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field

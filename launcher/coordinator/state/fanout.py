@@ -10,8 +10,6 @@ nothing from the recipient, so messages do not grow with the number of ranks. In
 * Every rank can tell whether any rank has a source that needs a collective.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from itertools import groupby

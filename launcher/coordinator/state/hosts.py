@@ -15,8 +15,6 @@ Invariants:
 * At most one side of a network partition has a quorum.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping
 

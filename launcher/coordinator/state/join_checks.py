@@ -1,7 +1,5 @@
 """Checks whether the joined ranks can train together and resume. The reasons are for the operator. No I/O."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Collection, Mapping
 from operator import attrgetter

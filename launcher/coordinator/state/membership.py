@@ -13,8 +13,6 @@ No I/O. Invariants:
 * A rank that has finished (sent Goodbye after the final barrier) is never needed again for that trainer.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Mapping
 from enum import Enum

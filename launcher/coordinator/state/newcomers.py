@@ -7,8 +7,6 @@ Invariant: a failure or a difference among the established hosts is never blamed
 An idle spare does not run the script, so only another certificate or release of Holdfast shows before it gets ranks.
 """
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from collections.abc import Mapping

@@ -19,8 +19,6 @@ Invariants:
 * Every quorum that can elect a leader has the membership that ranks act on, or is part of that membership.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol

@@ -1,7 +1,5 @@
 """The coordinator's record of one rank. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The tables of `holdfast status`, as plain values. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 
 from holdfast.ckpt.parity.placement.place import survivable

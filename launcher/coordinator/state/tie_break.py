@@ -10,8 +10,6 @@ none. A candidate claims after its half has promised, and a leader as soon as th
 * A leader gives up its claim before it publishes the next epoch, which lets either half win the next tie.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from enum import Enum

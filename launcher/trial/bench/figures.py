@@ -5,8 +5,6 @@ healthy ── with a fault ──▶ Failure: the time lost, and whether the re
 both ──▶ Forecast: the share of time lost at a rate of failures, beside that of plain checkpoints
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 torchrun -m holdfast.launcher.trial.bench.plain_script [-m] SCRIPT ...
 """
 
-from __future__ import annotations
-
 import os
 import runpy
 import sys

@@ -1,7 +1,5 @@
 """The result of `holdfast bench script` as a table, as JSON, and as an HTML page with the loss curves."""
 
-from __future__ import annotations
-
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, Final

@@ -10,8 +10,6 @@ the one that it has replaced: it must restore the same weights, and get the same
 Protected state that depends on the noise, but is equal in both uninterrupted runs by chance, can then fail the check.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """The result of `holdfast check`, as text and as JSON. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any, Final

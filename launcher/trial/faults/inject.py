@@ -9,8 +9,6 @@ combined at one moment, and slow or lossy links are not emulated. `device` needs
 fault needs a checkpoint that is due within --deadline. A burst can exceed the job's redundancy or break its quorum.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

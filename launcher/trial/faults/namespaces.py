@@ -13,8 +13,6 @@ iproute2 and util-linux; available() reports what is missing. Invariants:
 - The machine's own network and processes are never touched.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

@@ -3,8 +3,6 @@
 Only processes started with FaultPage.environment() see a fault. The machine's disk and clock are not affected.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import subprocess

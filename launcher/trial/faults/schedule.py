@@ -6,8 +6,6 @@
 The same arguments always produce the same faults.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Iterator, Sequence
@@ -98,7 +96,7 @@ def read_trace(text: str, *, hold_s: float, speedup: float = 1.0) -> list[Planne
     is_json = text.lstrip().startswith(("{", "[")) or is_record(text)
     try:
         rows = list(islice(_from_json(text, hold_s) if is_json else _from_csv(text, hold_s), limits.TRACE_ROWS + 1))
-    except (KeyError, TypeError, ValueError, OverflowError):
+    except KeyError, TypeError, ValueError, OverflowError:
         raise ConfigError("expected CSV, an event record, or a report of holdfast chaos --json") from None
     if len(rows) > limits.TRACE_ROWS:
         raise ConfigError(f"the trace has more than the limit of {limits.TRACE_ROWS:,} faults; replay a part of it")

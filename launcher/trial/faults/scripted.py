@@ -1,7 +1,5 @@
 """Faults at exact steps: chooses the kills of a check, and finds faults in a job's event record. No I/O."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, Final

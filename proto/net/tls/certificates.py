@@ -7,8 +7,6 @@ each process's authority verifies every other's member certificate. The validity
 end with the job and the hosts' clocks may disagree.
 """
 
-from __future__ import annotations
-
 import datetime
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Opens the gRPC channels and ports of the control plane. All of them use mutual TLS."""
 
-from __future__ import annotations
-
 import hmac
 import threading
 from collections.abc import Iterator, Sequence
@@ -64,7 +62,8 @@ def replies(call: Any) -> Iterator[Any]:
     if type(condition) is threading.Condition:
         wait, reader = condition.wait, threading.get_ident()
         vars(condition)["wait"] = lambda timeout=None: wait(WAKE_S if threading.get_ident() == reader else timeout)
-    return iter(call)
+    messages: Iterator[Any] = iter(call)
+    return messages
 
 
 def refusal_in(error: grpc.RpcError) -> str:

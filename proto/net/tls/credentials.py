@@ -4,8 +4,6 @@ A site's certificate identifies a host, not a job, so every protocol also checks
 The site's files are read for each new connection, which lets them be renewed while a job runs.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

@@ -4,8 +4,6 @@ Only a missing name refuses a feature. A version outside the tested range that h
 A pre-release, such as NGC's torch, may have either side of a change in its release, so callers test for the feature.
 """
 
-from __future__ import annotations
-
 import importlib
 import inspect
 import operator
@@ -70,7 +68,7 @@ class Use:
         try:
             found = importlib.import_module(module)
             return operator.attrgetter(path)(found) if path else found
-        except (ImportError, AttributeError):
+        except ImportError, AttributeError:
             return None
 
 

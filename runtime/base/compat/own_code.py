@@ -1,7 +1,5 @@
 """Tells the modules of the user's program from those of Python, Holdfast and installed packages."""
 
-from __future__ import annotations
-
 import functools
 import sys
 import sysconfig

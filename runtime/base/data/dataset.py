@@ -11,8 +11,6 @@ Workers are forked when the source is created, before this process uses a GPU, w
 They live as long as the process, across all recoveries. rank/fork_hooks.py releases what they must not inherit.
 """
 
-from __future__ import annotations
-
 import operator
 import warnings
 from collections.abc import Callable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """The states of the random generators that reading data may use, as bytes. Positions in the data store them."""
 
-from __future__ import annotations
-
 import json
 import random
 import struct

@@ -5,8 +5,6 @@ rest of an Arrow table that map() or filter() is working through. If a dataset's
 it resumes from an anchor instead (anchors/).
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from .loaders import iterables_in

@@ -1,7 +1,5 @@
 """Inspects a user's loader and its samplers without reading from them, for both Trainer and protect()."""
 
-from __future__ import annotations
-
 import inspect
 from enum import Enum
 from functools import partial

@@ -5,8 +5,6 @@ key from TARGETS, which holds the target. The other values are matched by name t
 forward(). If no name matches, all are passed in the dictionary's order.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Mapping, Sequence
 from typing import Any, Final

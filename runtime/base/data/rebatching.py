@@ -11,8 +11,6 @@ of batches, because a collective would otherwise wait forever.
 Under --keep-global-batch, `Redealt` gives the ranks the original batches instead (protect/data/redealing.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any

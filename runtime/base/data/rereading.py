@@ -1,7 +1,5 @@
 """Announces that a recovery must read a loader again from the start of its epoch, and what that will cost."""
 
-from __future__ import annotations
-
 import inspect
 import os
 from dataclasses import dataclass

@@ -9,8 +9,6 @@ samples instead. A microbatch may span two epochs, so none is smaller. A Distrib
 sharding is ignored, because the Trainer itself divides the job's samples among the replicas.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext

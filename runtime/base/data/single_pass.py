@@ -1,7 +1,5 @@
 """The order of one pass over a map-style dataset, in which no sample occurs twice and `drop_last` drops none."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable, Iterator
 from itertools import islice
 from typing import Any

@@ -12,8 +12,6 @@ handles a mismatch. So that memory does not depend on the interval between snaps
 size, and a rank that returns further resumes from the position too.
 """
 
-from __future__ import annotations
-
 import copy
 import sys
 import time

@@ -1,7 +1,5 @@
 """What a DataLoader needs to read one of Holdfast's datasets in place of the user's."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

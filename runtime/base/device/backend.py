@@ -10,8 +10,6 @@ Invariant: except for choose_device(), nothing here changes the caller's current
 on a device that holds none of the state.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import logging
@@ -225,7 +223,7 @@ def numa_node(device: torch.device) -> int | None:
     address = f"{gpu.pci_domain_id:04x}:{gpu.pci_bus_id:02x}:{gpu.pci_device_id:02x}.0"
     try:
         node = int((PCI_DEVICES / address / "numa_node").read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return node if node >= 0 else None
 
@@ -273,7 +271,7 @@ def current_for(tensor: torch.Tensor) -> AbstractContextManager[object]:
 def cuda_contexts() -> list[int]:
     """The GPUs on which this process has a CUDA context."""
     TORCH.require(features.CUDA)
-    return list(filter(torch._C._cuda_hasPrimaryContext, range(device_count())))  # type: ignore[attr-defined]
+    return list(filter(torch._C._cuda_hasPrimaryContext, range(device_count())))
 
 
 def visible_devices() -> tuple[torch.device, ...]:

@@ -7,8 +7,6 @@ missed with a probability of at most 2**-32.
 Invariant: a checksum depends only on a tensor's shape and bits, not on its strides, address or device.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

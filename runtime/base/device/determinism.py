@@ -4,8 +4,6 @@ A restored state is always exact. The steps after it repeat only if the kernels 
 are not by default: the backward of attention, for example, adds with atomics.
 """
 
-from __future__ import annotations
-
 import os
 from typing import Final
 

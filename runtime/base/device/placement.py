@@ -8,8 +8,6 @@ They also deliver row-major tensors, whereas an optimizer may keep a column-majo
 matrix product can round differently for the two, so the metadata lists such tensors under "dim_orders".
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, cast
 

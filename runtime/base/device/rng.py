@@ -10,8 +10,6 @@ it holds the generator's mutex. A garbage collection at that moment can pass the
 for the mutex while it holds the GIL.
 """
 
-from __future__ import annotations
-
 import random
 import threading
 from collections.abc import Iterator, Mapping

@@ -5,8 +5,6 @@ and torch.Event hold the GIL while a full launch queue blocks them, and freeing 
 thread's current device.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 As a program, it writes `survey()` as JSON to the file that its argument names.
 """
 
-from __future__ import annotations
-
 import json
 import mmap
 import sys

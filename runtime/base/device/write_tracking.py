@@ -4,8 +4,6 @@ Torch's version counter misses writes through `.data`, numpy and raw pointers. R
 than copying it into a snapshot, and spares the digest and the parity that would follow the copy.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 from collections import Counter

@@ -10,8 +10,6 @@ Imported only under --audit-every. Invariants:
 A fault that gives the same wrong bits twice is missed. So are CUDA graphs, and kernels that bypass torch's dispatcher.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass

@@ -8,13 +8,11 @@ A corrupted weight, or one replica's copy of a reduced gradient, is found only i
 non-finite. If a huge but finite update causes NaNs only in a later step, the data of that step is blamed.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 import torch
 
@@ -32,7 +30,6 @@ _FIRST_MOMENTS: Final = ("exp_avg", "momentum_buffer")
 _TOPICS: Final = ("user", "extra")
 """The parts of the metadata that hold the tensors of other objects, and the extra state of modules."""
 _DTYPES: Final = (torch.float32, torch.bfloat16, torch.float16, torch.float64, torch.complex64, torch.complex128)
-Finding = TypeVar("Finding")
 ByDesign = Mapping[str, bool]
 """The tensors that were not finite when training started, by name, each with whether it had NaNs.
 
@@ -88,7 +85,7 @@ def label(entry: Entry) -> str:
     return entry.name if entry.state in ("weight", "buffer") else f"{entry.state} of {entry.name}"
 
 
-class FiniteCheck(Generic[Finding]):
+class FiniteCheck[Finding]:
     """Scans a rank's state on the devices that hold it, and remembers the outcome. One thread at a time."""
 
     def __init__(self, describe: Callable[[int, Entry], Finding], logs: tuple[str, ...] = ()) -> None:

@@ -1,7 +1,5 @@
 """Which exceptions --skip-bad-steps may skip, and when skipped updates mean that a job is not training. No I/O."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Keeps an error in reading the user's objects from reaching the script, which would not have had it under torchrun."""
 
-from __future__ import annotations
-
 import logging
 
 from holdfast.proto.errors import HoldfastError

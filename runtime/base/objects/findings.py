@@ -3,8 +3,6 @@
 The search for state extends these classes. Without it, a job knows only the names in the checkpoint that it resumes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -4,8 +4,6 @@ A framework's own attributes are restored by its integration. Those of other lib
 describe the process that they are in, and must not be carried into another.
 """
 
-from __future__ import annotations
-
 import dis
 import sys
 from argparse import Namespace

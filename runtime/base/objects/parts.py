@@ -1,7 +1,5 @@
 """What an object, a class, a function or a container holds."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

@@ -1,7 +1,5 @@
 """A loop's declaration of the objects that its snapshots include."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any

@@ -1,7 +1,5 @@
 """Temporary changes to the objects of another package."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from typing import Any
 

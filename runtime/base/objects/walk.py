@@ -1,7 +1,5 @@
 """The traversal of the user's objects. Its callers decide which parts to follow, and it finds each object once."""
 
-from __future__ import annotations
-
 import sys
 import types
 from collections import deque

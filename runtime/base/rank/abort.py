@@ -1,7 +1,5 @@
 """Aborts the operations of torch.distributed's backends, for both APIs."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os
@@ -9,7 +7,7 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import as_completed
 from datetime import timedelta
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import torch
 
@@ -17,13 +15,12 @@ from ..background import in_background
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 ABORT_S: Final = 30.0
 """An abort waits for the queued kernels. If it takes longer, the device is stuck, and the process exits."""
 _UNUSED_TAG: Final = 0x7FFF_FFFE
 
 
-def abort_all(abort: Callable[[T], None], communicators: Iterable[T]) -> None:
+def abort_all[T](abort: Callable[[T], None], communicators: Iterable[T]) -> None:
     """Abort all at once, because each abort can wait for another communicator's kernel.
 
     Exits the process if an abort fails or takes too long, since its operations may then never end.

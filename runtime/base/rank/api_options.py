@@ -3,8 +3,6 @@
 The launcher cannot know a script's API. Invariant: such an option leaves the other API as protected as without it.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Final
 

@@ -7,8 +7,6 @@ Kernels are asynchronous, so an error may otherwise surface several steps after 
 which aborts the process. Invariant: a rank waits for its device only in the steps that its agent has named.
 """
 
-from __future__ import annotations
-
 import atexit
 import ctypes
 import signal

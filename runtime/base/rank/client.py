@@ -9,8 +9,6 @@ the coordinator does not interrupt training, and the stream is reopened at the a
 decides what is sent and how orders are handled.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import mmap

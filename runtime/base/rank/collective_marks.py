@@ -6,8 +6,6 @@ A GPU that has reached an incomplete collective waits for others. The marks cost
 asks for them only after several GPUs have stalled together.
 """
 
-from __future__ import annotations
-
 import atexit
 import threading
 import time

@@ -1,7 +1,5 @@
 """A rank's identity and job settings, as passed by the agent that started it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from holdfast.proto.rank_options import RankOptions

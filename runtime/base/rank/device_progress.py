@@ -8,8 +8,6 @@ Invariant: the monitor thread only queries. Recording an event blocks when the d
 what a hung kernel leads to.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sys
 import threading

@@ -6,8 +6,6 @@ Holdfast and torch frames between the user's frames do not help to fix the scrip
 frame is always kept. An exception raised in Holdfast's own code is shown in full.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

@@ -4,8 +4,6 @@ A scripted fault sets its bit in the lease page before it fires. The page outliv
 per job and the agent can verify that it did. There is no overhead when no fault is configured.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import signal

@@ -8,8 +8,6 @@ The hooks apply to every fork (os.register_at_fork), including the workers of a 
 the script's own pipes, the connections that it had before its first Trainer, or programs that it executes.
 """
 
-from __future__ import annotations
-
 import ctypes
 import gc
 import os

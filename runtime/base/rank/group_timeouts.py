@@ -4,8 +4,6 @@ torch does not record whether a timeout was passed, so one that equals a default
 any backend: transformers, Lightning and DeepSpeed pass gloo's default to NCCL, and Megatron passes NCCL's to gloo.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

@@ -7,8 +7,6 @@ A timer cannot distinguish slow work from a hang, so only provable findings are 
 Finding.NOTHING. Timeouts are the agent's concern.
 """
 
-from __future__ import annotations
-
 import dis
 import faulthandler
 import logging

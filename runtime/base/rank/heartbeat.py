@@ -4,8 +4,6 @@ The page also records statistics and the longest recent phase, because a program
 checks for a requested fault, which costs one memory read.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 import time

@@ -4,8 +4,6 @@ On an accelerator the host only launches kernels, so the time is taken from even
 device has passed them, and the host never waits for them.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager

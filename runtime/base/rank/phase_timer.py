@@ -4,8 +4,6 @@ The times are the device's, so work that the host does while the device is busy 
 followed by a space and a kind: launcher/coordinator/placement/stragglers.py compares only the ranks of one kind.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager

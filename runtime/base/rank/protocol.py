@@ -13,8 +13,6 @@ with the rank's identity and status, followed by all messages that still apply. 
 session.py decides when to join and what to report. The messages are defined in proto/messages/rank.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 

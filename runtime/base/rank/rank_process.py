@@ -4,8 +4,6 @@ A rank's command may be a wrapper, so the first process that joins the job becom
 that is known to protect itself: another program that it starts is never the rank, even before the script has joined.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from typing import Final

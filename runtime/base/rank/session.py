@@ -10,8 +10,6 @@ A script may create several trainers and run them in sequence. Each has its own 
 in turn. A later trainer starts inside an existing generation, so it joins that one and is then fenced into the next.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import math
@@ -21,7 +19,7 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import Any, ClassVar, Final, NoReturn, Protocol, Self, TypeVar
+from typing import Any, ClassVar, Final, NoReturn, Protocol, Self
 
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError, Fenced, JobFailed, PeerLost, SnapshotError, TransientError
@@ -59,7 +57,6 @@ from .heartbeat import Lease
 from .shutdown import Stopping
 from .tracker_flush import TrackerFlush
 
-T = TypeVar("T")
 log = logging.getLogger(__name__)
 
 OBSTACLE_S: Final = 5.0
@@ -465,7 +462,7 @@ class Session:
             session.over = True
             session.notify_agent(passed_over=session.trainer, done=True)
 
-    def guarded(self, call: Callable[[], T]) -> T:
+    def guarded[T](self, call: Callable[[], T]) -> T:
         """Return the result of `call`. A ConfigError ends the script through refuse()."""
         try:
             return call()

@@ -9,8 +9,6 @@ A script with its own handler for the signal keeps it, and its loop continues so
 only the rank receives the signal, it dies of that signal a moment later.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import signal

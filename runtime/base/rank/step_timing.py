@@ -4,8 +4,6 @@ Time spent waiting for other ranks is excluded, so the neighbours of a slow rank
 launcher/coordinator/placement/stragglers.py evaluates the reports.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from holdfast.proto.messages.rank import Pace

@@ -4,8 +4,6 @@ The descriptors belong to other libraries, so libc is called directly: wrapping 
 blocking mode.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import socket

@@ -3,8 +3,6 @@
 The agent waits while the lease page says that a flush is due, but for at most FLUSH_S.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 

@@ -7,8 +7,6 @@ Invariant: a thread counts as waiting for another rank only on positive evidence
 is restarted within seconds. Times count the observations, so they do not advance while the process is suspended.
 """
 
-from __future__ import annotations
-
 import linecache
 import os
 import re

@@ -4,8 +4,6 @@ A Keeper is one source of pieces and metadata: a snapshot (memory.py) or a rank'
 (trainer/recovery/migration.py). Pieces combines several keepers. Where they overlap, the first one wins.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """What both APIs need to rebuild a layer from others: its kind, and the average that a recipe asks for. No I/O."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Callable, Mapping, Sequence

@@ -11,8 +11,6 @@ learning rate remains the script's. A boost is recorded per layer, not per rank,
 replicas agree.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any

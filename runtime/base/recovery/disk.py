@@ -12,8 +12,6 @@ Invariants: only the layers that this rank hosts are read; nothing is loaded unt
 verified; a checkpoint found to be bad is not offered again.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

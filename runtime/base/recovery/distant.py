@@ -4,8 +4,6 @@ After a resize, every rank of a sharded model needs a part of a few earlier rank
 each host would take the memory and the traffic of the entire model.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Collection
 from contextlib import ExitStack

@@ -3,12 +3,10 @@
 A saved name is "LAYER.PATH". The layers follow `split_at` and the traced microbatch, but a path is the model's own.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 from holdfast.ckpt.snapshot_metadata import BY_PATH, SnapshotMetadata
 from holdfast.ckpt.universal.model import Checkpoint
@@ -17,7 +15,6 @@ from holdfast.ckpt.universal.model_names import MODEL_NAMES, unwrapped
 from ..state.owner import MODEL_STATES
 from .remap import Old
 
-_Value = TypeVar("_Value")
 _Places = Callable[[str], list[str]]
 
 
@@ -64,7 +61,7 @@ def _path(name: str) -> str:
     return unwrapped(name).partition(".")[2].rstrip(".")
 
 
-def _moved(values: Mapping[str, _Value], places: _Places) -> dict[str, _Value]:
+def _moved[Value](values: Mapping[str, Value], places: _Places) -> dict[str, Value]:
     return {place: value for name, value in values.items() for place in places(name)}
 
 

@@ -11,8 +11,6 @@ layer). The RNG state therefore matters only to user code between steps. Invaria
 arguments.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial

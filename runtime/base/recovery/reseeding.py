@@ -7,8 +7,6 @@ A state with one replica cannot show what replicas share. The script's seeds the
 Invariant: a new seed depends only on the old state and the role, so ranks and generators that must agree still do.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final

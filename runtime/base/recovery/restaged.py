@@ -10,8 +10,6 @@
 Invariant: stages of one replica that drew the same random numbers still do. The first and the last may each shuffle.
 """
 
-from __future__ import annotations
-
 import re
 from collections import ChainMap
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """A checkpoint as a rank is about to read it, and what a resume from another framework's checkpoint assumes."""
 
-from __future__ import annotations
-
 import copy
 from dataclasses import dataclass, field
 from typing import Any

@@ -1,7 +1,5 @@
 """Presents a Trainer's checkpoint to a script that has added or removed wrappers such as checkpoint_wrapper. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import Any

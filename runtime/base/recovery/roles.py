@@ -1,7 +1,5 @@
 """The role of a script's rank, by which it gets an old rank's generators and data (reseeding.py). No I/O."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, field
 

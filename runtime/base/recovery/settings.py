@@ -9,8 +9,6 @@ A checkpoint of an earlier release does not record which values were fixed, so i
 an unchanged script is not modified, and nothing is reported for it.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

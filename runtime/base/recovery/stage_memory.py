@@ -4,8 +4,6 @@ Every stage runs the setup, which creates the entries, but often only one change
 last stage keep what their predecessors have changed, and an entry that stages have changed differently is named.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
@@ -40,7 +38,7 @@ def merged_memory(
         members.setdefault(tuple(StagePlace.of(old).stages), old)
     stages = sorted(members.values(), key=lambda old: not (now.is_last and StagePlace.of(old).is_last))
     runs = [expanded(resolve({key: old["user"]["run"].get(key, {}) for key in _KEYS})) for old in stages]
-    merged = {**source["user"]["run"], "memory": {}, "unchanged": {}, "replaced": [], "nonfinite": None}
+    merged: dict[str, Any] = {**source["user"]["run"], "memory": {}, "unchanged": {}, "replaced": [], "nonfinite": None}
     conflicts = []
     for name in dict.fromkeys(name for run in runs for name in run["memory"]):
         digests = {number: digest_of(run["memory"][name]) for number, run in enumerate(runs) if name in run["memory"]}

@@ -5,8 +5,6 @@ While that folder's storage pauses, the host's file is enough, unless the rank h
 A script may skip calls after a restart, so a call is identified by the script's active lines, not only by its number.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

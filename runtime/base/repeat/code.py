@@ -4,8 +4,6 @@ A file is read when it is imported, because users edit the files of a running jo
 named relative to the script, so a project may move, and hosts may keep it in different places.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import hashlib

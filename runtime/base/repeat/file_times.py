@@ -1,7 +1,5 @@
 """Compares the times of files with this host's clock. A file server stamps them with its own, which may differ."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import functools

@@ -3,8 +3,6 @@
 A hook acts from its creation on. It overrides the methods that it needs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path

@@ -7,8 +7,6 @@ A launch is one start of a job by its user or scheduler, with all of its recover
     of any other                      a branch: progress is restored, and the other job's outputs are left alone
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json

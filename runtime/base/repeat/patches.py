@@ -1,7 +1,5 @@
 """Replaces a library's function under all the names that loaded modules have for it."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack

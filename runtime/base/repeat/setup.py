@@ -7,8 +7,6 @@ The launcher calls begin() and ended_by(), and the runtime calls the others. Wha
 is behind the interface in hooks.py.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sysconfig

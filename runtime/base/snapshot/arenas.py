@@ -3,8 +3,6 @@
 The buffers outlive both the rank and the manager: a new rank finds them there, and a new manager is offered them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

@@ -6,8 +6,6 @@ one snapshot to the next, and the buffer is sealed with the digest that they had
 Invariant: every byte that a snapshot does not rewrite is covered by that earlier digest, so damage to it is detected.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from functools import partial

@@ -13,8 +13,6 @@ schedule.py measures the costs, from which it chooses the interval and whether d
 deferred state after a failure or at a stop.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """A committed step that has no snapshot yet: references to what lasts until the next update, and copies of the rest."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final

@@ -5,8 +5,6 @@
 A host also has the records of the previous host with replicas, so the comparisons connect all ranks of a group.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from contextlib import suppress

@@ -15,8 +15,6 @@ ranks could skip alternate steps and never hold a common one. The rules are pure
 the saver's page. Invariant: a dead or stuck saver delays snapshots for a bounded time, and never delays training.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Mapping, Sequence

@@ -8,8 +8,6 @@ a restarted process that recomputes a step exactly gets the same one. Values tha
 from the optimizers' settings, because scripts keep wall-clock times among them.
 """
 
-from __future__ import annotations
-
 import ctypes
 from collections import UserDict, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

@@ -13,8 +13,6 @@ written, and the job returns to its last periodic snapshot. Invariants:
 A host that saves another host's ranks needs memory for one more snapshot of each, until the next one has parity.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -9,8 +9,6 @@ objects. A replica combines it with its own weights and optimizer state (just_in
 Invariant: a part's key is its digest, so an unchanged part is sent only once and a damaged one is never used.
 """
 
-from __future__ import annotations
-
 import ctypes
 import json
 import math

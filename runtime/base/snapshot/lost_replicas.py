@@ -7,8 +7,6 @@ The first surviving replica on a lost rank's host does that. If there is none, o
 * A buffer of a rank on this host is written only if its process is dead.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import threading

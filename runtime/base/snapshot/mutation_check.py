@@ -6,8 +6,6 @@ steps also compare checksums of the weights. The same check finds what a restart
 protect/snapshot/snapshotter.py acts on the result.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterable
 from itertools import compress

@@ -8,8 +8,6 @@ Everything except rebuild() is best effort: without the service, training contin
 ckpt/parity encodes and decodes, and the coordinator decides the placement.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import time

@@ -4,8 +4,6 @@ Invariant: a snapshot that has only a share of the replicated state has the chec
 (ckpt/saver/replica_gate.py) and a restore (recovery/memory.py) combine shares only if those are equal.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final

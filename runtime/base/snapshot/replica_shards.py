@@ -4,8 +4,6 @@ All replicas compute the same shares. State that differs between them (RNG state
 share, as `extra` entries.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final

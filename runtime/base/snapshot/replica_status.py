@@ -1,7 +1,5 @@
 """Finds out whether a replica could save this rank's last step, and reports each answer once."""
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Callable, Collection

@@ -7,8 +7,6 @@ interval, of at most TRIAL_STEPS. After so many steps, each measurement at most 
 (proto/recovery/interval.py).
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ The tensors are dealt into groups, and each step samples one group. Invariant: t
 names, so replicas sample the same elements.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from operator import attrgetter
 from typing import Final

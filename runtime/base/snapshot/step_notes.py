@@ -8,8 +8,6 @@ Invariant: a part may be noted several times in a step, and either process may h
 So it differs only if no digest is common to both, and is equal only if all earlier digests have come again.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping
 

@@ -14,8 +14,6 @@ host that is being stopped retains just one step that all ranks hold, to store i
 * A buffer is marked FILLING before its first byte changes, and COPIED only after its last byte is in place.
 """
 
-from __future__ import annotations
-
 import atexit
 import logging
 import os

@@ -4,8 +4,6 @@ They are a part of the topic `adapter` (ckpt/formats/frameworks/adapters.py). Ea
 tensor, so it stays valid under another layout.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 

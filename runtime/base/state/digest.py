@@ -4,8 +4,6 @@ Invariant: checkpoints store the results of digest(), so they must never change.
 within one job.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final
 

@@ -6,8 +6,6 @@
 Importing torch.distributed.tensor takes seconds, so it is imported only if the script uses DTensors.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ without FP8, and returns a pickle that it refuses to load by default.
 Invariant: scales that exist are loaded in place, because its quantizers and global buffers have views of them.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import json
@@ -84,7 +82,7 @@ def _scaling_tensors(module: Any) -> list[torch.Tensor]:
             == (meta["recipe"].amax_history_len, _FORWARD_SCALES_PER_GEMM * meta["num_gemms"])
         )
         return [tensor for state in states for tensor in (state.scale, state.amax_history)] if is_known else []
-    except (AttributeError, KeyError):  # It has not run in FP8 yet, or this release has other names.
+    except AttributeError, KeyError:  # It has not run in FP8 yet, or this release has other names.
         return []
 
 

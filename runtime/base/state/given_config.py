@@ -1,7 +1,5 @@
 """Describes the transformers model of which a script protects only parts, from the configuration that it passes."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterable, Sequence

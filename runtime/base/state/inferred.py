@@ -1,7 +1,5 @@
 """Decides what a job without heuristics does with stored state that only a heuristic can restore."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 

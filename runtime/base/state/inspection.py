@@ -4,8 +4,6 @@ Containers are read with the methods of their built-in base class, because those
 raise. torch's pytree does not serve here: it has no bounds, skips subclasses, and calls registered functions.
 """
 
-from __future__ import annotations
-
 import gc
 import inspect
 import sys
@@ -114,8 +112,6 @@ def script_frames() -> Iterator[FrameType]:
                 return
         elif not str(frame.f_globals.get("__name__")).startswith("holdfast."):
             yield frame
-
-
 
 
 def living(kind: type) -> list[Any]:

@@ -3,8 +3,6 @@
 Invariant: describing a model uses no network, and gives the same text on every rank.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterable, Mapping

@@ -4,8 +4,6 @@ Compiled code is compiled again when the hooks of a module that it calls change.
 share one hook, which stays until the model is called outside compiled code, or until the last observer is closed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any
 

@@ -9,8 +9,6 @@ optimizer. The owner of the state determines which elements an entry covers. A t
 inner tensor, such as "exp_avg.codes", and its outline among the other values (subclasses.py).
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Mapping, Sequence
 from itertools import chain
@@ -317,7 +315,7 @@ def _tried(kind: type[torch.optim.Optimizer], defaults: Mapping[str, Any], minia
         optimizer: Any = kind([copy], **{name: value for name, value in defaults.items() if name in taken})
         with torch.no_grad():
             inspect.unwrap(kind.step)(optimizer)
-    except (RuntimeError, ValueError, TypeError, AttributeError):
+    except RuntimeError, ValueError, TypeError, AttributeError:
         return {}
     return {
         str(name): (value.new_empty(()), value.shape)

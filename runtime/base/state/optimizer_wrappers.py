@@ -1,7 +1,5 @@
 """Optimizer state that `optimizer.state[parameter]` lacks: that of wrapped optimizers, and numbers in attributes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, MutableMapping, Sequence
 from typing import Any, Final
 

@@ -27,7 +27,7 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.planning.plan import Partition
 
 if TYPE_CHECKING:
-    from typing_extensions import TypeIs
+    from typing import TypeIs
 
 Tensors = Mapping[tuple[str, str], torch.Tensor]
 """Keyed by (name, state)."""

@@ -1,7 +1,5 @@
 """What counts as plain data, how two such values are compared, and how one is restored in place."""
 
-from __future__ import annotations
-
 import random
 from collections import deque
 from collections.abc import Collection

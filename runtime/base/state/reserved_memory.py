@@ -3,8 +3,6 @@
 Page faults take three quarters of the time of a restore into new memory (measured with distilgpt2).
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ ckpt/universal/saved_names/view.py defines the recipes. Invariant: a tensor that
 changed has no recipe, and then nothing is recorded, so that an export never has wrong values.
 """
 
-from __future__ import annotations
-
 import os
 import weakref
 from collections.abc import Mapping

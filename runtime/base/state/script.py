@@ -5,8 +5,6 @@ therefore records the values that the script started with, and recovery/settings
 has left it unchanged.
 """
 
-from __future__ import annotations
-
 import copy
 import inspect
 import json

@@ -11,8 +11,6 @@ Invariants: nothing is sealed in a job with neither an agent nor a checkpoint fo
 The files are created only when there is text. Equal data is sealed alike (AES-SIV), so states can still be compared.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import hmac

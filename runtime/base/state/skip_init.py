@@ -7,8 +7,6 @@ The meta device would skip too much: it also omits tables and masks that snapsho
 its parameter values, a returned layer is identical to one that was built normally.
 """
 
-from __future__ import annotations
-
 import contextlib
 import weakref
 from collections.abc import Callable

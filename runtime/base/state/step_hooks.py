@@ -1,7 +1,5 @@
 """Registers hooks on an optimizer's step. They run as plain Python, also in a step that the script has compiled."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

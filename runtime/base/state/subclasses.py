@@ -7,8 +7,6 @@
 Invariant: an outline names a class, but only one that the script has already imported is ever instantiated.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Mapping
 from functools import reduce

@@ -1,7 +1,5 @@
 """Conversions between torch and arenas: safetensors dtype names, arena entries, and tensors over arena memory."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, Final
 

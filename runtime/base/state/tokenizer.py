@@ -4,8 +4,6 @@ One rank of each host saves them once in a launch, to the host's private folder.
 checkpoint (ckpt/saver/companions.py).
 """
 
-from __future__ import annotations
-
 import copy
 import os
 from collections.abc import Iterable

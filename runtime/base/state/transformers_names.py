@@ -1,7 +1,5 @@
 """Asks transformers' own tables how from_pretrained() renames, joins and splits the tensors of a folder."""
 
-from __future__ import annotations
-
 import copy
 import sys
 from collections.abc import Callable, Iterable, Mapping
@@ -75,7 +73,7 @@ def misread(model: Any, own: Mapping[str, torch.Tensor]) -> list[str]:
         given = {name: torch.empty(complete_shape(own[name]), device="meta") for name in rule.sources}
         try:
             made = rule.run(given.__getitem__) if rule.converter else {}
-        except (RuntimeError, ValueError, LookupError):
+        except RuntimeError, ValueError, LookupError:
             made = {}
         found += [name for name in given if made.get(name) is not given[name]]
     return found

@@ -3,8 +3,6 @@
 Invariant: no method of a container's subclass runs, and nothing that is unchanged is written to.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager

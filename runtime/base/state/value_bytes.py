@@ -3,8 +3,6 @@
 Invariant: positions in the data store and compare these bytes, so those of a value must never change.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import math

@@ -7,8 +7,6 @@ changed: until then the restarted script recreates it, and a frozen teacher cost
 Parity reserves its memory at the start, so on several hosts a large module that changes later belongs in `extra=`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ Nobody has asked to protect these values, so a dataset, a cache or a sliding win
 attribute gets no history from then on, and is subject to ../limits.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any, Final
 

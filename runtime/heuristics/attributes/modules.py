@@ -4,8 +4,6 @@ Floats are restored, and so are all such attributes of torch's own modules. Any 
 cache that no longer exists, so it is only compared.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 
 import torch

@@ -4,8 +4,6 @@ Unlike state/values.py, this never looks into an object, and rebuilding changes 
 whether all attributes of an object can be restored before it sets the first.
 """
 
-from __future__ import annotations
-
 import copy
 from array import array
 from collections import Counter, OrderedDict, defaultdict, deque
@@ -66,7 +64,7 @@ class PlainValue:
         self._items = 0
         try:
             self.tree = self._describe(value, "", 0)
-        except (_TooLarge, RuntimeError):  # Another thread may be changing a container.
+        except _TooLarge, RuntimeError:  # Another thread may be changing a container.
             self.arrays = []
             self.objects = {}
             self.is_complete = False

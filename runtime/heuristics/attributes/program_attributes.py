@@ -10,8 +10,6 @@ Invariant: an object gets back all of its other changed attributes or none, beca
 none, so do the objects that refer to it or that it refers to, and the recovery reports that.
 """
 
-from __future__ import annotations
-
 import json
 import weakref
 from collections.abc import Collection, Mapping, Sequence

@@ -3,8 +3,6 @@
 Invariant: checkpoints store the holders' names, which follow from the depth-first order of the search.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 Most modules of a model only have settings. One comparison covers all of them, without a Python call for each.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Mapping
 from operator import attrgetter

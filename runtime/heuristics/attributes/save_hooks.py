@@ -4,8 +4,6 @@ The hooks themselves are never called: they write files, often on one rank only,
 Their state is in the objects that they refer to, which are snapshotted directly.
 """
 
-from __future__ import annotations
-
 import dis
 import inspect
 from collections.abc import Iterable, Sequence

@@ -4,8 +4,6 @@ Whether the launch is refused for that is decided when it has ended (ending.py).
 training never reaches the script.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable, Mapping

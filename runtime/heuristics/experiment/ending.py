@@ -7,8 +7,6 @@ Invariant: the file exists only if the folder's last job has ended with exit cod
 of a script shows that none of its loops has a step left.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Mapping, Sequence

@@ -4,8 +4,6 @@ Invariants: the value of an argument is stored only as a digest, because it may 
 record has is no difference.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Mapping, Sequence

@@ -3,8 +3,6 @@
 Invariant: a setting is left out if the script's own checkpoint may have changed it.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence

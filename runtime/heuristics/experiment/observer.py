@@ -1,7 +1,5 @@
 """Describes the training of either API to the experiment's check, and runs that at the right points of its loop."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from ...base.observer import Configuration, LoopObserver, ObservedLoop

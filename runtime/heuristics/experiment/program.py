@@ -1,7 +1,5 @@
 """Reads what a script was started with: its arguments, the files that it names, and the loops that it is in."""
 
-from __future__ import annotations
-
 import contextlib
 import dis
 import functools

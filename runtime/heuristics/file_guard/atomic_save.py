@@ -6,8 +6,6 @@
 The commit point is the rename. During a save, a locked marker names what a kill would leave behind.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import functools

@@ -4,8 +4,6 @@ The command always runs as it is. A path that is listed needlessly keeps its fil
 unprotected as any other that a child process changes.
 """
 
-from __future__ import annotations
-
 import glob
 import itertools
 import os

@@ -4,8 +4,6 @@ Such a file is not set aside: it may be huge, locked, mapped, or shared with oth
 before it happens. It is undone only if the file is still as it left it, so nobody else's rows are cut off.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

@@ -7,8 +7,6 @@
 Other programs and C libraries are not affected, but the operands of rm, mv and cp are set aside.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import functools

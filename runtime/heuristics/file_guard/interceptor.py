@@ -7,8 +7,6 @@ A call passes through the policies, newest first. An audit hook would not do: it
 Invariant: a function is wrapped once, and only while a policy handles it, in whichever order the policies close.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import pkgutil

@@ -1,7 +1,5 @@
 """What a rank's setup has done, for the processes that repeat it on the same host."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Connects the files that a repeated setup keeps open to the earlier files of their paths, so that logs continue."""
 
-from __future__ import annotations
-
 import contextlib
 import glob
 import os

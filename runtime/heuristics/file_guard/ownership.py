@@ -1,7 +1,5 @@
 """Decides from a file's path and times how it is protected from a repeated setup."""
 
-from __future__ import annotations
-
 import enum
 import os
 from collections.abc import Iterable

@@ -3,8 +3,6 @@
 Private content is stored in files without a name, so a kill leaves nothing behind.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

@@ -3,8 +3,6 @@
 A wrong answer loses nothing, because the caller retains the version that it replaces.
 """
 
-from __future__ import annotations
-
 import contextlib
 import glob
 import os

@@ -4,8 +4,6 @@ The earlier version returns, whatever its age, unless the new one describes the 
 while the file functions are not intercepted.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

@@ -1,7 +1,5 @@
 """Resolves the job's own folders, also while their storage has paused, from what an earlier process has found."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

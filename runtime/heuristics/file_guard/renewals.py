@@ -3,8 +3,6 @@
 Only a version that a setup wrote can be replaced: never training's, and never one from before the job.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import re

@@ -9,8 +9,6 @@ The folders are the only record, so any rank or agent can put back what a killed
 is the hard link, which fails if another rank was first. A file has at least one name at all times, and keeps its inode.
 """
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import errno

@@ -4,8 +4,6 @@ Only the script's own code and the libraries that save its state count. A compil
 depend on files and processes that are not seen here, so undoing a part of its changes could damage it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os
@@ -111,7 +109,7 @@ class FileWatch:
         try:
             if _is_scripts_call(self._programs):
                 observe(*args, **kwargs)
-        except (TypeError, ValueError, FileNotFoundError):
+        except TypeError, ValueError, FileNotFoundError:
             pass  # The call itself reports wrong arguments.
         except OSError as error:
             terminal.warning(f"cannot undo a change to the script's files: {error}")

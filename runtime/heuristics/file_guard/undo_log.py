@@ -9,8 +9,6 @@ The commit point is the line, which precedes the change. Invariant: only a path 
 which another program has stored something stays. So do the rows of a log that another program has added to since.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import json

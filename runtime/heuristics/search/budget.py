@@ -4,8 +4,6 @@ Invariant: the samples of a value depend on that value alone, so that growing da
 A value for which the search has no bytes left is not read at all.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Finds tensors that one step leaves in a variable and the next passes to a model, such as a hidden state."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 from weakref import WeakKeyDictionary

@@ -8,8 +8,6 @@ A variable that the loop's body creates is not followed, because the body must a
 Invariant: between two searches, none of the script's values is kept alive.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import time

@@ -3,8 +3,6 @@
 Whether a state_dict() includes all that its object holds cannot be seen here. Only a recovery shows that.
 """
 
-from __future__ import annotations
-
 import gc
 import types
 from collections import Counter

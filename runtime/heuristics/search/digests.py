@@ -4,8 +4,6 @@ A number is represented by its text, so that a report can show it. Everything el
 holds neither training data nor strings.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import random

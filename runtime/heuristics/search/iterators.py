@@ -1,7 +1,5 @@
 """Reads the position of an iterator without advancing it."""
 
-from __future__ import annotations
-
 import gc
 import itertools
 import types

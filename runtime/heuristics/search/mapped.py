@@ -1,7 +1,5 @@
 """Tells which arrays are views of files. Reading one waits for its storage, and crashes if the file has been cut."""
 
-from __future__ import annotations
-
 import bisect
 import contextlib
 import enum

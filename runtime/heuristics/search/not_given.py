@@ -5,8 +5,6 @@ exception is an optimizer that has already trained other weights, as in a search
 model. It and its schedulers are reported once those weights change again.
 """
 
-from __future__ import annotations
-
 import gc
 import weakref
 from dataclasses import dataclass

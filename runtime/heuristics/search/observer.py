@@ -1,7 +1,5 @@
 """Runs the search for unprotected state at the right points of a loop."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from ...base.observer import Api, LoopObserver, ObservedLoop

@@ -4,8 +4,6 @@ The search starts at stack frames and modules, and follows attributes, container
 so it can miss state. A place's name is "scope:expression". Only digest() reads the values of tensors.
 """
 
-from __future__ import annotations
-
 import inspect
 import io
 import itertools

@@ -3,8 +3,6 @@
 Invariant: it only reads. It draws no random numbers and changes no state.
 """
 
-from __future__ import annotations
-
 import functools
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping

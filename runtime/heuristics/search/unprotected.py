@@ -10,8 +10,6 @@ Changes are found from samples of the values, because torch does not count write
 two searches, none of the script's values is kept alive, and no error of a search reaches the script.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import itertools

@@ -4,8 +4,6 @@ They are taken in every step, so only small state in host memory has one. Invari
 state, except the protected objects that it refers to. State that cannot be read completely stays unverified.
 """
 
-from __future__ import annotations
-
 import itertools
 import types
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The inventory as digests, by which two moments or two processes of a script are compared."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import torch

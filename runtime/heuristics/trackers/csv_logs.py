@@ -1,7 +1,5 @@
 """Makes Lightning's CSVLogger append to the log of an earlier process, which it would otherwise delete."""
 
-from __future__ import annotations
-
 import csv
 import functools
 from collections.abc import Callable

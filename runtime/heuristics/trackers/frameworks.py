@@ -1,7 +1,5 @@
 """Makes frameworks keep in a repeated setup the folder that they chose in the first, and accept it."""
 
-from __future__ import annotations
-
 import functools
 import os
 import re

@@ -8,8 +8,6 @@ The new name becomes the link instead if the folder cannot be renamed, or if ran
 standby that never takes over leaves the folders that its setup has created.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

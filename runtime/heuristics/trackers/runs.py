@@ -8,8 +8,6 @@ standby, the run is disabled until the standby takes over. An MLflow parameter t
 value.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 import os

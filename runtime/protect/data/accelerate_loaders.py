@@ -5,8 +5,6 @@ rank and broadcasts them. The other ranks call `iter()` on their loaders, which 
 batch that is too short is padded with the first samples of the epoch, so those are part of the position.
 """
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Callable, Iterator
 from typing import Any

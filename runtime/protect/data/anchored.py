@@ -4,8 +4,6 @@ While there is an anchor, the log of random draws needs only the reads that are 
 position from an earlier release, the epoch is read again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from itertools import chain, count
 from typing import Any

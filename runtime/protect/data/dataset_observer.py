@@ -1,7 +1,5 @@
 """The interface through which the position in the data reads and sets the state of a loader's objects."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from typing import Any, Final

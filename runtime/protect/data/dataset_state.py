@@ -7,8 +7,6 @@ workers, or a read ahead of the loop. A DatasetObserver reads and sets the state
 Invariant: nothing is written into the user's objects unless a position is loaded or a read is repeated.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Follows only the state_dict() and the epoch of a loader's samplers, dataset and collator, without heuristics."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from types import NoneType
 from typing import Any, Final

@@ -5,8 +5,6 @@ itself. A stored state therefore begins with a summary of each attribute, which 
 not have when it was saved.
 """
 
-from __future__ import annotations
-
 import copy
 import json
 import math

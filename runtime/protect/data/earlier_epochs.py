@@ -4,8 +4,6 @@ Such a loader never starts again, so a restarted process must read exactly what 
 the batches that a framework fetches before it opens the loader again: they are kept, and given out a second time.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Iterator

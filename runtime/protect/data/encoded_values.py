@@ -4,8 +4,6 @@ A value is encoded as bytes, because a worker process returns it with a batch. I
 the same bytes, so a value that is restored does not count as changed.
 """
 
-from __future__ import annotations
-
 import copy
 import math
 import mmap

@@ -6,8 +6,6 @@ A step may be committed after later batches were read. A restarted process reads
 that they had the first time (rng_log.py). The framework calls set_epoch() itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

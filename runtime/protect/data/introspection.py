@@ -3,8 +3,6 @@
 A wrapper that carries shuffled data between epochs is not recognized. Only the comparison of the next batch finds it.
 """
 
-from __future__ import annotations
-
 import io
 import random
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -5,8 +5,6 @@ other is read again from the start of the epoch, with the generator states that 
 (rng_log.py). If its epochs continue one iterator, the earlier ones are read again too (earlier_epochs.py).
 """
 
-from __future__ import annotations
-
 import copy
 import threading
 import time

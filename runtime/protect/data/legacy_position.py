@@ -4,8 +4,6 @@ Those releases seeded each read from the position instead of logging the generat
 that its samples and random numbers are the ones that it would have had without the upgrade.
 """
 
-from __future__ import annotations
-
 import random
 from collections import deque
 from collections.abc import Iterator

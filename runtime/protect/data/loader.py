@@ -9,8 +9,6 @@ loader and its samplers. dataset_state.py adds the state of the samplers, the da
 translates the position for another batch size or number of ranks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import asdict, dataclass, fields, replace
 from typing import Any, Final, Protocol

@@ -1,7 +1,5 @@
 """The state of a protected loop itself, which is snapshotted like an object of the script. Its keys are stored."""
 
-from __future__ import annotations
-
 from dataclasses import astuple
 from typing import Any
 

@@ -7,8 +7,6 @@
 Invariant: the sampler and the generators are used in the same sequence as by torch's own iterator.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext

@@ -1,11 +1,9 @@
 """The result of run.batches(), which takes the place of a loader in progress bars and logging wrappers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator
 from typing import Any
 
-Steps = Generator[tuple[int, Any], None, None]
+Steps = Generator[tuple[int, Any]]
 
 
 class NumberedBatches(Steps):

@@ -5,8 +5,6 @@ stand-in for the loader's batch sampler (data/rebatching.py), and its batches ar
 at `len(loader)`. A loader without such a sampler resumes at the last batch that begins before the position.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -7,8 +7,6 @@ The libraries fill or cut the end of an epoch by the number of ranks, so their o
 other samples. Invariant: on the original number of ranks the loader is not changed.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack

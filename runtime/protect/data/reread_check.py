@@ -3,8 +3,6 @@
 A recovery compares the batch after the position too, but a new launch has no record of that one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

@@ -8,8 +8,6 @@ Invariant: the handling of read n depends only on its own state and on the reads
 process would start to isolate at a different read than an uninterrupted one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from typing import Any, Final

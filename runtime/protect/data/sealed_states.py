@@ -3,8 +3,6 @@
 Invariant: without a key, no attribute of the same group comes back, as if one of them could not be stored.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from functools import partial

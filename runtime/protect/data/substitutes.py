@@ -6,8 +6,6 @@ A loader reads ahead, so an exception of the dataset would surface in an earlier
 instead. Invariant: guard/omission.py sees every batch before it is used, and no substitute reaches an update.
 """
 
-from __future__ import annotations
-
 import operator
 import os
 from collections.abc import Callable, Collection, Iterator

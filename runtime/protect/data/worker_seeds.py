@@ -8,8 +8,6 @@ A validation loader is recognized by its dataset's class and length, its sampler
 of workers. One that is created inside the loop, or is like another, takes its seed without advancing the generator.
 """
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterator
 from contextlib import contextmanager

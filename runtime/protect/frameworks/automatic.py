@@ -6,8 +6,6 @@ Nothing here imports a framework. Training that no integration covers is reporte
 a child process.
 """
 
-from __future__ import annotations
-
 import atexit
 import functools
 import importlib

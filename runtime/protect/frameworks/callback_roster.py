@@ -4,8 +4,6 @@ Invariant: a restored roster takes effect only when the first step begins. A res
 that step, and one of them may remove a callback that it expects to find.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack

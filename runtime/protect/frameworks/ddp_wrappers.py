@@ -4,8 +4,6 @@ Without its wrapper, a model has no known replicas, its gradient buckets change 
 communication hook is lost. Invariant: all ranks find the same wrappers, because fixing the buckets is a collective.
 """
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterable
 from typing import Any

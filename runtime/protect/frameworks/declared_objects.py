@@ -1,7 +1,5 @@
 """What takes the place of a trainer's inferred attributes and objects in a job without heuristics."""
 
-from __future__ import annotations
-
 import json
 from array import array
 from collections import deque

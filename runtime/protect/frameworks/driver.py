@@ -10,8 +10,6 @@
 Invariant: a step is committed before anything of the next one is fetched or drawn. Only the loader may read ahead.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Collection, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Collects the objects that a framework's integration protects, under the names that checkpoints store."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, Final
 

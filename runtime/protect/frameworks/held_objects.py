@@ -1,7 +1,5 @@
 """The stateful objects that a framework's trainer holds beside its main ones. Their names are stored."""
 
-from __future__ import annotations
-
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterable, Mapping

@@ -1,7 +1,5 @@
 """Refuses a framework that cannot be protected when the script imports it, before any model is loaded."""
 
-from __future__ import annotations
-
 import functools
 import importlib.metadata
 import os

@@ -5,8 +5,6 @@ unloadable, and the snapshot replaces it anyway. So the process begins as the fi
 checkpoint that the job began with is loaded again, because it may have changed more than the protected state.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Callable

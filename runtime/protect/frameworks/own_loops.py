@@ -1,7 +1,5 @@
 """The warning for a training that --protect does not cover: what a failure does, and which lines would protect it."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Final
 

@@ -3,8 +3,6 @@
 It imports this module by name: before the script runs in a fork, and when the script has imported torch otherwise.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """What the heuristics may see of a framework's training."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass

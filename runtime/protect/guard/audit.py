@@ -7,8 +7,6 @@ commit, but a snapshot, a save just in time and a checkpoint all need the commit
 launcher/coordinator/script/audits.py decides what follows.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from holdfast.proto.messages.bad_device import DeviceFaultRepeated

@@ -4,8 +4,6 @@ A layer is a module with trainable parameters of its own, counted in the order o
 exist only on a rank that has such a scripted fault.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

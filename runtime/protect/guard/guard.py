@@ -356,7 +356,7 @@ class Guard:
         except JobFailed as error:
             terminal.error(f"error: {error}")
             fail_at_exit()
-        except (ConfigError, SystemExit):
+        except ConfigError, SystemExit:
             return  # The script has taken its model apart after training, or the agent fails the job.
 
 

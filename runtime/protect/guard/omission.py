@@ -12,8 +12,6 @@ If a script's own loop has no batch to replace, and a requested step fails, its 
 Invariant: no snapshot is taken between the first batch of an omitted update and its end.
 """
 
-from __future__ import annotations
-
 import os
 import traceback
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ Invariant: containers and tensors keep their identity, because schedulers, wrapp
 Only tensors with one element are copied here. optimizer_writes.py copies the others if they are written to.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack

@@ -4,8 +4,6 @@ A tensor is copied to the host just before an operator changes it, so an optimiz
 Custom kernels that bypass torch's dispatcher are not seen.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any

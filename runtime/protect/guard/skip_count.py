@@ -4,8 +4,6 @@ A GradScaler has skipped an update if its scale has fallen. Optimizer hooks cann
 is called anyway. The scale is read only after the scaler has been updated, as the snapshot of that step does too.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable
 from typing import Any

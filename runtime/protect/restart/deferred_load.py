@@ -9,13 +9,11 @@ device read them, so those are deferred:
 Invariant: whatever reads a weight gets the value that it would have got without this module.
 """
 
-from __future__ import annotations
-
 import gc
 import weakref
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import nn
@@ -25,7 +23,6 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from ..state.value_guard import ValueGuard, stop_watching_constructors
 
-Loaded = TypeVar("Loaded")
 _unfinished: list[_Conversions] = []
 
 
@@ -127,7 +124,7 @@ def _can_defer(source: torch.Tensor, options: dict[str, Any]) -> bool:
     return storage is not None and _is_mapped(storage) and is_plain and has_values and source.is_contiguous()
 
 
-def load(make: Callable[[], Loaded]) -> Loaded:
+def load[Loaded](make: Callable[[], Loaded]) -> Loaded:
     """Call `make`, which loads a model in this thread, and defer its conversions."""
     conversions = _Conversions()
     with conversions, _UnreadViews():

@@ -1,7 +1,5 @@
 """Tells the agent which modules a script has imported, so that the fork server imports them for later processes."""
 
-from __future__ import annotations
-
 import os
 import sys
 from typing import Final

@@ -4,8 +4,6 @@ A schedule's first step runs an additional forward pass, which updates buffers s
 state already includes that of the job's first step.
 """
 
-from __future__ import annotations
-
 import sys
 from functools import partial
 from typing import Any, ClassVar, Final

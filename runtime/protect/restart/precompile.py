@@ -7,8 +7,6 @@ communicated, and buffers, attributes and random generators are restored. Sharde
 compiled functions are left to torch's caches on disk.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging

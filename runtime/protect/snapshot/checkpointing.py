@@ -9,8 +9,6 @@ Launchers wait only for their ranks, which is why one rank stays. If all ranks a
 checkpoint. ckpt/saver writes checkpoints and recovery/disk.py reads them.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import threading

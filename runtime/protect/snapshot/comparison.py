@@ -7,8 +7,6 @@ On an accelerator the samples are ready only when the device has reached them. A
 loop does not. Invariant: the notes are used only through `_in_order`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress

@@ -8,8 +8,6 @@ An *audit* compares checksums of all weights in each backward pass. It finds wei
 audited one is not saved once the additional pass has begun.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import Any, Final

@@ -11,8 +11,6 @@ host, so a replica shares the copying only with local replicas. Lost hosts and h
 * A snapshot is overwritten only after a newer one is complete on all ranks.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import hashlib
@@ -47,6 +45,7 @@ from holdfast.proto.messages.rank import RetentionDecision, SnapshotReport
 from holdfast.proto.messages.replicas import DIFFER, ReplicaSums
 from holdfast.proto.recovery.durability import Durability, decide_retention, reserved
 
+from ...base import torch_compat
 from ...base.rank.fault_injection import Injector
 from ...base.rank.fork_hooks import install_fork_hooks
 from ...base.rank.session import Session
@@ -122,7 +121,7 @@ class ExternalLauncher:
         self._launcher, self._name = ProcessHandle(launcher), name
         grouped = dist.is_initialized()
         self._rank, self._world_size = (dist.get_rank(), dist.get_world_size()) if grouped else (0, 1)
-        store: Any = dist.group.WORLD.get_group_store() if grouped else _own_store()
+        store: Any = torch_compat.world_store() if grouped else _own_store()
         if store.add(f"holdfast {name} {os.getpid()}", 1) > 1:
             raise ConfigError(
                 "protect() was already called: pass all modules, optimizers and other objects in one call"

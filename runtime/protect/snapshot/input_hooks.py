@@ -4,8 +4,6 @@ Only wrappers get a hook: DDP and the result of torch.compile(). A hook on the u
 torch.jit.script() from exporting it. The hooks stay for the entire loop, so that no compiled code sees them change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextlib import nullcontext
 from functools import partial

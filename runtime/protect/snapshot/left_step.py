@@ -4,8 +4,6 @@ The update has overwritten the last committed step. Invariant: the step is snaps
 successfully. A recovery from it would continue the loop.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable

@@ -4,8 +4,6 @@ On an accelerator a fingerprint is ready only when the device has finished the s
 training loop does not. Invariant: messages are sent in the order in which they were made.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future, wait

@@ -6,8 +6,6 @@ Invariant: a withheld report is sent as soon as a decision is pending, even if t
 relies on that, since one rank may need a buffer for its last step while the others are blocked in the next.
 """
 
-from __future__ import annotations
-
 from dataclasses import fields
 from operator import attrgetter
 from typing import Final

@@ -7,8 +7,6 @@
 Invariant: only a restore runs a collective, because ranks that train may be at different steps.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable, Sequence
 

@@ -9,8 +9,6 @@ newest step that all ranks hold. The coordinator or external_launcher.py collect
 overwritten only if a decision covers its step and does not retain it, except at a stop (snapshot/writer.py).
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

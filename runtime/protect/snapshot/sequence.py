@@ -6,8 +6,6 @@ Each loop has its own steps, snapshots and checkpoints (launcher/coordinator/gen
 restarted script, a loop that had ended restores its final state without the other ranks, and must not train.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 from collections.abc import Callable, Iterable

@@ -3,8 +3,6 @@
 Invariant: once wait_before_update() has returned, nothing reads the live state until the next commit.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import signal
 import threading

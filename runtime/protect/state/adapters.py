@@ -5,8 +5,6 @@ for whatever an optimizer's state_dict() returns beyond its per-parameter tensor
 communication hooks.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace

@@ -11,11 +11,9 @@ No time is saved with from_pretrained(), or if the script uses the weights first
 cannot see a use by a C++ extension or through DLPack.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable
-from typing import TypeVar, cast
+from typing import cast
 
 import torch
 from torch import nn
@@ -31,7 +29,6 @@ from ...base.state.skip_init import deferred
 from . import differences
 from .value_guard import ValueGuard, stop_watching_constructors
 
-AnyModule = TypeVar("AnyModule", bound=nn.Module)
 _guarded: list[Built] = []
 
 
@@ -111,7 +108,7 @@ def _may_restore() -> bool:
     return any(os.environ.get(name, "") not in ("", "0") for name in names)
 
 
-def build(make: Callable[[], AnyModule]) -> AnyModule:
+def build[AnyModule: nn.Module](make: Callable[[], AnyModule]) -> AnyModule:
     """Construct a model for protect(), and skip its weight initialization in a process that will restore the weights.
 
     The initial weights are the ones that `make()` produces. Afterwards torch's generators are reseeded from their

@@ -1,7 +1,5 @@
 """Detects what a script changes outside its optimizer steps: during training, and between a restore and its loop."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 

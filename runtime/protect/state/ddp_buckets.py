@@ -10,8 +10,6 @@ The all-reduce therefore overlaps best if layers are registered in forward order
 DDP keeps its single bucket, whose all-reduce does not overlap the backward pass.
 """
 
-from __future__ import annotations
-
 from torch.distributed import ProcessGroup
 from torch.nn.parallel import DistributedDataParallel
 

@@ -3,8 +3,6 @@
 The reasons are global to the process, because some arise before protect(). loop.py prints them as one line.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 HEADLINE: Final = "results may differ from those of the same script without Holdfast"

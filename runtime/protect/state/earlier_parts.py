@@ -4,8 +4,6 @@ Such a checkpoint has the ranks' own names, or their separate parts (ckpt/model_
 declaration. Invariant: all processes of a job decide alike, because its later checkpoints have the same form.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Any, Final

@@ -5,8 +5,6 @@ writes to the store what it has, and only those with stages wait for the others'
 Invariant: whether an entry has stages depends only on its key, because torchrun's store keeps earlier attempts' keys.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Mapping
@@ -19,6 +17,7 @@ from torch import nn
 from holdfast.ckpt.universal.model_names import unwrapped
 from holdfast.proto import env
 
+from ...base import torch_compat
 from ...base.state.digest import digest, sample
 from ...base.state.inspection import living
 from .stage import Declaration, Stage
@@ -37,7 +36,7 @@ def with_found_stages(objects: dict[str, Any]) -> dict[str, Any]:
     if not found and shared_parameter(modules) is not None:
         return objects
     if not os.environ.get(env.SETUP_ALONE):  # Otherwise the record of the setup answers the collective.
-        store = dist.group.WORLD.get_group_store()
+        store = torch_compat.world_store()
         keys = _keys(store, is_new_call=True)
         store.set(keys[dist.get_rank()], _STAGED.decode() if found else _summary(modules))
         if found and not _are_all_staged(store, keys):
@@ -49,7 +48,7 @@ def ranks_have_other_parameters() -> bool:
     """Whether the entries of the last with_found_stages() differ. It does not wait for any."""
     if not dist.is_initialized() or dist.get_backend() == "fake":
         return False
-    store = dist.group.WORLD.get_group_store()
+    store = torch_compat.world_store()
     keys = _keys(store, is_new_call=False)
     return store.check(keys) and len(set(map(store.get, keys))) > 1
 

@@ -4,8 +4,6 @@ A module may keep more than `training` in step with its mode: a loralib layer ad
 and notes that in a flag. Lightning sets `training` without calling train(), so snapshots also record those flags.
 """
 
-from __future__ import annotations
-
 import inspect
 import logging
 from collections.abc import Mapping, Sequence

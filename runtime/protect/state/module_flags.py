@@ -4,8 +4,6 @@ Scripts change these during training: a backbone is unfrozen in epoch 3, batch n
 of two optimizers steps only on every fourth batch.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from operator import attrgetter

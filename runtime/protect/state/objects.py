@@ -1,7 +1,5 @@
 """The objects that a script passes to protect(): their names in snapshots, and the kind of state that each has."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial

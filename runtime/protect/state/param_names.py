@@ -8,8 +8,6 @@ where there really is a wrapper, because a model may have its own submodule call
 with `persistent=False` are left out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any

@@ -1,7 +1,5 @@
 """A rank's part of a parameter whose master copy and optimizer state a framework lays out in its own way."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

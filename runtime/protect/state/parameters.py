@@ -1,7 +1,5 @@
 """Finds the parameters of a script's modules, their local shards, and the optimizers that train them."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping
 from functools import cache, partial

@@ -1,7 +1,5 @@
 """What a script's stages store if they may be rebuilt: their gradients' norms, and which layers were rebuilt."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

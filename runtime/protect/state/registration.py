@@ -1,7 +1,5 @@
 """Finds the state in the arguments of protect(). It needs no connection, so a warm standby does it before it waits."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Invariant: all members of a group name it alike, and list their groups in the sa
 collective in each.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ that for a few parameters in turn. Invariant: changed() checks it for all, so a 
 step, which is then not taken.
 """
 
-from __future__ import annotations
-
 from functools import cached_property
 from operator import sub
 from typing import Any, Final

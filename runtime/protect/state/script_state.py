@@ -14,8 +14,6 @@ marked once it is seen to change (an average, a codebook, a manual update). So i
 was being copied (snapshot/mutation_check.py).
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -220,7 +218,7 @@ class ScriptState:
         sizes = {name: len(ranks) for name, ranks in self._found.groups.items()}
         everywhere = {name for name, size in sizes.items() if size == self._world_size}
         self.common_digest = _digest([one for one in layout if one[0] in everywhere])  # All ranks must agree on it.
-        self._even_digest = _digest([one for one in layout if not one[0].startswith(self._uneven_prefixes)])
+        self._even_digest = _digest([one for one in layout if not str(one[0]).startswith(self._uneven_prefixes)])
         self._paths = ["\n".join(self._named.paths), "\n".join(self._found.by_name)]
         stages = () if self.pipeline is None else (self.pipeline.place.layout,)
         part = self._found.part(self._rank, everywhere, _digest((self._world_size, layout, sizes, *stages)))

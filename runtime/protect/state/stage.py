@@ -3,8 +3,6 @@
 stages.py has an adapter for each kind of declaration, and compares those of all ranks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import KW_ONLY, dataclass, field
 

@@ -6,8 +6,6 @@
 A block with frozen or tied weights also belongs to the remainder, because an average must not replace those.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 from dataclasses import dataclass

@@ -8,8 +8,6 @@ The ranks exchange their names once, as a part of the setup. Names that collide 
 refused before anything is restored or saved. base/recovery/restaged.py maps the state of other stages onto these.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -3,8 +3,6 @@
 The other ranks must know of them, because all name their tensors alike and agree on which of them share a snapshot.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final, cast
 

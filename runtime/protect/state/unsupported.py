@@ -1,7 +1,5 @@
 """Refuses, by name, the training setups whose state protect() cannot capture or whose updates it cannot see."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Any, Final
 

@@ -3,8 +3,6 @@
 A guarded tensor gets a subclass of its class, and so do its views. Invariant: the guard keeps no tensor alive.
 """
 
-from __future__ import annotations
-
 import sys
 import traceback
 import weakref

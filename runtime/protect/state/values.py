@@ -4,8 +4,6 @@ Snapshots store no pickles, so nothing in them names a class. An object is there
 restarted script has created in its place.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Callable, Mapping

@@ -8,8 +8,6 @@ Headers, flags and a GPU job's host tensors use the sockets, so the host never r
 transfer starts at once. Over torch.distributed, its tensors wait for launch(), which all ranks call in one order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import lru_cache, partial

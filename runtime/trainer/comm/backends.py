@@ -1,7 +1,5 @@
 """Creates and aborts torch.distributed backends, and chooses the transport of a job."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from datetime import timedelta

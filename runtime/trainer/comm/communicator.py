@@ -8,8 +8,6 @@ Invariant: a communicator is not aborted while it connects, because that abort w
 is abandoned instead, and aborts it if it ever returns.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, wait

@@ -4,8 +4,6 @@ After a network error, an NCCL operation usually never completes, and no call ra
 errors, and its abort is what frees a training thread that waits for the device.
 """
 
-from __future__ import annotations
-
 import json
 import threading
 import time
@@ -136,7 +134,7 @@ class Connections:
             while not self._ended.wait(POLL_S):
                 self.check(only_busy=True)  # an idle link fails when its peer has finished and exits
                 self._mailbox.blocks_device = queue.blocks_device()
-        except (Fenced, PeerLost):
+        except Fenced, PeerLost:
             self.abort()
         finally:
             self._mailbox.blocks_device = False

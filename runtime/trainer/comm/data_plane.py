@@ -6,8 +6,6 @@ the ranks' common order, such as those of other threads, use a `SocketPlane`. A 
 results of training do not depend on it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import Protocol
 

@@ -14,8 +14,6 @@ docs/adr/0015-connections-that-last.md explains why this does not use gloo. Inva
 - No caller blocks on a socket: a thread sends whatever cannot be written immediately.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hmac
 import os

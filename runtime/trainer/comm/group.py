@@ -11,8 +11,6 @@
 Receive only into new memory: a message that was in transit when its generation ended may still be written there.
 """
 
-from __future__ import annotations
-
 import json
 import struct
 from collections.abc import Callable, Collection, Mapping, Sequence

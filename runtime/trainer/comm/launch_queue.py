@@ -4,8 +4,6 @@ On an accelerator the queue is a stream. Because all communicators share it, the
 which NCCL does not allow in general. gloo blocks its caller, so on a CPU a thread takes the place of the stream.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable, Sequence

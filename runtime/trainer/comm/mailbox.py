@@ -7,22 +7,19 @@ is posted. Invariants:
 - A message has exactly the size of its receive; otherwise waiting for it raises an error.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from queue import Empty, SimpleQueue
-from typing import Final, TypeVar
+from typing import Final
 
 import numpy as np
 
 from holdfast.proto.errors import Fenced, PeerLost, ProtocolViolation
 
 Bytes = np.ndarray[tuple[int], np.dtype[np.uint8]]
-T = TypeVar("T")
 WAIT_S: Final = 1800.0
 """Not a failure detector: a peer may spend this long compiling or in a debugger before the step is repeated."""
 
@@ -198,7 +195,7 @@ class Mailbox:
         self.finish(receive)
 
 
-def _first(queues: dict[tuple[int, int], deque[T]], key: tuple[int, int]) -> T | None:
+def _first[T](queues: dict[tuple[int, int], deque[T]], key: tuple[int, int]) -> T | None:
     """Pop the first item of a queue, and remove the queue if that empties it."""
     queue = queues.get(key)
     if queue is None:

@@ -3,8 +3,6 @@
 python -m holdfast.runtime.trainer.comm.pair_rate RANK ENDPOINT OWN_ADDRESS RESULT_FILE
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import time

@@ -7,8 +7,6 @@ and does not change during the transfer. Parcels are also used to rebuild a stag
 (trainer/recovery/rebuild.py).
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from dataclasses import dataclass

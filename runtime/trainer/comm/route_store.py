@@ -1,7 +1,5 @@
 """The key-value store through which the ranks of a communicator find each other."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from datetime import timedelta

@@ -8,8 +8,6 @@ Calls come from one thread, in the same order on every rank. torch_dist.py imple
 The bits are the same over any transport.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Protocol

@@ -7,8 +7,6 @@
 Each kind numbers its messages from 0, and the module that sends them defines the numbers. The ranges do not overlap.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 

@@ -13,8 +13,6 @@ nothing. Invariants:
   activations with zeros. Collectives carry only floating-point values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import cached_property
 from typing import Final

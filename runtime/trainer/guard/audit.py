@@ -10,8 +10,6 @@ operators, and faults that repeat, but needs deterministic kernels and replicas 
 The invariants of redo.py apply.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import asdict, dataclass, replace

@@ -4,8 +4,6 @@ A NaN spreads along a microbatch's path, then to all replicas and tied weights. 
 order of computation, at which the evidence is wrong.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Iterator, Mapping

@@ -13,8 +13,6 @@ process that replaces its rank. If one replica's own buffers cause a NaN, its de
 kernels, any unsuspicious redo counts as transient.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial

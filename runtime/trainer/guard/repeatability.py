@@ -6,8 +6,6 @@ deterministic, but a race over thousands of additions rarely ends the same way t
 Invariant: the two passes leave no trace in the data position, the generators, the modules or the user's objects.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence

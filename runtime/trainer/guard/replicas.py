@@ -9,8 +9,6 @@ Each share of the state is snapshotted with the checksums of all of it. The next
 do the saver and a restore. A step that is due for a checkpoint or an audit is compared before it is snapshotted.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Final

@@ -4,8 +4,6 @@ The rank that has failed has undone its pass, and keeps running. All ranks then 
 redo the step or pass over it (step.py).
 """
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 

@@ -8,8 +8,6 @@ Invariant: a rank with such a finding enters no barrier, so no later step is com
 Each replica scans all of its state, not only the share that it snapshots, because it may be the only one that is wrong.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Final
 

@@ -3,8 +3,6 @@
 Invariant: every input is the same on all ranks after the barrier, so all ranks decide alike without a vote.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

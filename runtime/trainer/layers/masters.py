@@ -10,8 +10,6 @@ optimizer state, a master that does not exist is created by the next update, fro
 Invariant: outside an update, a weight is the rounding of its master, if it has one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Final

@@ -3,8 +3,6 @@
 Under ZeRO and tensor parallelism, these functions see complete shapes and attributes, but no reliable values.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Collection, Iterator, Mapping, MutableMapping, Sequence
 from typing import Any, Final
@@ -125,7 +123,7 @@ def make_optimizer(make: MakeOptimizer, names: Names, elsewhere: Callable[[], Na
     """
     try:
         made: Any = make(NamedParameters(names))
-    except (ValueError, AssertionError):
+    except ValueError, AssertionError:
         if not (others := elsewhere()):
             raise
         made = make(NamedParameters({**others, **names}))

@@ -4,8 +4,6 @@ A layer function runs with the RNG seeded from (seed, layer index), so a rank ca
 same weights as in any other layout. Optimizer state is read and written per parameter, so it can move with its layer.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections import defaultdict

@@ -11,8 +11,6 @@ Invariant: all copies start with the first place's value and receive the same gr
 trainer/agreement.py verifies that the copies also have the same optimizer settings.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass

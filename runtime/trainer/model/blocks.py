@@ -1,7 +1,5 @@
 """Finds the repeated blocks of a model. A pipeline can be cut before each call of a block and after the last one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 
 from torch import nn

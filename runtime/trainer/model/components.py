@@ -10,8 +10,6 @@ microbatch. Another one may leave out any of them, and may call blocks that have
 A checkpoint resumes even if other data has led to other layers. Each layer has its own seed, so dropout then differs.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Collection, Sequence
 from itertools import takewhile

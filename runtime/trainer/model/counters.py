@@ -7,8 +7,6 @@ increments are added only after the passes.
 A block that is recomputed in the backward pass adds twice.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -42,7 +40,7 @@ class Counters:
             for path, module in parts.modules.items()
             if "track_running_stats" not in vars(module)  # A batch norm counts for its own replica's statistics.
             for key, value in (vars(module) | module._buffers).items()
-            if is_of(value, torch.Tensor) and not (value.requires_grad or value.is_complex())
+            if value is not None and is_of(value, torch.Tensor) and not (value.requires_grad or value.is_complex())
         }
         self._additions: Counter[int] = Counter()  # the most in one traced forward pass
         self._indexed: set[int] = set()  # The trace has added to some of their elements.

@@ -1,7 +1,5 @@
 """What a stage tells the next one about a microbatch, besides the tensors themselves."""
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from collections.abc import Mapping

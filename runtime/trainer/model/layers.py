@@ -6,8 +6,6 @@ parameter that several layers use appears in each under its first name, which ma
 (layers/tied_weights.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The work and the memory of each layer of a traced model on one rank, by which the stages are balanced."""
 
-from __future__ import annotations
-
 from holdfast.proto.planning.default_split import TRAINED_BYTES, Loads
 
 from .slices.model import SlicedModel

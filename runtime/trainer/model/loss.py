@@ -1,7 +1,5 @@
 """Calls a model on a microbatch and takes the loss from its output."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager

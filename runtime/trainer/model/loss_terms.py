@@ -9,8 +9,6 @@ A mean cross-entropy must be weighted by its number of targets, and any other te
 Invariant: counts stay on the device, because reading one would make the host wait in every microbatch.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Follows the targets through a traced forward pass, to learn how the loss can be weighted."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Any, Final

@@ -4,8 +4,6 @@ A description contains plain data only. Container classes are referred to by nam
 each process fills from its own trace of the model, so nothing that another rank sends is imported or unpickled.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import sys
 from abc import ABCMeta

@@ -12,8 +12,6 @@ layer beyond its range, a stage leaves the forward with an exception.
 Invariant: a placeholder is never passed to an operation that runs. A forward that would do so is rejected.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager

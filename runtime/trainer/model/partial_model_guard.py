@@ -3,8 +3,6 @@
 It also records which Trainer owns the model, because two Trainers cannot hold its parameters at the same time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Activation checkpointing of one block, whose recomputation sees the seed and the attributes of its forward."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial

@@ -6,8 +6,6 @@ Snapshots and checkpoints identify a tensor by the path under which it is regist
 follow hooks that only rename; a tensor that a hook drops or transforms keeps its path there.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager

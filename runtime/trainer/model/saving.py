@@ -1,7 +1,5 @@
 """Copies or saves a complete model."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

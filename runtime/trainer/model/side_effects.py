@@ -5,8 +5,6 @@ router logits that way), through attributes of modules (`self.aux_loss = ...`), 
 object that it is passed. The trace refuses a tensor that leaves a block in any other way.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, MutableMapping, Sequence
 from contextlib import contextmanager
 from functools import partial

@@ -1,7 +1,5 @@
 """A model that is split into layers, as the engine uses it."""
 
-from __future__ import annotations
-
 import hashlib
 import warnings
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping

@@ -8,8 +8,6 @@ Invariant: results do not depend on where the stage boundaries are. Every layer 
 and at the start of every layer the live tensors get the memory layout that they would have after a transfer.
 """
 
-from __future__ import annotations
-
 import time
 import traceback
 import weakref

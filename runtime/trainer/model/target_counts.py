@@ -11,8 +11,6 @@ other count, and with `layers=`, the gradients are corrected after the backward 
 linear.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, Final

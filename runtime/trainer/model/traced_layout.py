@@ -7,8 +7,6 @@
 A trace contains no tensors. It depends only on the model's code and one microbatch, so it is equal on all ranks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Mapping
 from dataclasses import dataclass, field
 

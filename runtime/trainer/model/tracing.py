@@ -3,8 +3,6 @@
 No rank needs the real weights for this, and the model is left as it was found.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import defaultdict
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ The script's initial values are retained until the first update, because an earl
 Memory-mapped weights are read, and weights on the meta device are initialised, only on the ranks that host them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial

@@ -3,8 +3,6 @@
 Only matrix products, convolutions and attention count. An expert therefore costs what the tokens that it receives do.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Sequence

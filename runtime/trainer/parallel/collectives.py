@@ -1,7 +1,5 @@
 """Waits for the collectives that ZeRO-2, ZeRO-3 and tensor parallelism run inside a pass or an update."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass

@@ -8,8 +8,6 @@ The first comparison keeps all shapes and random numbers, so an optimizer that b
 Both are made after each step, with small and with large gradients. trial_table.py has the examples.
 """
 
-from __future__ import annotations
-
 import random
 from collections import deque
 from collections.abc import Iterator

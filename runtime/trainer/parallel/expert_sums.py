@@ -4,8 +4,6 @@ An owner gets every microbatch's gradient, in the order of the microbatches. A r
 in every layout, and needs one buffer instead of the several of tree_sum.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import torch

@@ -6,8 +6,6 @@ Buffers are reused across steps, so later steps allocate nothing. A rank with n 
 missing gradient is stored as -0.0, which changes no bit of any sum, and flags record which gradients exist.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final

@@ -11,8 +11,6 @@ replicas nor on their microbatches. With ZeRO-1, a rank needs only its own shard
 skips the second hop. If a host can sum a node alone, it does so first, and sends only that node (host_sums.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial

@@ -10,8 +10,6 @@ A GPU divides a reduction among its threads by the shape and alignment of its in
 on how many blocks the rank has. There, blocks are copied into a float32 matrix whose shape depends only on their size.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections import Counter

@@ -8,8 +8,6 @@ All ranks derive the buckets from the plan and reduce them in one order, last la
 Invariant: memory of a failed step is never reused, because a late message may still be written to it.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence

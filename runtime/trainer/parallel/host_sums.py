@@ -6,8 +6,6 @@ The ranks take turns as the relay, so every network card carries its share. Inva
 that the owner would have made (tree_sum.py), so the bits do not depend on where the ranks run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 

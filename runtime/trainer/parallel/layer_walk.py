@@ -8,8 +8,6 @@ without a microbatch in the last round only walks. Autograd runs its nodes in th
 all later layers are finished when it first needs anything of an earlier one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass

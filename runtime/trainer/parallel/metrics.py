@@ -1,7 +1,5 @@
 """The user's metrics: averaged over a step's microbatches like the loss, with the same result in every layout."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -55,7 +53,7 @@ def totals_of(metrics: Any, mean_count: float = 1.0) -> Totals:
         try:
             total, count = value if isinstance(value, tuple) else (value, mean_count)
             found[str(name)] = scalar(total), scalar(count)
-        except (TypeError, ValueError, RuntimeError):
+        except TypeError, ValueError, RuntimeError:
             raise ConfigError(f"{advice}, and {name!r} is neither") from None
     return found
 

@@ -7,8 +7,6 @@ A trial misses behaviour that needs larger tensors or is confined to steps that 
 that the script has replaced on the object. A `step()` that writes to a global variable or a file does so here too.
 """
 
-from __future__ import annotations
-
 import copy
 import inspect
 from collections import Counter, defaultdict, deque

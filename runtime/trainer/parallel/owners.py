@@ -11,8 +11,6 @@ each replica has an owner. Both hops use communicators that a step has anyway. I
 - Received values are confirmed before they are passed on.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence

@@ -12,8 +12,6 @@ all-to-all, so both hops overlap the backward pass.
 Invariant: memory of a failed step is never reused, because a late message may still arrive in it.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager

@@ -9,8 +9,6 @@ not depend on which rank computed what, and the message does not grow with the n
 parameters. Invariant: the same state gives the same result on every rank and in every layout.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field

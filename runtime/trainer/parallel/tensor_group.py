@@ -5,8 +5,6 @@ migration therefore need not know about groups. Invariant: slices are summed in 
 results depend on the number of slices but not on the size of the group.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 

@@ -10,13 +10,9 @@ for M microbatches), and the nodes of several ranks merge to the same root. Resu
 for 1, 2 and 4 replicas, 1 to 4 stages, and uneven and swapped layouts (docs/adr/0002-dyadic-sums.md).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
-from typing import TypeVar
 
 Node = tuple[int, int]
-T = TypeVar("T")
 
 
 def parent(node: Node) -> Node:
@@ -46,7 +42,7 @@ def maximal_nodes(microbatches: Iterable[int]) -> tuple[Node, ...]:
     return tuple(sorted(nodes, key=lambda node: node[1] << node[0]))
 
 
-def tree_total(nodes: Mapping[Node, T], microbatches: int, add: Callable[[T, T], T]) -> T:
+def tree_total[T](nodes: Mapping[Node, T], microbatches: int, add: Callable[[T, T], T]) -> T:
     """Root of the tree over microbatches 0..microbatches-1, from nodes that cover each exactly once.
 
     Raises KeyError naming a microbatch that no node covers.
@@ -54,12 +50,12 @@ def tree_total(nodes: Mapping[Node, T], microbatches: int, add: Callable[[T, T],
     return _node(nodes, microbatches, add, max(0, (microbatches - 1).bit_length()), 0)
 
 
-def node_total(nodes: Mapping[Node, T], node: Node, add: Callable[[T, T], T]) -> T:
+def node_total[T](nodes: Mapping[Node, T], node: Node, add: Callable[[T, T], T]) -> T:
     """Like tree_total(), for one complete `node`."""
     return _node(nodes, leaves_of(node).stop, add, *node)
 
 
-def _node(nodes: Mapping[Node, T], microbatches: int, add: Callable[[T, T], T], level: int, index: int) -> T:
+def _node[T](nodes: Mapping[Node, T], microbatches: int, add: Callable[[T, T], T], level: int, index: int) -> T:
     """Compute one node. This is not a closure: a recursive closure is a cycle that would keep the gradients alive."""
     if (level, index) in nodes:
         return nodes[(level, index)]

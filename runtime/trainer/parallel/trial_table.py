@@ -4,8 +4,6 @@ zero1_check.py and coupling.py compare runs of one trial's example. A run reache
 or occurs in every k-th step, by setting the step counters forward.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial

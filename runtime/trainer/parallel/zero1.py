@@ -16,8 +16,6 @@ boundaries. Invariants:
 - From optimizer.step() until gather() returns, the weights mix two steps and must not be used as a valid state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import groupby

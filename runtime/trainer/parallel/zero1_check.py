@@ -10,8 +10,6 @@ reveals none of this, so the trial uses its actual settings, on this machine and
 has the examples.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -16,8 +16,6 @@ with the fewest elements so far. Invariants:
 - The same arguments give the same result on every rank.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import zip_longest
 from typing import Final

@@ -1,7 +1,5 @@
 """Temporary changes to an optimizer: other parameters in its groups, and a step without the script's hooks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any

@@ -4,8 +4,6 @@ A placeholder is one NaN expanded to the tensor's shape. It reports the right dt
 and makes accidental use obvious.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager

@@ -3,8 +3,6 @@
 Invariant: nothing here calls state_dict(), in which wrappers and hooks may rename, drop and add keys.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import nn
 

@@ -7,8 +7,6 @@ Invariant: a slice has a multiple of ALIGNMENT elements. Vectorised kernels roun
 update would otherwise depend on how many slices a rank has.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Final

@@ -3,8 +3,6 @@
 It only decides whether to warn, so it may miss code that a later microbatch adds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any
 

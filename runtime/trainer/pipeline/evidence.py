@@ -7,8 +7,6 @@ The values stay on the device until read() is called, which happens only after a
 bit of the step. The faults `nan` and `flip` are injected here, just before the value that they corrupt is recorded.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence

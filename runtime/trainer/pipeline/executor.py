@@ -9,8 +9,6 @@ go to a GradientReducer. schedule.py decides the order of the actions.
 A `hop` is a run of consecutive layers that a microbatch visits on one rank.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
@@ -659,7 +657,7 @@ class _Crossed(torch.autograd.Function):
 
 
 def _crossed(tensor: torch.Tensor) -> torch.Tensor:
-    found: torch.Tensor = _Crossed.apply(tensor)  # type: ignore[no-untyped-call]
+    found: torch.Tensor = _Crossed.apply(tensor)
     return found
 
 

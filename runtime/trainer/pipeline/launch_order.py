@@ -9,8 +9,6 @@ unfinished operation have reached it. This holds even if every operation blocks 
 kernel or the freeing of memory can make it do. It still holds if both ends leave out the same transfers.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The sets of ranks that exchange tensors in a step. Each needs a communicator. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import pairwise
 

@@ -27,8 +27,6 @@ Invariants, which tests/support/schedules.py checks for a given schedule:
 - An in-flight limit is exceeded only where respecting it would deadlock. peak_in_flight is the actual maximum.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import defaultdict, deque
 from collections.abc import Iterable, Mapping, Sequence

@@ -8,8 +8,6 @@ separate message instead of a slice of a flat vector, because an update must not
 alignment. All transfers are posted before any is awaited. Invariant: afterwards, both ranks have identical bits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 

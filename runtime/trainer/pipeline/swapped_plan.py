@@ -14,8 +14,6 @@ Invariants:
 - Swapping depends on a microbatch's number in the step, so the same microbatches are swapped in every layout.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from holdfast.proto.errors import ConfigError

@@ -22,8 +22,6 @@ greedy planner if the result is too long. Invariants:
 - Messages from one rank to another are received in the order in which they are sent; otherwise no result is returned.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass

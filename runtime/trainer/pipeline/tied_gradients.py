@@ -8,8 +8,6 @@ Parameters that occur in the same layers are sent together. All ranks perform th
 only for earlier ones, so they cannot deadlock. A missing gradient is sent as zeros with a flag.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain, pairwise, zip_longest

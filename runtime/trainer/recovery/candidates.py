@@ -10,8 +10,6 @@ Stages that are lost together choose together, so a recovery has at most two pas
 * A rank whose recovery is `unfinished` has no valid state. It retains its initial weights for the next attempt.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import astuple, dataclass
 

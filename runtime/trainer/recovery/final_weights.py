@@ -4,8 +4,6 @@ Its snapshot has only its shards, and the other ranks have left that loop. So a 
 keeps one copy of the complete weights, in a store of the snapshot manager that neither parity nor checkpoints read.
 """
 
-from __future__ import annotations
-
 import logging
 from contextlib import ExitStack, closing, suppress
 

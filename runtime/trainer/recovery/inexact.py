@@ -3,8 +3,6 @@
 Gradient norms need no extra messages, because they are computed for the barrier anyway. rebuild.py rebuilds the layers.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable, Collection, Mapping

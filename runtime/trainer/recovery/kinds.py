@@ -3,8 +3,6 @@
 No configuration of a library is read, so every model is treated alike.
 """
 
-from __future__ import annotations
-
 from torch import nn
 
 from holdfast.ckpt.universal.model_names import unwrapped

@@ -17,8 +17,6 @@ In the code, a `giver` sends, a `taker` receives, and `moments` are optimizer st
 The pause grows with the weights that a rank receives, and includes fetching a departed rank's snapshot.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from concurrent.futures import Future

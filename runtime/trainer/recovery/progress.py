@@ -7,8 +7,6 @@ Stages may have different parameter groups. Each group follows a live one with t
 that the script created most alike. Invariant: everything that agreement.py compares across ranks comes from live ranks.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Mapping, Sequence
 from typing import Any, Final

@@ -10,8 +10,6 @@ Transfers follow one global order, so they cannot deadlock. Invariants:
 * All shards, slices and copies of a parameter have optimizer state of the same age, and the same learning rate.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import astuple
 from typing import Any

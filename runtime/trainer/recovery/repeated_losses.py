@@ -1,7 +1,5 @@
 """Compares the loss of each step that a Trainer repeats after a recovery with the loss that it had before."""
 
-from __future__ import annotations
-
 import math
 
 from holdfast.proto.messages.fingerprint import COMPARED_STEPS, LOSS

@@ -8,8 +8,6 @@ Phases 1 and 3 run only if the Form names a recovery source that needs them. pro
 sources.
 """
 
-from __future__ import annotations
-
 import logging
 from dataclasses import asdict, replace
 

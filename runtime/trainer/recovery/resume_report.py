@@ -1,7 +1,5 @@
 """Tells the user how a pipeline differs from the checkpoint that it has resumed from."""
 
-from __future__ import annotations
-
 import logging
 from dataclasses import asdict
 

@@ -7,8 +7,6 @@ ranks apply it too, with identical results; otherwise the step is repeated.
 This costs no messages in a step without failures. restore.py shares the barrier's result.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import torch

@@ -4,8 +4,6 @@ A rank that had the current state is a source, even if a repartition gives it ot
 too. Invariant: the plan is the same on all ranks, so senders and receivers agree without negotiation.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, replace

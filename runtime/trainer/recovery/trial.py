@@ -5,8 +5,6 @@ report, and dropout is the same in each. Invariant: the data position, generator
 unchanged afterwards, also if the pass is interrupted.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager

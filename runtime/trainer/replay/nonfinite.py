@@ -6,8 +6,6 @@ Infinities can be intended, as in an attention mask, so the search continues unt
 so the step's results do not change. Compiled and scripted modules are checked as a whole.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Compares replayed steps with the run's record, and prints the result and the known reasons for a difference."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from holdfast.proto import exit_codes as exits

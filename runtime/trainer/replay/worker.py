@@ -6,8 +6,6 @@ Invariants: there is no agent, so nothing is snapshotted or saved; and the proce
 of the script cannot overwrite the job's results.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

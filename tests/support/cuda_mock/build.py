@@ -17,8 +17,6 @@ DRIVER = "libcuda.so.1"
 INCLUDES = ("nvidia/cu13", "nvidia/cuda_runtime", "nvidia/nccl", "triton/backends/nvidia", "torch")
 
 
-
-
 def _compile(target, inputs, *flags):
     newest = max(path.stat().st_mtime for path in (*inputs, *SOURCE.glob("*.h")))
     if not target.exists() or target.stat().st_mtime < newest:

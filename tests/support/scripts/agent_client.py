@@ -1,7 +1,5 @@
 """A minimal rank for the launcher's tests, without the runtime: only the hello, lease page and lifeline."""
 
-from __future__ import annotations
-
 import json
 import mmap
 import os

@@ -1,7 +1,5 @@
 """Named mistakes that a user can make in a script. See tests/multiprocess/test_bad_input.py."""
 
-from __future__ import annotations
-
 import socket
 import sys
 from collections.abc import Callable

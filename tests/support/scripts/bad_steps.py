@@ -1,7 +1,5 @@
 """A small job with batch norm, -inf masks and data loader workers, whose samples or updates can go wrong."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import itertools

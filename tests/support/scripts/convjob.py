@@ -1,7 +1,5 @@
 """A convolutional network with batch norm and dropout, under DDP and protect(). It logs each step that it begins."""
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import json

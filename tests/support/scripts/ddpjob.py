@@ -1,7 +1,5 @@
 """An ordinary DistributedDataParallel or FSDP2 script with its own training loop, protected with protect()."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -14,8 +14,6 @@ The model has dropout, the data draws random numbers, gradients are clipped, and
 process without an agent is the reference.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

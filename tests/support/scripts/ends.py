@@ -1,7 +1,5 @@
 """A small job that ends badly: `ends.py error` raises at its third step, every time; `ends.py wait` never ends."""
 
-from __future__ import annotations
-
 import sys
 
 import torch

@@ -1,7 +1,5 @@
 """A typical script: it shards its data, trains by epochs, and validates and lowers the learning rate after each."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

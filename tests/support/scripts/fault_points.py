@@ -1,7 +1,5 @@
 """A DDP or FSDP2 script with fault points throughout a step."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -5,8 +5,6 @@
 One process without an agent is the reference: any layout, with any faults, must end bit-identical to it.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """A tiny job that trains for --steps steps, with a Trainer or with protect(), and can wait before it exits."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import time

@@ -1,7 +1,5 @@
 """Lets a script wait between two steps, so that its job cannot outrun the test or the checkpoint saver."""
 
-from __future__ import annotations
-
 import math
 import os
 import threading

@@ -1,7 +1,5 @@
 """Idioms of public training scripts that no state_dict() covers. Each has its own network, named after it."""
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 

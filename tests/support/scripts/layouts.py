@@ -1,7 +1,5 @@
 """Ranks with tensor parallelism or a ZeroRedundancyOptimizer. See sharded.py, whose functions these resemble."""
 
-from __future__ import annotations
-
 import hashlib
 from typing import Any
 

@@ -11,8 +11,6 @@ swapped stages and leaves the edge layers alone, since their partners hold them.
 end of that step's barrier. The script writes the final state and the results reported for each step.
 """
 
-from __future__ import annotations
-
 import argparse
 import copy
 import json

@@ -4,8 +4,6 @@ what: exit (code 3), kill, stop, hang (an endless loop), slow (1.5 s in one phas
 child behind), hear (waits for a message of the agent), wait (for the file "go").
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -4,8 +4,6 @@ The argument selects one list of TRAININGS. Its training number N leaves its las
 and writes its weights and its validation loss to `LIST-N.pt`. The tests import this file for the models.
 """
 
-from __future__ import annotations
-
 import sys
 from functools import partial
 from pathlib import Path

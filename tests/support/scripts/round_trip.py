@@ -327,8 +327,6 @@ def with_lightning(case):
     return seen
 
 
-
-
 os.environ.update(HF_HUB_OFFLINE="1", ACCELERATE_TORCH_DEVICE="cpu")  # transformers 4 cannot load onto "cpu:0".
 torch.compiler.set_stance("force_eager")  # The wrapper changes the names. Tracing would only take time.
 dist.init_process_group("gloo", timeout=timedelta(minutes=5))

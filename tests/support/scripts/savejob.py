@@ -7,8 +7,6 @@ It has a tied embedding and head, dropout, two parameter groups, nested schedule
 draws random numbers. One process without an agent is the reference. Each rank prints a line per step.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

@@ -4,8 +4,6 @@ run_ranks("sharded.py:train", 4, {"mesh": [4], ...})          digests of the gat
 run_ranks("sharded.py:restore", 3, {"mesh": [3], ...})        the same, after restoring into 3 other processes
 """
 
-from __future__ import annotations
-
 import hashlib
 from typing import Any
 

@@ -3,8 +3,6 @@
 Two ranks read two batches of two samples for each update, in order, so update U has samples 8U-8 to 8U-1.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import os

@@ -5,8 +5,6 @@ twice.py --first N --hurry FILE        the first trainer has N steps, which are 
 twice.py --saved FILE                  the second trainer waits after its first step until that file exists
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

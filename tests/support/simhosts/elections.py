@@ -4,8 +4,6 @@ A coordinator *serves* when it sends a heartbeat that renews the hosts' leases, 
 Invariant: once a coordinator has taken over, no other serves until the next takeover, which has a later term.
 """
 
-from __future__ import annotations
-
 import heapq
 import random
 

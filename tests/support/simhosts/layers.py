@@ -6,8 +6,6 @@ Checked invariants: a partition assigns every layer and every microbatch exactly
 generation, number at least --min-ranks, and include rank 0.
 """
 
-from __future__ import annotations
-
 from functools import cache
 
 from holdfast.proto.messages.rank import Form, LayerCost

@@ -1,7 +1,5 @@
 """Runs a scenario to its end."""
 
-from __future__ import annotations
-
 import os
 import random
 from collections.abc import Callable, Sequence

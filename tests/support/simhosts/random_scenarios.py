@@ -1,7 +1,5 @@
 """Random scenarios by seed, shared by the simulator's tests and its long runs."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Describes a simulated job and its faults."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 UNTIL = 40

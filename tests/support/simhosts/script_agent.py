@@ -1,7 +1,5 @@
 """The simulated agent of a `protect()` script, after Replacer.adopt, Spawner and WarmStandbys."""
 
-from __future__ import annotations
-
 from holdfast.launcher.agent.ranks.spawner import CATCH_UP_STEPS
 from holdfast.launcher.messages import WarmRanks
 from holdfast.proto.messages.agent import Adopt, RankStarted

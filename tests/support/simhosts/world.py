@@ -1,7 +1,5 @@
 """The simulated world: clock, network, machines, groups of ranks, and faults."""
 
-from __future__ import annotations
-
 import heapq
 import random
 from collections.abc import Callable, Mapping

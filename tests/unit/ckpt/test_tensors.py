@@ -1,7 +1,5 @@
 """`holdfast.ckpt.tensors.load`: its results for every format, and its errors."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The demo of recovery from neighbours: which ranks it kills, and its chart. No job is started."""
 
-from __future__ import annotations
-
 import json
 import xml.etree.ElementTree as ElementTree
 from pathlib import Path

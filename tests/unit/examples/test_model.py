@@ -3,8 +3,6 @@
 These tests run in one process without an agent. tests/multiprocess tests the layers in a pipeline.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Schedulers' variables, the rendezvous file and the metrics, without a cluster (tests/cluster has real ones)."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import http.client

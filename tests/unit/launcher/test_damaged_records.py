@@ -1,7 +1,5 @@
 """The readers of Holdfast's own records pass over a damaged one, and what they write has no secrets."""
 
-from __future__ import annotations
-
 import io
 import json
 import logging

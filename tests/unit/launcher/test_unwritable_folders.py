@@ -1,7 +1,5 @@
 """The registry, the run folder and the rendezvous file adapt to folders that are missing or limited."""
 
-from __future__ import annotations
-
 import argparse
 import errno
 import os

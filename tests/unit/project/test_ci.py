@@ -1,7 +1,5 @@
 """The workflow runs what .ci/run does, an unexpected skip fails a run, and long tests run only on request."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

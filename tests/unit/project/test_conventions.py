@@ -4,8 +4,6 @@ Each rule is a function that takes a module and lists its violations. The first 
 violates it, so that a rule that stops detecting anything is noticed.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Callable

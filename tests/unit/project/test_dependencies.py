@@ -1,7 +1,5 @@
 """pyproject.toml declares what the installed package imports, and requires nothing that it does not use."""
 
-from __future__ import annotations
-
 import ast
 import re
 import sys

@@ -1,7 +1,5 @@
 """Every row of the fault tables in tests/faults.md names tests for both APIs, and CI runs one for each."""
 
-from __future__ import annotations
-
 import ast
 import os
 import re

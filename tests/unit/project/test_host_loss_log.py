@@ -1,7 +1,5 @@
 """The host-loss campaign's log tracks which combinations were verified, across interrupted runs."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Cheap checks that keep tests/planted.py working, because it runs rarely."""
 
-from __future__ import annotations
-
 import sys
 from importlib.machinery import PathFinder
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The tables in runtime/base/compat list every private name that the source uses in another library."""
 
-from __future__ import annotations
-
 import ast
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The shared readers and parsers give one result for every common way of saving or typing the same input."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Shared memory and process handles behave alike whichever calls the kernel refuses."""
 
-from __future__ import annotations
-
 import errno
 import mmap
 import os

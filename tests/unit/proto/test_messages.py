@@ -1,7 +1,5 @@
 """Every control-plane value survives the round trip through its protobuf message."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from dataclasses import fields, replace

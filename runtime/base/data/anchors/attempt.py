@@ -1,7 +1,5 @@
 """Judges and undoes an attempt to resume at a mark, which fails if a user's state_dict() omits something."""
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Iterator, Mapping
 from contextlib import suppress

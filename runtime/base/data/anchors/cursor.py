@@ -4,8 +4,6 @@ It consists of the dataset's own state_dict(), if it is the user's class, and of
 stream that it is or holds. Those streams are modified only inside `Cursor.following()`.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -166,7 +164,8 @@ class Cursor:
         """Iterate from a position. `is_start` is true for that before the epoch's first batch."""
         if is_start or self._inner is self._dataset:
             self.load(position)
-            return iter(self._dataset)
+            samples: Iterator[Any] = iter(self._dataset)
+            return samples
         # Accelerate's shard pads its last batch with the samples of the first, so it must see those again.
         shard = copy.copy(self._dataset)
         size = shard.batch_size * (1 if shard.split_batches else shard.num_processes)

@@ -5,8 +5,6 @@ are removed before a batch leaves the iterator. An anchor's keys are stored. Inv
 a mark stays the same `bytes` object until its worker sends the next.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any

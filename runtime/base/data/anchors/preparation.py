@@ -7,8 +7,6 @@ Every rank still reads all rows, so a stream's position does not depend on the l
 preparation only if the script has declared the rows independent, and EAGER_BATCHES have drawn no random numbers.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, Final, TypedDict, TypeGuard

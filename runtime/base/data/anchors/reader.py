@@ -9,8 +9,6 @@ The reader therefore stops marking when a function keeps state, or when work tha
 A batch without a digest gets no mark either. That is so for a nested tensor, unless it has `layout=torch.jagged`.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -372,6 +370,6 @@ def _is_small_array(value: object) -> bool:
     if type(value) is torch.Tensor:
         try:
             value = value.numpy()
-        except (TypeError, RuntimeError):  # numpy has no such dtype, layout or device.
+        except TypeError, RuntimeError:  # numpy has no such dtype, layout or device.
             return False
     return type(value) is np.ndarray and value.dtype.kind in "biufc" and value.nbytes <= MARK_ARRAY_BYTES

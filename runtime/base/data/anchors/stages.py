@@ -8,8 +8,6 @@ Invariant: the library's code computes every sample. A pass runs on a shallow co
 observed, and which shares the state that the dataset's state_dict() reports.
 """
 
-from __future__ import annotations
-
 import copy
 import inspect
 from collections import deque
@@ -183,7 +181,8 @@ class _Pass:
             yield item
 
     def _outputs(self) -> Iterator[Any]:
-        return iter(self._stage._iter_arrow() if self._arrow else self._stage)
+        outputs: Iterator[Any] = iter(self._stage._iter_arrow() if self._arrow else self._stage)
+        return outputs
 
     def _counters(self) -> dict[str, Any]:
         return {key: copy.copy(self._stage._state_dict[key]) for key in self._keys}

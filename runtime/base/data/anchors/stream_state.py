@@ -1,7 +1,5 @@
 """Tells the stored state of a Trainer's anchored stream from that of the loader itself."""
 
-from __future__ import annotations
-
 from typing import Final
 
 ANCHOR_KEY: Final = "holdfast_anchor"

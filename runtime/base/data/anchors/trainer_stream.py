@@ -1,7 +1,5 @@
 """Gives a Trainer's stream a state_dict() that consists of its anchor."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -10,8 +10,6 @@ the file. A cache that cannot be stored withholds only what may describe it: swi
 Random generators and declared states always come back.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass, replace

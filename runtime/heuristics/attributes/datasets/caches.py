@@ -7,8 +7,6 @@ many reads fill it with samples                   a cache       attributes.py de
 many reads fill it otherwise                      progress      it is restored
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Functions that tell how a plain value has changed, and that repeat the change on another value."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict, deque
 from enum import Enum, auto
 from numbers import Integral

@@ -5,8 +5,6 @@ caches.py       tells caches from progress
 reads.py        stores a state without the data and settings in it
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Mapping

@@ -6,8 +6,6 @@ is stored with its first value, so that a later launch takes over only the leave
 stored with a reference to its first read, so that a later launch with other data fills it again instead.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import torch

@@ -1,7 +1,5 @@
 """Values in shared memory. Other processes write to them at any time, so they have no state that belongs to a step."""
 
-from __future__ import annotations
-
 import ctypes
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Control flow around a program's flags: which attributes to watch, and where the block that a test controls ends."""
 
-from __future__ import annotations
-
 import dis
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass

@@ -7,8 +7,6 @@ the scalars that it has set and the hooks that it has removed are part of every 
 Any other boolean is state. It is restored unless it was set together with something that this process lacks.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 A survey never waits for a device and keeps none of the program's tensors alive. Only the comparison reads its samples.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections import defaultdict
 from collections.abc import Iterator, Mapping

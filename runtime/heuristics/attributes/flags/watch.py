@@ -9,8 +9,6 @@ Invariant: the value stays in the instance's `__dict__`.
 Each step that enters the block pays for the surveys, so a block with its entire condition in one `if` costs least.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

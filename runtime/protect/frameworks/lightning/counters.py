@@ -1,7 +1,5 @@
 """The counters of Lightning's fit loop: restoring them, and moving them to where a new launch continues."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Mapping
 from typing import Any

@@ -4,8 +4,6 @@ Lightning takes such a process for a new experiment. It numbers a new folder and
 a checkpoint that is written again a suffix.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

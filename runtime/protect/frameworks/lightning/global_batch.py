@@ -1,7 +1,5 @@
 """--keep-global-batch for Lightning's Trainer, once it has its training loader and before it counts the batches."""
 
-from __future__ import annotations
-
 import os
 from contextlib import ExitStack
 from typing import Any

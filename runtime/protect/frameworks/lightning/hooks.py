@@ -1,7 +1,5 @@
 """Sends Trainer.fit() through the integration for --protect, with a rank for each device."""
 
-from __future__ import annotations
-
 import functools
 import os
 from collections.abc import Callable

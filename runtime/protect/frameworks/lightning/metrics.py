@@ -6,8 +6,6 @@ recomputing a step does not reveal that one was reset.
 A value with a `sync_dist_group`, and metrics beyond the limits, start over. The recovery names them.
 """
 
-from __future__ import annotations
-
 import builtins
 import sys
 from collections.abc import Mapping

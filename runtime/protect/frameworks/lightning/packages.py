@@ -1,7 +1,5 @@
 """Lightning is published twice, with unrelated classes."""
 
-from __future__ import annotations
-
 import sys
 from types import ModuleType
 from typing import Any

@@ -1,7 +1,5 @@
 """What a Lightning checkpoint has beyond the protected state: hyperparameters, and the keys of that state."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Mapping
 from pathlib import PurePath

@@ -1,7 +1,5 @@
 """Whether one of Lightning's own stopping callbacks still ends a training, with the settings of a new launch."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

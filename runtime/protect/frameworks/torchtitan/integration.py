@@ -8,8 +8,6 @@ If a failure has interrupted the asynchronous save of the restored step, that st
 incomplete, and the log names it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """--keep-global-batch for transformers.Trainer, which derives its steps from the loader and the accumulation."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack, nullcontext
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Sends Trainer.train() through the integration for --protect."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from types import ModuleType
 from typing import Any, Final

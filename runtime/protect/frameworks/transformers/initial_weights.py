@@ -7,8 +7,6 @@ prepare()            FSDP2 or DeepSpeed shards parameters without values, which 
 transformers may still show its progress bar, and ZeRO-3 still broadcasts each parameter when the model is constructed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Callable, Iterable, Iterator

@@ -7,8 +7,6 @@ it omits an epoch's last update if that has fewer batches. So the variables get 
     get_batch_samples()     the number of the batch; and no batches for the updates that this epoch has already made
 """
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from typing import Any
 

@@ -6,8 +6,6 @@ get_batch_samples()   commits the previous step, which has been logged, evaluate
 on_train_end          commits the last step with the result of train(), which a restarted script gets again
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

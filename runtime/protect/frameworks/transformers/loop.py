@@ -4,8 +4,6 @@ split_loop.py    from transformers 5.3 on, an epoch and the end of training are 
 inline_loop.py   before that, one method holds the entire loop
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Protocol
 

@@ -4,8 +4,6 @@ Without ZeRO-3, the file is only mapped (restart/deferred_load.py), so any use o
 ZeRO-3, all ranks load it together, so they leave it out only with a permission (skip_permission.py).
 """
 
-from __future__ import annotations
-
 import functools
 import gc
 import itertools
@@ -91,7 +89,7 @@ def _load_partitioned(load: Callable[..., Any], numbers: Iterator[int], model: A
     permission = SkipPermission(f"partitioned load {next(numbers)} of {model.name_or_path}")
     tied = set(model.all_tied_weights_keys)
     with permission.loading():
-        result = ([], tied) if permission.skips else load(model, *given, **named)
+        result: Any = ([], tied) if permission.skips else load(model, *given, **named)
     for name, parameter in model.named_parameters() if permission.skips else ():
         vars(parameter)["_is_hf_initialized"] = name not in tied
     has_buffers = not model.state_dict().keys().isdisjoint(name for name, _ in model.named_buffers())

@@ -1,7 +1,5 @@
 """The stored state of a transformers.Trainer's loop: its counters, its log, its callbacks, and how it has ended."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections import defaultdict

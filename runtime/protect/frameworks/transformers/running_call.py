@@ -1,7 +1,5 @@
 """Reads and sets the local variables of a function that is running further up the stack, as a debugger does."""
 
-from __future__ import annotations
-
 import sys
 import traceback
 from collections.abc import Collection

@@ -5,8 +5,6 @@ process watches for both, and leaves the result to the next one. Invariant: a pr
 permission, so whatever makes it fail, its successor loads the weights.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from enum import IntEnum

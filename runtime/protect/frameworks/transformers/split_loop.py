@@ -1,7 +1,5 @@
 """The loop of transformers 5.3 and later, whose method for an epoch takes its position as arguments."""
 
-from __future__ import annotations
-
 import os
 from contextlib import ExitStack
 from functools import partial

@@ -1,7 +1,5 @@
 """The values that TRL's trainers collect in each step, and of which they log the mean."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from itertools import filterfalse

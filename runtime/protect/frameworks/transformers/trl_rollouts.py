@@ -1,7 +1,5 @@
 """The completions that TRL's GRPOTrainer and RLOOTrainer generate once and then train on for several steps."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

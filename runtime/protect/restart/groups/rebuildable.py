@@ -7,8 +7,6 @@ torch's split_group() and _coalescing_manager(device=...) do not work on an oute
 batch_isend_irecv() is tested only against a mock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -44,7 +42,7 @@ class RebuildableGroup(dist.ProcessGroup):
     """
 
     def __init__(self, rank: int, size: int, name: str, backends: dict[str, str], dispatch: Dispatch) -> None:
-        super().__init__(rank, size)  # type: ignore[call-arg]
+        super().__init__(rank, size)
         self.inner: Any = None
         """torch's group, or None while this one is not connected."""
         self.backends = backends

@@ -6,8 +6,6 @@
 Every rank creates its groups in the same order, so connecting them in that order cannot deadlock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ snapshot replaces those weights in any case.
 Invariant: any other call is answered with exactly what the first process got, or raises NotRecorded.
 """
 
-from __future__ import annotations
-
 import json
 import struct
 import sys

@@ -7,8 +7,6 @@ Invariant: load() runs no collective, because ranks may load a different number 
 parts, and gather() must follow on all ranks before the next forward pass.
 """
 
-from __future__ import annotations
-
 import hashlib
 from abc import ABC, abstractmethod
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """What protect() asks a framework's form of state, and the forms that this process needs."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 from collections.abc import Collection, Mapping, Sequence

@@ -6,8 +6,6 @@ The node saves only the number of its exchange. An activation checkpoint recompu
 owners keep no graph of the first pass, and the backward pass finds that of the recomputation.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -126,7 +124,7 @@ class Dispatcher:
             slices = request.by_slice(module.experts, self._model.slices)
             pairs = order.split([sum(counts.values()) for counts in slices.values()])
             route = _Route(request, dict(zip(slices, pairs, strict=True)), order.argsort().view(chosen.shape))
-        return _Experts.apply(self, route, tokens, scores, *weights)  # type: ignore[no-untyped-call]
+        return _Experts.apply(self, route, tokens, scores, *weights)
 
     def _attributes_of(self, index: int) -> set[tuple[Any, ...]]:
         """The name and value of each scalar in a module, and the name, identity and version of each tensor."""

@@ -8,8 +8,6 @@ without a microbatch, or whose microbatch skips the experts, still launches the 
 Invariant: requests travel over the sockets, because an aborted NCCL transfer must not leave a wrong index or size.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 import torch

@@ -1,7 +1,5 @@
 """Decides which of a model's modules of experts are routed: their weights stay divided, and tokens are sent to them."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager

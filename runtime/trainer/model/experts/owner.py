@@ -4,8 +4,6 @@ Invariant: each microbatch and slice gets a call, a seed and a graph of its own.
 middle of which this code runs, reaches that call. Its bits are therefore the same on every rank.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Protocol

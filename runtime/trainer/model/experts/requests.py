@@ -1,7 +1,5 @@
 """What a replica asks of the experts' owners, and which requests the next exchange serves. No I/O and no tensors."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass

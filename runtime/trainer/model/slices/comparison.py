@@ -3,8 +3,6 @@
 All slices run in this process from a fixed seed, so the verdict is the same on every rank and at every degree.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 from typing import Any, Final

@@ -4,8 +4,6 @@ A slice's values may leave it only through the join, and its gradients only thro
 the right result in one process and a wrong one in a group, so comparison.py cannot find it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field

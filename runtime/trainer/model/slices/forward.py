@@ -7,8 +7,6 @@ The join sums the slices' results, and the fork their gradients. Invariant: a sl
 same random numbers on whichever member it runs, and nothing but TensorGroup.total() adds the values of two slices.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -92,7 +90,7 @@ class _Join(torch.autograd.Function):
 def _fork(group: TensorGroup, tensors: Iterable[torch.Tensor]) -> list[dict[int, torch.Tensor]]:
     """For each local slice: the id of a tensor that needs a gradient -> the slice's alias."""
     shared = {id(tensor): tensor for tensor in tensors if tensor.requires_grad}
-    aliases = iter(_Fork.apply(group, *shared.values()) if shared else ())  # type: ignore[no-untyped-call]
+    aliases = iter(_Fork.apply(group, *shared.values()) if shared else ())
     return [{known: next(aliases) for known in shared} for _ in range(group.count)]
 
 
@@ -147,7 +145,7 @@ class _Call:
 
     def _join(self) -> torch.Tensor:
         self._seed()
-        total: torch.Tensor = _Join.apply(self._group, *self._parts)  # type: ignore[no-untyped-call]
+        total: torch.Tensor = _Join.apply(self._group, *self._parts)
         return total if self._bias is None else total + self._bias.to(total.dtype)
 
     # ---- linear layers ------------------------------------------------------------------------------

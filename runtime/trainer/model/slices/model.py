@@ -1,7 +1,5 @@
 """Decides which regions of a model are sliced, and makes them compute on their slices during a run."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping
 from contextlib import AbstractContextManager

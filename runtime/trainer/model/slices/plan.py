@@ -8,8 +8,6 @@ experts needs `num_experts`, `forward(tokens, chosen, weights)` and weights that
 must compute each token independently, without a capacity limit.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping

@@ -3,8 +3,6 @@
 Verbs are called as a shell would call them. The exit codes, and one line per error, are part of the interface.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

@@ -1,7 +1,5 @@
 """A greedy soup has the members and weights of a plain loop, and a search that stops loses no score."""
 
-from __future__ import annotations
-
 import json
 import math
 import shlex

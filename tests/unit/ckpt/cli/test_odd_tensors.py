@@ -1,7 +1,5 @@
 """An unusual tensor does not keep the commands from the others, and comparing nothing is not "equal"."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 import torch.distributed.checkpoint as dcp

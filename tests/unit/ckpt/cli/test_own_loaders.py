@@ -1,7 +1,5 @@
 """What DCP, transformers and PEFT write, in any release, converts and merges into what their own loaders expect."""
 
-from __future__ import annotations
-
 import copy
 import itertools
 import json

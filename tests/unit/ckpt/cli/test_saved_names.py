@@ -1,7 +1,5 @@
 """An export has the tensors that save_pretrained() writes, and the tools accept a model under either set of names."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """`holdfast ckpt` and load() with URLs as sources and targets, against moto on loopback."""
 
-from __future__ import annotations
-
 import gc
 import json
 import tempfile

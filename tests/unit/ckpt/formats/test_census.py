@@ -1,7 +1,5 @@
 """A tensor that no reader expects is converted or reported in every format, and replicas are compared."""
 
-from __future__ import annotations
-
 import io
 from dataclasses import replace
 from pathlib import Path

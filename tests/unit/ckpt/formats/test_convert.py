@@ -3,8 +3,6 @@
 The source checkpoint is built here, so no framework is needed. tests/interop loads the files in the real frameworks.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from importlib import metadata

@@ -3,8 +3,6 @@
 torch itself writes them here, in one process. Multi-rank jobs are in tests/interop.
 """
 
-from __future__ import annotations
-
 import argparse
 import io
 import math

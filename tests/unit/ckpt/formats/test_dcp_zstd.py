@@ -1,7 +1,5 @@
 """A DCP checkpoint that was saved with torch's ZStandard extension reads like the same checkpoint without it."""
 
-from __future__ import annotations
-
 import shutil
 import tracemalloc
 

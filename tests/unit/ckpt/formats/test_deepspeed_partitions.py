@@ -1,7 +1,5 @@
 """DeepSpeed's partition arithmetic: sizes seen in its own files, and the two ways to locate a parameter in them."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.ckpt.formats.builder import Builder

@@ -4,8 +4,6 @@ The elements of each tensor are numbered, so a shard's values show where it belo
 checkpoints in DeepSpeed itself.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Ambiguous tensor-parallel checkpoints are refused with a clear error, or have their copies compared."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 from typing import Any

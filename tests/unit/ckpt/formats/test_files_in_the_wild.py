@@ -1,7 +1,5 @@
 """Weights are read beside any object and from old files, and a file that is not read is named as what it is."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import copy

@@ -1,7 +1,5 @@
 """Checkpoints that transformers, Accelerate, Lightning and PEFT really saved, converted and loaded there again."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import shutil

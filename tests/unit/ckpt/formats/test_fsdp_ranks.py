@@ -1,7 +1,5 @@
 """Per-rank files that torch has written are joined, and FSDP2 loads those written for another world size."""
 
-from __future__ import annotations
-
 import json
 import math
 from contextlib import contextmanager

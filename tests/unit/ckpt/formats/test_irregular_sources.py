@@ -3,8 +3,6 @@
 Each case could easily be misread silently, or block access to the other tensors in its file.
 """
 
-from __future__ import annotations
-
 import datetime
 import json
 import random

@@ -1,7 +1,5 @@
 """Reading torch.save archives as byte ranges, rejecting hostile archives, and writing archives that torch loads."""
 
-from __future__ import annotations
-
 import io
 import struct
 import zipfile

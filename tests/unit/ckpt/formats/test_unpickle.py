@@ -1,7 +1,5 @@
 """A hostile pickle cannot run code or exhaust resources, and the error names what it attempted."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os

@@ -1,7 +1,5 @@
 """The framed RPC: frames, authentication with the job key, typed errors, and deadlines for slow peers."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

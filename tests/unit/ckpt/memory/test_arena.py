@@ -3,8 +3,6 @@
 The crash tests stop the writer before its n-th store, for every n, and then open the buffer with a new reader.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Snapshot metadata round-trips with the same types and bits, or is rejected with the path of the value."""
 
-from __future__ import annotations
-
 import json
 import math
 import random

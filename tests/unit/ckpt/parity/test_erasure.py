@@ -1,7 +1,5 @@
 """The erasure codec: reconstruction, input validation, and the engine."""
 
-from __future__ import annotations
-
 import ctypes
 import itertools
 import random

@@ -1,7 +1,5 @@
 """Parsing of redundancy codes, shard placement, its errors and warnings, and its JSON form."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import random

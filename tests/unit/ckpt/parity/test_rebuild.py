@@ -3,8 +3,6 @@
 The parity services run in threads of this process, so that a test can hold one of them at an exact point.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 

@@ -1,7 +1,5 @@
 """A restarted parity service must get the topology again, and must not wait for a step that is gone."""
 
-from __future__ import annotations
-
 import errno
 import socket
 import threading

@@ -1,7 +1,5 @@
 """The parts of the parity service that need no process: seal records, buffer choice, and the shared page."""
 
-from __future__ import annotations
-
 import random
 import threading
 import time

@@ -1,7 +1,5 @@
 """Shards read over a real connection in this process: prefetching, and failures between blocks."""
 
-from __future__ import annotations
-
 import random
 import socket
 import threading

@@ -1,7 +1,5 @@
 """gs:// through gcsfs, against a mock of the parts of Google Cloud Storage's JSON API that Holdfast uses."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The storage layer: parsing of URLs, and requests to an S3 server that pages, throttles and fails."""
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

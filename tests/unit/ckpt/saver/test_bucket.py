@@ -1,7 +1,5 @@
 """Savers that write to an S3 server, with and without compression."""
 
-from __future__ import annotations
-
 import os
 import threading
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A disk that fits only the retained checkpoints still gets new ones, and always holds at least one."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

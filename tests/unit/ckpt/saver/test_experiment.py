@@ -1,7 +1,5 @@
 """A checkpoint folder remembers its experiment, and its saver deletes only what no user may want."""
 
-from __future__ import annotations
-
 import json
 import shutil
 

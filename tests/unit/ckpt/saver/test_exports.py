@@ -1,7 +1,5 @@
 """The model folders of --export-dir: what the saver queues and retains, and what its child writes and replaces."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

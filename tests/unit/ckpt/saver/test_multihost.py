@@ -1,7 +1,5 @@
 """Savers of several hosts, run in threads: dividing the work, merging the parts, and losing a host."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import os

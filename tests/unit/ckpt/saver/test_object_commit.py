@@ -1,7 +1,5 @@
 """The commit in object storage, with a writer that dies or is suspended before each of its requests in turn."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

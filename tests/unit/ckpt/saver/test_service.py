@@ -1,7 +1,5 @@
 """The checkpoint saver: choosing a step, copying it, combining the ranks' shares, and handling failures."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

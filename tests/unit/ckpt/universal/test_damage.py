@@ -1,7 +1,5 @@
 """A subset of tests/long/checkpoint_faults.py: seeded damage is located, and crafted pickles are not executed."""
 
-from __future__ import annotations
-
 import random
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Direct I/O writes the same bytes as buffered I/O for any range, and falls back where it is unavailable."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import os

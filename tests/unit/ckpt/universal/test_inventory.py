@@ -1,7 +1,5 @@
 """Every file under a source is converted, copied or reported, and the output keeps the structure of its source."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

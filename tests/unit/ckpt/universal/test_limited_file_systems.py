@@ -1,7 +1,5 @@
 """Checkpoints on file systems that cannot rename folders, lock files or sync folders."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import itertools

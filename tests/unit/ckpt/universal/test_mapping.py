@@ -1,7 +1,5 @@
 """The mapping language: valid and invalid files, their error messages, and the built-in mappings."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

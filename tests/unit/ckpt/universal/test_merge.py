@@ -1,7 +1,5 @@
 """Merging: weights match their formulas, averages match numpy's, and the order of the sources never matters."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from pathlib import Path

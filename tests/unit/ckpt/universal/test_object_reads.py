@@ -1,7 +1,5 @@
 """Opening and reading a checkpoint in Holdfast's format at a URL, against moto on loopback."""
 
-from __future__ import annotations
-
 import threading
 
 import numpy as np

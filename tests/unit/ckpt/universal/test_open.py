@@ -1,7 +1,5 @@
 """Malicious and broken folders each produce one clear error. Their offsets, sizes and paths are never trusted."""
 
-from __future__ import annotations
-
 import gc
 import json
 import os

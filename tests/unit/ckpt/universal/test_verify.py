@@ -1,7 +1,5 @@
 """Verification finds every kind of injected fault and reports its location."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import random

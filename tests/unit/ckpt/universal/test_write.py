@@ -1,7 +1,5 @@
 """Writing and reading universal checkpoints: bits, layout, resume, crash, full disk. No torch."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

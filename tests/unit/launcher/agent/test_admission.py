@@ -1,7 +1,5 @@
 """Where a host finds its secret, which hosts a job admits, and the token at which they arrive."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

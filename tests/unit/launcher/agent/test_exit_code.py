@@ -1,7 +1,5 @@
 """The exit code of `holdfast run` for each way in which a job ends, and the run folder that it leaves."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Which single-host jobs accept more hosts, and what an arriving host does."""
 
-from __future__ import annotations
-
 import os
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace

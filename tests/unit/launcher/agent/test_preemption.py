@@ -1,7 +1,5 @@
 """A file, a command or a time limit as a stop notice."""
 
-from __future__ import annotations
-
 import math
 import signal
 from pathlib import Path

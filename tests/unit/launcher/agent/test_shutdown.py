@@ -1,7 +1,5 @@
 """How jobs end: when stopped ranks may exit, cleanup after a killed agent, and how a rank handles signals."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """The individual deadlines of a job's start-up. sim/test_startup.py tests complete start-ups."""
 
-from __future__ import annotations
-
 import queue
 import socket
 import threading

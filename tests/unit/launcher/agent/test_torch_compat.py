@@ -1,7 +1,5 @@
 """One test for each patch of torch. Each runs torch's own code, so it fails if torch stops using what is patched."""
 
-from __future__ import annotations
-
 import logging
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Tests the model of `holdfast advise` against simulated failures, and the command's output."""
 
-from __future__ import annotations
-
 import json
 import random
 from dataclasses import replace

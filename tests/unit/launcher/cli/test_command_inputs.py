@@ -1,7 +1,5 @@
 """How the commands handle paths, files, limits, unused options and broken environments. No job is started."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The demo's verdict follows from the event log, and its faults do not depend on the partition."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.launcher.cli import demo

@@ -1,7 +1,5 @@
 """The command behind the options of `holdfast run`: interpreters, console scripts and torchrun."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Parsing the arguments of `holdfast run`, separating them from the script's, and the layout of its help."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

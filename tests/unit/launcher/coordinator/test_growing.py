@@ -1,7 +1,5 @@
 """Which hosts get new ranks in a job that started with fewer than it may have."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

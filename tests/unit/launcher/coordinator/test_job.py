@@ -1,7 +1,5 @@
 """Single decisions of a multi-host job. Complete histories are in sim/test_hosts.py."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Single decisions about hosts that leave or join an elastic job. Complete histories are in sim/test_elastic.py."""
 
-from __future__ import annotations
-
 from holdfast.launcher.agent.control.protocol import AgentProtocol
 from holdfast.launcher.coordinator.events import drain, rank_events
 from holdfast.launcher.coordinator.job import Job

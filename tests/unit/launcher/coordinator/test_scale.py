@@ -1,7 +1,5 @@
 """The coordinator's work grows with the number of ranks, not with its square. Work is counted in lines that are run."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import replace

@@ -4,8 +4,6 @@ This covers transport errors: messages that are lost, invented, reordered or sen
 tested in test_quorum.py and test_job.py, and complete histories in sim/test_hosts.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import threading

@@ -1,7 +1,5 @@
 """A job succeeds only if it has finished, and does not restart forever."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.launcher.agent.ranks.failure_detector import Milestone, ends_early

@@ -1,7 +1,5 @@
 """The model of a run and its views, on records whose right answers are known. No job is started."""
 
-from __future__ import annotations
-
 import csv
 import io
 import json

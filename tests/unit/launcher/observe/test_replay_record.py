@@ -1,7 +1,5 @@
 """What a run records for `holdfast replay`, and how the command chooses a step and its starting point."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Schedules, traces, invariants and arguments of `holdfast chaos`, and its preloaded library in one small process."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,7 +1,5 @@
 """The parts of `holdfast check` that need no job: the plan of kills, the comparison, and the digests of a trace."""
 
-from __future__ import annotations
-
 import collections
 import itertools
 import random

@@ -1,7 +1,5 @@
 """Parsing and formatting HOST:PORT, and listening on such addresses."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

@@ -1,7 +1,5 @@
 """A call ends however its server goes away, which gRPC's own retries would prevent."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import socket

@@ -1,7 +1,5 @@
 """Plans for fewer and for more ranks, what the pipeline's schedule makes of them, and `holdfast plan`."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

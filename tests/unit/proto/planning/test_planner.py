@@ -1,7 +1,5 @@
 """The planner's plans and its refusals: cuts, shares, grids."""
 
-from __future__ import annotations
-
 from itertools import combinations, pairwise
 
 import pytest

@@ -1,7 +1,5 @@
 """The choice between the candidates for a lost stage, and the copies that need no estimate."""
 
-from __future__ import annotations
-
 import json
 import math
 

@@ -1,7 +1,5 @@
 """The recovery source of each rank when there is no snapshot of the last step."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

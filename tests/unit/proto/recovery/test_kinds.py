@@ -1,7 +1,5 @@
 """Which blocks a lost block of a hybrid model, or of a model with several components, is rebuilt from."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.proto.recovery.kinds import FROZEN, Kind, component_of, families_of

@@ -1,7 +1,5 @@
 """Rebuilding a stage from its neighbours, against the formula written out plainly."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import pytest

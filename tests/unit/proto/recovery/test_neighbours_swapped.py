@@ -1,7 +1,5 @@
 """CheckFree+ as recipes: what a lost rank of the swapped plan is rebuilt from, against the rules written out."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.proto.errors import ConfigError

@@ -1,7 +1,5 @@
 """The resume decision, as values."""
 
-from __future__ import annotations
-
 import itertools
 from dataclasses import replace
 

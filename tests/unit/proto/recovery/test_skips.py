@@ -1,7 +1,5 @@
 """What a launch makes of the skips that a checkpoint has stored."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.proto.errors import ConfigError

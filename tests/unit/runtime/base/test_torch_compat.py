@@ -1,7 +1,5 @@
 """One test for each patch of torch, which fails if torch changes the internals that the patch relies on."""
 
-from __future__ import annotations
-
 import inspect
 
 import pytest

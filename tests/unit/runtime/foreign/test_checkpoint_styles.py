@@ -1,7 +1,5 @@
 """Each style of torch.save file continues as the unbroken script does, or is refused with the deciding option."""
 
-from __future__ import annotations
-
 import argparse
 import copy
 from dataclasses import dataclass, field, replace

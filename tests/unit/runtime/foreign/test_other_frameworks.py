@@ -1,7 +1,5 @@
 """A Trainer and a protected loop continue the training of a plain torch script from its own checkpoint."""
 
-from __future__ import annotations
-
 import copy
 
 import pytest

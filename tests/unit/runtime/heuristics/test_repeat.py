@@ -1,7 +1,5 @@
 """A repeated setup leaves the job's files alone, and an interrupted torch.save() leaves no partial file."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import math

@@ -1,7 +1,5 @@
 """Everyday setups leave the files that they leave if they run once."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import errno

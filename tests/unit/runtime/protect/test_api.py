@@ -1,7 +1,5 @@
 """`Protected` shows only what users call."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 import textwrap

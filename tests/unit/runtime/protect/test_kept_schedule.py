@@ -1,7 +1,5 @@
 """--keep-global-batch notices a schedule that differs from its checkpoint's."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch.optim.lr_scheduler import CosineAnnealingLR, LambdaLR

@@ -1,7 +1,5 @@
 """Ranks without a barrier never lose the step that all of them hold, whatever their pace and message delays."""
 
-from __future__ import annotations
-
 import random
 from collections import deque
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Text that a program has not declared is stored only under its user's keys, and comes back with any of them."""
 
-from __future__ import annotations
-
 import binascii
 import re
 from contextlib import suppress

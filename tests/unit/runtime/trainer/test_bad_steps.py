@@ -1,7 +1,5 @@
 """Suspicious steps are redone, and the wrong value is traced to its origin, with threads as ranks."""
 
-from __future__ import annotations
-
 import math
 import os
 import random

@@ -1,7 +1,5 @@
 """Data that differs between ranks or across a failure never corrupts the model, and is never reported as exact."""
 
-from __future__ import annotations
-
 import os
 import random
 import signal

@@ -1,7 +1,5 @@
 """Sources of microbatches: a dataset is a pure function of (step, microbatch), a stream has a position."""
 
-from __future__ import annotations
-
 import contextlib
 import multiprocessing
 import random

@@ -1,7 +1,5 @@
 """Deriving plans from the Trainer's arguments: blocks are found cheaply, and invalid layouts give one-line errors."""
 
-from __future__ import annotations
-
 import random
 import resource
 import subprocess

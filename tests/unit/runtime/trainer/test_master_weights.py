@@ -1,7 +1,5 @@
 """Trainer(master_weights=True): 16-bit weights, updated through float32 masters that are part of the state."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

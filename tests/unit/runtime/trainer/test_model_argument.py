@@ -1,7 +1,5 @@
 """Trainer(model=...) when ranks are lost for good, rebuilt from neighbours, or swapped. Ranks are threads."""
 
-from __future__ import annotations
-
 import copy
 import difflib
 from pathlib import Path

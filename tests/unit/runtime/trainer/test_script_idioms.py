@@ -1,7 +1,5 @@
 """Common idioms in layers, losses and learning rates give single-process bits in every layout and after a kill."""
 
-from __future__ import annotations
-
 import copy
 import random
 from typing import Any

@@ -1,7 +1,5 @@
 """A non-finite state is never snapshotted, and what is infinite by design is left alone. Threads are the ranks."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from typing import Any

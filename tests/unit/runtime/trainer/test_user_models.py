@@ -1,7 +1,5 @@
 """Realistic user models give the losses of a plain training loop, and identical bits in every layout."""
 
-from __future__ import annotations
-
 import copy
 import functools
 import math

@@ -3,8 +3,6 @@
 Nothing here imports DeepSpeed before the script has.
 """
 
-from __future__ import annotations
-
 import functools
 from collections import OrderedDict
 from collections.abc import Callable, Mapping

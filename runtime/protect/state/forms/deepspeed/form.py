@@ -1,7 +1,5 @@
 """DeepSpeed's entry in the registry."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

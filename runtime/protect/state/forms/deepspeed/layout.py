@@ -8,8 +8,6 @@ Each part is a range of a parameter's elements, so snapshots and checkpoints do 
 belongs to no parameter and is not stored. Nothing here imports DeepSpeed.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """What DeepSpeed's PipelineEngine adds to an engine: numbered and tied layers, and a loader that it reads itself."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any

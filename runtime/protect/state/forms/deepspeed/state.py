@@ -5,8 +5,6 @@ counters, loss scale, scheduler      engine.py
 a pipeline's position in its data    pipeline.py
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Megatron Core's entry in the registry."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Final
 

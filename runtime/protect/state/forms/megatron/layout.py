@@ -6,8 +6,6 @@
 The distributed optimizer divides a rank's slices further, into flat ranges. Nothing here imports Megatron.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace

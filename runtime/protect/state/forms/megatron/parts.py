@@ -4,8 +4,6 @@ Megatron's optimizers wrap a torch optimizer, which trains master copies or this
 the model declares where they belong (state.py), they are snapshotted as they are, as the rank's part.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from typing import Any, Final

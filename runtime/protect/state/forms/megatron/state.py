@@ -4,8 +4,6 @@ With the distributed optimizer, a rank stores only the ranges of the weights tha
 step, whereas `overlap_param_gather` fetches the others in the next forward pass.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, Final

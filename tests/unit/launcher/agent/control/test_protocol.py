@@ -1,7 +1,5 @@
 """How an agent finds the leader: order, timeouts and promises. No threads, streams or real clock are used."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

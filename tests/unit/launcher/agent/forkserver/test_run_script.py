@@ -1,7 +1,5 @@
 """A script behaves the same in a fork of the fork server as in a fresh process. Each test runs both and compares."""
 
-from __future__ import annotations
-
 import zipfile
 from collections.abc import Iterator
 from pathlib import Path

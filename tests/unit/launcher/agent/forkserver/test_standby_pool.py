@@ -1,7 +1,5 @@
 """The early start of the fork server, the standby pool, and the imports that standbys learn from ranks."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

@@ -1,7 +1,5 @@
 """When an agent checks a device, how a check ends, and what the run folder records."""
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What is logged when a rank dies: one traceback with the user's frames, or an OOM kill."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

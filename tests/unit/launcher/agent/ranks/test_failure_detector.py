@@ -1,7 +1,5 @@
 """Every rule of judge() and why_not_replace(), with values that a reader can check by eye."""
 
-from __future__ import annotations
-
 import os
 import signal
 from typing import Any

@@ -1,7 +1,5 @@
 """How an agent counts lost ranks, and carries out the orders to restart the ranks of a `protect()` script."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from types import SimpleNamespace
 from unittest.mock import MagicMock

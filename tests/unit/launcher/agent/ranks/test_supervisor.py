@@ -1,7 +1,5 @@
 """How the supervisor handles early orders, deadlocked ranks, fencing and a stopped job."""
 
-from __future__ import annotations
-
 import signal
 import threading
 from functools import partial

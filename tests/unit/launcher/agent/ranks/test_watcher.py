@@ -1,7 +1,5 @@
 """What the watcher observes of a rank, including while the rank is writing its lease page."""
 
-from __future__ import annotations
-
 import ctypes
 import itertools
 import os

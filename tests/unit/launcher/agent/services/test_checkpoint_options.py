@@ -1,7 +1,5 @@
 """Validation of the checkpoint options of `holdfast run`, and the agent's handling of the saver's reports."""
 
-from __future__ import annotations
-
 import argparse
 import re
 import shutil

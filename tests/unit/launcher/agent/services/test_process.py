@@ -1,7 +1,5 @@
 """Supervision of a daemon: when it is restarted, and how it is stopped."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

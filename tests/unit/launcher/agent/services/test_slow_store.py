@@ -1,7 +1,5 @@
 """The agent's daemons when the object store of --checkpoint-dir is slow or down."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from dataclasses import replace

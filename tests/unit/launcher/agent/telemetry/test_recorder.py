@@ -1,7 +1,5 @@
 """Recording from a rank's lease page into the run's folder, also with a disk that is full or hangs."""
 
-from __future__ import annotations
-
 import math
 import os
 import threading

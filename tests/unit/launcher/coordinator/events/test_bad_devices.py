@@ -1,7 +1,5 @@
 """Whether the leader blames a device or the script, and where the rank goes."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

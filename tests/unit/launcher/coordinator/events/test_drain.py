@@ -1,7 +1,5 @@
 """`holdfast drain --undo` frees the places that the drain took, wherever the rank runs by then."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.launcher.cli.status import describe

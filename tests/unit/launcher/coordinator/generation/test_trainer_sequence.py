@@ -1,9 +1,6 @@
 """How the coordinator handles ranks that are in different trainers of the same script."""
 
-from __future__ import annotations
-
 from dataclasses import replace as changed
-from typing import TypeVar
 
 import pytest
 import torch
@@ -19,15 +16,13 @@ from holdfast.proto.messages.agent import RankExited, StopJob
 from holdfast.proto.messages.rank import Fence, Form, Hello, Join
 from holdfast.runtime import Trainer
 
-T = TypeVar("T", bound=Action)
-
 
 def joined(rank: int, trainer: int, live: int, *held: int, incarnation: int = 0) -> Join:
     told = Join(rank, live, (rank,), {rank: frozenset(held)}, incarnation=incarnation, plan=f"plan {trainer}")
     return changed(told, until={1: 5, 2: 9, 3: 4}[trainer], trainer=trainer)
 
 
-def one(kind: type[T], actions: list[Action]) -> T:
+def one[T: Action](kind: type[T], actions: list[Action]) -> T:
     (found,) = (action for action in actions if isinstance(action, kind))
     return found
 

@@ -1,7 +1,5 @@
 """When the coordinator warns that protection is missing, and when it must not."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.ckpt.parity.placement.place import place

@@ -1,7 +1,5 @@
 """Slow ranks are reported and get less work, and noise changes nothing."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ These tests run only the protocol, under a test clock. test_takeover.py covers g
 complete histories.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable
 from dataclasses import replace

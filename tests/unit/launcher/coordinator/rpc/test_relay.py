@@ -1,7 +1,5 @@
 """Ranks reach the leader transparently through the coordinator of their own host."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections.abc import AsyncIterator

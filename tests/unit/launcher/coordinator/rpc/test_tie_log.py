@@ -1,7 +1,5 @@
 """The tie-break log in a real folder."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The decisions about audited steps."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from holdfast.launcher.coordinator.script.audits import Audits

@@ -1,7 +1,5 @@
 """The decisions about a step that made the state of a protect() script non-finite."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from holdfast.launcher.coordinator.script.redo import GATHER_NS, BadStep, Decision, ScriptRedo

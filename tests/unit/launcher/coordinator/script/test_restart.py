@@ -1,7 +1,5 @@
 """All ranks of a `protect()` script restart when one is lost, and find each other again."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from holdfast.launcher.coordinator import dispatch

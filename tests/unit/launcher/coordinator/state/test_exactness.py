@@ -1,7 +1,5 @@
 """An inexact run is reported as such until it is exact again. Also covers the options that allow inexact recovery."""
 
-from __future__ import annotations
-
 import argparse
 
 import pytest

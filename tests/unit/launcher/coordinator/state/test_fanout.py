@@ -1,7 +1,5 @@
 """Each rank's Form contains what it needs for its part in the generation, and no more."""
 
-from __future__ import annotations
-
 from itertools import permutations
 
 from hypothesis import given

@@ -1,7 +1,5 @@
 """The assignment of lost ranks to hosts, and leases and liveness ports under a clock that the test controls."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """Single decisions about generations. Complete histories are in sim/test_membership.py."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.launcher.coordinator.events import rank_events

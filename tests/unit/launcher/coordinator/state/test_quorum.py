@@ -1,7 +1,5 @@
 """The rules for elections and for committing a membership change. Complete histories are in sim/test_hosts.py."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from hypothesis import given

@@ -1,7 +1,5 @@
 """Random numbers by key: the same in every layout, and safe with several threads in one process."""
 
-from __future__ import annotations
-
 import random
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The dispatch mode of --audit-every finds wrong products, raises no false alarm, and changes no bit."""
 
-from __future__ import annotations
-
 import itertools
 import math
 

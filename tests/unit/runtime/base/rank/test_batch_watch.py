@@ -1,7 +1,5 @@
 """Which errors a rank blames on the batch that it watches."""
 
-from __future__ import annotations
-
 import ctypes
 import signal
 import threading

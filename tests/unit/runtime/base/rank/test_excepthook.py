@@ -1,7 +1,5 @@
 """A rank reports its own errors, and not those that another rank's loss has caused."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The hang probe reports only provable findings. Each case runs in its own thread."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

@@ -1,7 +1,5 @@
 """What a rank records in its lease page: its longest phase (under a fake clock) and hang findings."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.launcher.agent.ranks.failure_detector import Standing

@@ -1,7 +1,5 @@
 """A rank's handling of coordinator orders: those of an ended generation have no effect, however late they arrive."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.proto.errors import Fenced

@@ -1,7 +1,5 @@
 """A resume compares the script with the checkpoint, and restores from disk whatever it restores from memory."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 

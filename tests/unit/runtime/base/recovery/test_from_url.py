@@ -1,7 +1,5 @@
 """What a rank offers for a recovery when the job's checkpoints are in object storage."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

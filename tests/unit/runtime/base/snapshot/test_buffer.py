@@ -1,7 +1,5 @@
 """Snapshot buffers: frozen weights, spares, the host's memory budget, and verification during a restore."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import mmap

@@ -1,7 +1,5 @@
 """Which snapshot ranks retain for the saver and for how long; restoring from disk; and remapping to a new layout."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from pathlib import Path

@@ -5,8 +5,6 @@ the others hold, and each starts a snapshot if the rule allows it. A step's pari
 all ranks hold the step, or never if they do not hold it long enough. The properties state the invariants.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 import pytest

@@ -1,7 +1,5 @@
 """Replicated state: its division into shares, and their images."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """A DTensor's local shard is located where torch has put it."""
 
-from __future__ import annotations
-
 import itertools
 import json
 from itertools import product

@@ -1,7 +1,5 @@
 """Any StateOwner can be snapshotted and restored, also under a different plan."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator, Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A program that is restarted after any step continues as the same program does without a restart."""
 
-from __future__ import annotations
-
 import enum
 import io
 import queue

@@ -1,7 +1,5 @@
 """A program with a once-only flag ends with the same weights after two restarts as without Holdfast."""
 
-from __future__ import annotations
-
 import copy
 import sys
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """What changes in a dataset comes back together or not at all, and a batch that differs names where it came from."""
 
-from __future__ import annotations
-
 import io
 import random
 import traceback

@@ -1,7 +1,5 @@
 """A user's loader resumes at exactly the next batch, with the same random numbers."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 import json

@@ -1,7 +1,5 @@
 """A protected loop gets the batches and random numbers of the original, and a restart at any step changes neither."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import random

@@ -1,7 +1,5 @@
 """A model's DDP wrapper is found although the framework that has created it does not keep it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

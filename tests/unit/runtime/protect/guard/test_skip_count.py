@@ -1,7 +1,5 @@
 """Skipped updates are counted, and a job that only skips does not succeed."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A skipped step leaves an optimizer as a plain loop does that has not called its step()."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """A warm standby repeats a rank's first call of a compiled model, which leaves nothing behind but compiled code."""
 
-from __future__ import annotations
-
 import copy
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Finding the launcher of a rank that has no agent, using a fake /proc."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """holdfast.build() skips initial draws only where the script cannot tell the difference."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 import random

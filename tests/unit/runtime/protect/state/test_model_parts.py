@@ -1,7 +1,5 @@
 """Ranks that hold different parts of a model get their own state back, and are never taken for replicas."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

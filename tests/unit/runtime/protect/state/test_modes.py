@@ -1,7 +1,5 @@
 """A layer whose train() and eval() change its weights is restored as it was, whichever mode it is in now."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

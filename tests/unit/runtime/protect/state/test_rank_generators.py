@@ -1,7 +1,5 @@
 """After a resume in another layout, ranks share random numbers exactly if they would in a fresh job of that layout."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from contextlib import contextmanager

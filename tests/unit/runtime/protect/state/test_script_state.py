@@ -1,7 +1,5 @@
 """Objects passed to protect() are snapshotted under the model's own names and restored in another process."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from dataclasses import replace

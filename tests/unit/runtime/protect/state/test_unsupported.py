@@ -1,7 +1,5 @@
 """Setups that protect() cannot snapshot are refused at once, by name."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from types import ModuleType, SimpleNamespace

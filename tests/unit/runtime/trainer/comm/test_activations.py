@@ -1,7 +1,5 @@
 """Activations are sent with their shapes, which may differ for every microbatch."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """Messages between ranks over real sockets: delivery, changes of generation, and interrupted waits."""
 
-from __future__ import annotations
-
 import os
 import random
 import socket

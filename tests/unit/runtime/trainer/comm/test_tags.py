@@ -1,7 +1,5 @@
 """Tags of messages between ranks."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

@@ -1,7 +1,5 @@
 """A layer that is built without initialising its weights is otherwise identical to one that is built normally."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import Any

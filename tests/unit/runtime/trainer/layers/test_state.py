@@ -1,7 +1,5 @@
 """A rank's named state is built identically in every layout, and is snapshotted and restored bit for bit."""
 
-from __future__ import annotations
-
 import copy
 import random
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A microbatch may skip a component, whichever one is traced. The oracle is a plain loop, and the ranks are threads."""
 
-from __future__ import annotations
-
 import copy
 from functools import cache
 

@@ -1,7 +1,5 @@
 """A step of Trainer(model=...) has the gradients of plain torch, however many terms the model's loss has."""
 
-from __future__ import annotations
-
 import copy
 import itertools
 from functools import partial

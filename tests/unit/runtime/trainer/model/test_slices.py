@@ -1,7 +1,5 @@
 """A sliced model has the unsliced model's gradients and the same bits at every degree, or is refused with a reason."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

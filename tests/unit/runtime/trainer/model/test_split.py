@@ -1,7 +1,5 @@
 """A model that is split at any layer computes the unsplit model's bits, or is rejected with a specific reason."""
 
-from __future__ import annotations
-
 import copy
 import random
 from dataclasses import dataclass

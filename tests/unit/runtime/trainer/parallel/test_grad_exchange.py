@@ -1,7 +1,5 @@
 """Gradient reduction gives single-process bits for any assignment of microbatches, with bounded traffic."""
 
-from __future__ import annotations
-
 import gc
 import math
 import threading

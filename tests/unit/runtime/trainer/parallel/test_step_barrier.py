@@ -1,7 +1,5 @@
 """The step barrier sums the ranks' contributions with identical bits in any order."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 import math

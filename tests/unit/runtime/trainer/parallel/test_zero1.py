@@ -1,7 +1,5 @@
 """ZeRO-1: shard boundaries, bit-identical updates, unsupported optimizers, and failures."""
 
-from __future__ import annotations
-
 import math
 import random
 import re

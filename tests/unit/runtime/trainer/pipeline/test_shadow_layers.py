@@ -1,7 +1,5 @@
 """Shadow layers stay bit-identical to their sources, at a known cost in traffic. One process plays all ranks."""
 
-from __future__ import annotations
-
 import torch
 from torch import nn
 

@@ -1,7 +1,5 @@
 """The swapped plan: the order of visits, the placement of shadows, and invalid arguments."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

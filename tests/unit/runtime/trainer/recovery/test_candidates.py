@@ -3,8 +3,6 @@
 The "pretrained" model has blocks that differ widely, and its targets are its own initial outputs plus a little noise.
 """
 
-from __future__ import annotations
-
 import copy
 import logging
 from dataclasses import replace

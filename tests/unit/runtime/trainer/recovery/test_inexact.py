@@ -1,7 +1,5 @@
 """The learning rate of rebuilt layers, and the state that a rank retains for recovery without a snapshot."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """A job that is repartitioned during training gives the bits of an uninterrupted single-rank run."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import random

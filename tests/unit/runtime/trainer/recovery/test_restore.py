@@ -4,8 +4,6 @@ The reference is a single engine that trains normally, and to whose layers the t
 That is the paper's average; test_candidates.py covers the other candidates.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -4,8 +4,6 @@ The edge layers and their optimizer state stay exact whichever rank is lost. For
 engine that trains in the swapped order, and to which the test applies the expected rebuild.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest
