@@ -12,6 +12,7 @@ Tests marked `long` are deselected unless HOLDFAST_LONG is set. `make long-varia
 """
 
 import gc
+import multiprocessing
 import os
 import re
 import signal
@@ -38,6 +39,9 @@ from holdfast.runtime.base.repeat.patches import search_in_advance
 from support import fault_table
 from support.costs import Costs, file_of
 from support.variants import LONG, scaled
+
+# Workers of the default start method could not import a test's classes. test_default_workers.py covers it with jobs.
+multiprocessing.set_start_method("fork", force=True)
 
 # A run in the background or under nohup ignores these signals, and every process that the tests start would inherit
 # that.

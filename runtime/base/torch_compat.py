@@ -24,6 +24,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import torch
+from torch.autograd.graph import saved_tensors_hooks
 from torch.distributed import BuiltinCommHookType, HashStore, PrefixStore, Store, distributed_c10d
 from torch.nn.parallel import DistributedDataParallel
 from torch.overrides import TorchFunctionMode
@@ -360,6 +361,13 @@ def checkpoint_region() -> object | None:
     return hooks[0] if hooks and getattr(hooks[0], "__qualname__", "").startswith("_checkpoint_hook") else None
 
 
+def saving_through(pack: Callable[[torch.Tensor], Any], unpack: Callable[[Any], torch.Tensor]) -> saved_tensors_hooks:
+    """Holdfast's own hooks. From 2.16 on, a selective checkpoint raises inside hooks that it takes for the user's."""
+    marked = partial(pack)
+    vars(marked).update(_checkpoint_internal=True, _user_hooks=None)
+    return saved_tensors_hooks(marked, unpack)
+
+
 def module_of(tensors: Iterable[torch.Tensor]) -> torch.nn.Module:
     """A module whose parameters "0", "1", ... are these very tensors, even those that are not nn.Parameter."""
     module = torch.nn.Module()
@@ -544,9 +552,11 @@ def completed_work(result: list[torch.Tensor]) -> Any:
 def flight_records(*, entries: bool) -> list[dict[str, Any]]:
     """The dump of each of torch's flight recorders. Without `entries`, only the process groups' counters."""
     c10d: Any = torch._C._distributed_c10d
-    dumps = [c10d._dump_fr_trace_json(entries, False)]
-    with suppress(TypeError):  # From 2.16 on, the newer NCCL backends have a recorder each, which has a name.
-        dumps += [c10d._dump_fr_trace_json(entries, False, name) for name in ("nccl", "nccl2", "nccl-lazy")]
+    dumps = []
+    if hasattr(c10d, "_dump_fr_trace_json"):  # The stubs of 2.9 lack it.
+        dumps.append(c10d._dump_fr_trace_json(entries, False))
+        with suppress(TypeError):  # From 2.16 on, the newer NCCL backends have a recorder each, which has a name.
+            dumps += [c10d._dump_fr_trace_json(entries, False, name) for name in ("nccl", "nccl2", "nccl-lazy")]
     if hasattr(c10d, "_dump_nccl_trace_json"):  # only in builds with NCCL
         dumps.append(c10d._dump_nccl_trace_json(entries, False))
     return [json.loads(dump) for dump in dumps]

@@ -56,7 +56,7 @@ optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 2)
 data = torch.utils.data.TensorDataset(torch.arange(6.0).view(3, 2))
 data.set_epoch = lambda epoch: None
-loader = torch.utils.data.DataLoader(data, num_workers=1, persistent_workers=True)
+loader = torch.utils.data.DataLoader(data, num_workers=1, persistent_workers=True, multiprocessing_context="fork")
 model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
 run = holdfast.accelerate.protect(accelerator)
 for step, (x,) in run.batches(loader, until=5):

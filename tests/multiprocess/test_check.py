@@ -175,7 +175,7 @@ model = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Dropout(0.2), nn.Li
 optimizer = torch.optim.AdamW(model.parameters())
 scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
 data = torch.utils.data.TensorDataset(torch.randn(40, 4), torch.randn(40, 1))
-loader = torch.utils.data.DataLoader(data, batch_size=4, shuffle=True, num_workers=1)
+loader = torch.utils.data.DataLoader(data, batch_size=4, shuffle=True, num_workers=1, multiprocessing_context="fork")
 run = holdfast.protect(model, optimizer, scheduler)
 for epoch in run.epochs(1000):
     for step, (x, y) in run.batches(loader):

@@ -40,7 +40,7 @@ from holdfast.launcher.trial.faults.namespaces import (
 
 from support import jobs, relay, warm
 from support.relay import Shape
-from support.waiting import Found, wait_for
+from support.waiting import wait_for
 
 TAIL: Final = 3000
 # The contents of a host's /etc/hosts: nothing, its own name as 127.0.1.1 (as on Debian), its own name with its own
@@ -133,7 +133,7 @@ class Host(EmulatedHost):
         code = "import socket, sys; s = socket.socket(); s.bind((sys.argv[1], 0)); print(s.getsockname()[1])"
         return int(self.run(self.python(code, self.address)))
 
-    def wait_for(self, found: Callable[[], Found] | str, deadline_s: float) -> Found | str:
+    def wait_for[Found](self, found: Callable[[], Found] | str, deadline_s: float) -> Found | str:
         """Wait until the predicate is true, or the text is in any output of this host's processes."""
         if not isinstance(found, str):
             return wait_for(found, deadline_s)

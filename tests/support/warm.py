@@ -36,6 +36,7 @@ import socket
 import subprocess
 import sys
 import traceback
+import warnings
 from collections.abc import Sequence
 from pathlib import Path
 from types import SimpleNamespace
@@ -423,7 +424,9 @@ def _fork_service(popen: subprocess.Popen, *given: Any) -> None:
     if not isinstance(words, list) or "".join(map(str, words[2:3])) not in SERVICES or "grpc._channel" in sys.modules:
         EXECUTE(popen, *given)
         return
-    if pid := os.fork():
+    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # Its store has threads.
+        pid = os.fork()
+    if pid:
         popen.pid, popen._child_created = pid, True
         popen._close_pipe_fds(*(call[name] for name in PIPES))
         return

@@ -304,13 +304,15 @@ def _finish(loaded: frozenset[str]) -> int:
             step()
         except BaseException as error:  # for example, Ctrl-C while a thread is being joined
             _print_uncatchable(f"Exception ignored in: {threading!r}", error)
-    for stream in (sys.stdout, sys.stderr):
+    for name in ("stdout", "stderr"):
+        stream = getattr(sys, name)
         try:
             if stream is not None and not getattr(stream, "closed", False):  # A tee often has only two methods.
                 stream.flush()
         except Exception as error:
             code = UNFLUSHED
-            _print_uncatchable(f"Exception ignored in: {stream!r}", error)
+            _print_uncatchable(f"Exception ignored while flushing sys.{name}:", error)
+    del stream
     _destroy_objects(loaded)
     ctypes.CDLL(None).fflush(None)  # flush the output of C libraries
     return code
@@ -327,6 +329,7 @@ def _destroy_objects(loaded: frozenset[str]) -> None:
             signal.signal(number, signal.SIG_DFL)
     for name in ("last_type", "last_value", "last_traceback"):
         sys.__dict__.pop(name, None)
+    sys.stdout = sys.__stdout__
     sys.excepthook, threading.excepthook = sys.__excepthook__, lambda args: None
     gc.collect()  # orders objects from owner to owned, so a text wrapper is closed before its file
     modules = []

@@ -20,10 +20,11 @@ class Guarded:
 
 
 GUARDED: Final = (
+    Guarded("runtime/base/device/backend.py:numa_node", "pci_device_id pci_domain_id", tested="pci_bus_id"),
     Guarded("runtime/base/rank/collective_marks.py:_unhook", "unregister_post_hook", tested="unregister_pre_hook"),
     Guarded(
         "runtime/base/rank/collective_marks.py:follow_groups",
-        "group_name register_post_hook",
+        "register_post_hook",
         tested="register_pre_hook",
     ),
 )

@@ -218,7 +218,7 @@ def spare_bytes(device: torch.device) -> int:
 def numa_node(device: torch.device) -> int | None:
     """The NUMA node that a GPU is attached to, or None if sysfs does not name one."""
     describe = getattr(torch.get_device_module(device), "get_device_properties", None) if device.type != "cpu" else None
-    if describe is None or not hasattr(gpu := describe(device), "pci_bus_id"):  # Other accelerators lack it.
+    if describe is None or not hasattr(gpu := describe(device), "pci_bus_id"):
         return None
     address = f"{gpu.pci_domain_id:04x}:{gpu.pci_bus_id:02x}:{gpu.pci_device_id:02x}.0"
     try:

@@ -81,7 +81,7 @@ def _closure(function: types.FunctionType) -> dict[str, Any]:
 def _is_class_state(member: Any) -> bool:
     if type(member) is types.FunctionType:
         return bool(parts_of(member))
-    return not has_method(member, "__get__") and not is_of(member, type)
+    return type(member) is functools.partial or not (has_method(member, "__get__") or is_of(member, type))
 
 
 def _state_attributes(value: object) -> dict[str, Any]:

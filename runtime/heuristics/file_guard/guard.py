@@ -10,6 +10,7 @@ Other programs and C libraries are not affected, but the operands of rm, mv and 
 import contextlib
 import errno
 import functools
+import operator
 import os
 import shutil
 import stat
@@ -77,6 +78,7 @@ class FileGuard:
             rename=self._rename,
             mkdir=self._mkdir,
             rmdir=self._rmdir,
+            lstat=operator.call,  # rmtree() fails if the private view replaces this function while it runs.
             link=self._link,
             symlink=self._symlink,
             copy=self._copy,

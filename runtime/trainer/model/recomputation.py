@@ -7,10 +7,9 @@ from typing import Any
 
 import torch
 from torch import nn
-from torch.autograd.graph import saved_tensors_hooks
 from torch.utils.checkpoint import checkpoint
 
-from ...base.torch_compat import checkpoint_region
+from ...base.torch_compat import checkpoint_region, saving_through
 
 
 def with_recomputation(
@@ -24,7 +23,7 @@ def with_recomputation(
     def recomputed(*given: Any, **named: Any) -> Any:
         same_again = partial(_seeded, partial(forward, **named), seed)
         contexts = partial(_recomputation_contexts, modules)
-        with saved_tensors_hooks(torch.Tensor.detach, _unchanged) if nested else nullcontext():
+        with saving_through(torch.Tensor.detach, _unchanged) if nested else nullcontext():
             return checkpoint(same_again, *given, use_reentrant=False, preserve_rng_state=False, context_fn=contexts)
 
     return recomputed if (nested or wanted) and torch.is_grad_enabled() else forward

@@ -19,7 +19,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from ...base.device import rng
 from ...base.state.trial_run import left_unchanged
-from ...base.torch_compat import checkpoint_region
+from ...base.torch_compat import checkpoint_region, saving_through
 from .loss_terms import MeanEntropy, is_only_term
 from .nested_tensors import container_types, tensors_in
 from .partial_forward import Recording, autograd_clock, memory_of, operands, operation_name, version
@@ -64,7 +64,7 @@ def uncompiled() -> AbstractContextManager[Any]:
 
 def _saving_nothing() -> saved_tensors_hooks:
     """No backward follows, so the graph is built without the activations."""
-    return saved_tensors_hooks(lambda tensor: None, lambda nothing: torch.empty(0))
+    return saving_through(lambda tensor: None, lambda nothing: torch.empty(0))
 
 
 @contextmanager

@@ -14,10 +14,10 @@ from dataclasses import dataclass
 from functools import partial
 
 import torch
-from torch.autograd.graph import saved_tensors_hooks
 
 from holdfast.proto.errors import ConfigError
 
+from ...base.torch_compat import saving_through
 from ..comm.mailbox import Work
 from .collectives import InPass
 from .zero1 import Key, Shards
@@ -65,7 +65,7 @@ class LayerWalk:
     def forward(self) -> Iterator[None]:
         """Wrap a forward pass."""
         self._in_forward = True
-        with saved_tensors_hooks(self._pack, self._unpack) if self._users and self._reduce else nullcontext():
+        with saving_through(self._pack, self._unpack) if self._users and self._reduce else nullcontext():
             yield
         self._in_forward = False
 

@@ -7,6 +7,8 @@ from common import arguments, save
 from lightning.pytorch.callbacks import EarlyStopping, StochasticWeightAveraging
 from torch.utils.data import DataLoader
 
+torch.multiprocessing.set_start_method("fork", force=True)  # Loader workers use this script's objects.
+
 given = arguments("--averaging", "--manual")
 lightning.seed_everything(0)
 module, (loader, validation) = module_and_loaders(lightning.LightningModule)

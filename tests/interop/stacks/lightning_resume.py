@@ -6,6 +6,8 @@ from autoencoder import module_and_loaders, trainer_arguments
 from common import arguments, save
 from lightning.pytorch.callbacks import ModelCheckpoint
 
+torch.multiprocessing.set_start_method("fork", force=True)  # Loader workers use this script's objects.
+
 given = arguments("--epoch-hook")
 lightning.seed_everything(0)
 module, (_, validation) = module_and_loaders(lightning.LightningModule)

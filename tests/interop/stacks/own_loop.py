@@ -9,6 +9,8 @@ from loops import loss_of, network, parallelize, plain_batches, save_gathered, s
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler
 
+torch.multiprocessing.set_start_method("fork", force=True)  # Loader workers use this script's objects.
+
 variant = sys.argv.pop(sys.argv.index("--variant") + 1)
 sys.argv.remove("--variant")
 given = arguments()

@@ -4,6 +4,8 @@ import torch
 from common import arguments, gpt2, save, texts, training_arguments
 from transformers import EarlyStoppingCallback, Trainer, TrainingArguments
 
+torch.multiprocessing.set_start_method("fork", force=True)  # Loader workers use this script's objects.
+
 given = arguments()
 torch.manual_seed(0)
 model, options = gpt2(), training_arguments(given)

@@ -86,7 +86,7 @@ class Subclass(Trainer):
 
     def get_train_dataloader(self):
         batches = BatchSamplerShard(DistributedSampler(self.train_dataset), 2, drop_last=False)
-        # Python 3.14's default start method would run this script again in the worker.
+        # The default start method would run this script again in the worker.
         workers = {"num_workers": 1, "persistent_workers": True, "multiprocessing_context": "fork"}
         return Loader(self.train_dataset, batch_sampler=batches, collate_fn=rolled, **workers)
 

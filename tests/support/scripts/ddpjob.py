@@ -21,6 +21,8 @@ from torch.utils.data import DataLoader, Dataset, DistributedSampler, default_co
 import holdfast
 from holdfast.proto.lease import Word
 
+torch.multiprocessing.set_start_method("fork", force=True)  # Loader workers use this script's objects.
+
 PLACE = ("LOCAL_RANK", "LOCAL_WORLD_SIZE", "GROUP_RANK", "GROUP_WORLD_SIZE")
 
 

@@ -21,6 +21,8 @@ from holdfast.runtime.base.device.backend import cuda_contexts
 
 from support.cuda_mock import controls
 
+torch.multiprocessing.set_start_method("fork", force=True)  # Loader workers use this script's objects.
+
 WORDS = 32
 
 

@@ -10,6 +10,8 @@ from torch.utils.data import DataLoader
 
 import holdfast
 
+torch.multiprocessing.set_start_method("fork", force=True)  # Loader workers use this script's objects.
+
 NAMES = ("plain", "strides", "scheduled_first", "thawed", "group", "accumulates", "polluted", "mode", "nth", "shrunk")
 
 

@@ -15,6 +15,8 @@ import torch.distributed as dist
 from torch import nn
 from torch.utils.data import DataLoader, Dataset, DistributedSampler
 
+torch.multiprocessing.set_start_method("fork", force=True)  # Loader workers use this script's objects.
+
 SAMPLES, BATCH, ACCUMULATE = 80, 2, 2
 KINDS = ("", "read", "forward", "backward", "nan")
 ZERO3 = {

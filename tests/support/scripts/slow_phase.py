@@ -11,6 +11,8 @@ from torch.utils.data import DataLoader
 
 import holdfast
 
+torch.multiprocessing.set_start_method("fork", force=True)  # Loader workers use this script's objects.
+
 kind, phase, slow_rank, steps, workers = sys.argv[1], sys.argv[2], *map(int, sys.argv[3:])
 
 

@@ -31,6 +31,8 @@ import holdfast
 from holdfast.proto.faults import FaultKind
 from holdfast.runtime.base.rank.fault_injection import fire
 
+torch.multiprocessing.set_start_method("fork", force=True)  # Loader workers use this script's objects.
+
 STEPS = int(os.environ.get("STEERED_STEPS", "400"))
 api = sys.argv[1]
 folder = Path(sys.argv[2])

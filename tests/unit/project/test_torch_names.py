@@ -16,11 +16,6 @@ from support.torch_names import missing, references, used
 
 ROOT = Path(__file__).parents[3]
 RELEASES = {end: torch_stubs.recorded(end) for end in ("oldest", "newest")}
-OF_OTHER_CLASSES = {
-    ("runtime/base/torch_compat.py:intercept_process_groups", "set_timeout"),
-    ("runtime/base/torch_compat.py:replace_store", "group_name"),
-}
-"""Attributes that only share their names with members that a device class has gained or lost."""
 
 
 def lacking(uses, end):
@@ -32,13 +27,13 @@ GUARDED_USES = {(entry.site, name) for entry in GUARDED for name in entry.names.
 
 @pytest.mark.parametrize("end", RELEASES)
 def test_the_release_has_every_name_that_the_source_uses_without_a_guard(end):
-    unguarded = sorted(lacking(used(ROOT), end) - GUARDED_USES - OF_OTHER_CLASSES)
-    assert not unguarded, f"torch {RELEASES[end].version} lacks {unguarded}: see GUARDED and OF_OTHER_CLASSES"
+    unguarded = sorted(lacking(used(ROOT), end) - GUARDED_USES)
+    assert not unguarded, f"torch {RELEASES[end].version} lacks {unguarded}: see GUARDED"
 
 
 def test_every_exception_is_needed_and_every_declared_test_is_in_its_function():
     needed = set().union(*(lacking(used(ROOT), end) for end in RELEASES))
-    assert (GUARDED_USES | OF_OTHER_CLASSES) - needed == set()
+    assert GUARDED_USES - needed == set()
     tests = {(use.site, use.name) for use in used(ROOT) if use.is_tested}
     assert {(entry.site, entry.tested) for entry in GUARDED} - tests == set()
 
@@ -54,13 +49,9 @@ def test_the_names_are_those_of_the_release_that_make_test_versions_installs(end
         ("oldest", "stream.is_capturing(); stream.query()", {"is_capturing"}),
         ("newest", "stream.is_capturing()", set()),
         ("oldest", "hasattr(stream, 'is_capturing') and stream.is_capturing()", set()),
-        ("oldest", "torch.accelerator.device_index(0)", {"device_index"}),
-        ("oldest", "from torch.accelerator import empty_cache", {"empty_cache"}),
-        ("oldest", "module = torch.get_device_module(gpu); module.host_memory_stats()", {"host_memory_stats"}),
         ("oldest", "torch.cuda.get_device_properties(0).pci_bus_id", {"pci_bus_id"}),
-        ("oldest", "backend.get_error()", {"get_error"}),
-        ("oldest", "import os; os.get_error()", set()),
-        ("newest", "backend._shutdown()", {"_shutdown"}),
+        ("oldest", "group.register_pre_hook()", {"register_pre_hook"}),
+        ("oldest", "import os; os.register_pre_hook()", set()),
         ("newest", "import torch.distributed as dist; dist.no_such_name; dist.barrier()", {"no_such_name"}),
     ],
 )

@@ -53,7 +53,7 @@ def test_a_pipe_is_read():
         ('{\n// why\n"a": 1}', "not JSON: .* line 2 column 1"),
         ("", "not JSON"),
         ('{"a": 1, "b": 2, "a": 3}', "'a' occurs twice"),
-        pytest.param("[" * 100_000, "recursion depth", id="endless"),
+        pytest.param("[" * 100_000, "Stack overflow", id="endless"),
         pytest.param("[" * 66 + "]" * 66, "nested", id="deep"),
         pytest.param("1" * 5000, "digits", id="long"),
     ],

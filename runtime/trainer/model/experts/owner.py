@@ -9,10 +9,10 @@ from dataclasses import dataclass
 from typing import Protocol
 
 import torch
-from torch.autograd.graph import saved_tensors_hooks
 
 from ....base.device import rng
 from ....base.device.placement import upload
+from ....base.torch_compat import saving_through
 from ...parallel.collectives import InPass
 from ...parallel.zero1 import Key, Shards
 from ..slices.forward import replaced
@@ -97,7 +97,7 @@ class ExpertOwner:
         with (
             torch.set_grad_enabled(request.keeps_graph),
             torch.autocast(device.type, dtype, enabled=dtype is not None, cache_enabled=False),
-            saved_tensors_hooks(torch.Tensor.detach, lambda tensor: tensor),
+            saving_through(torch.Tensor.detach, lambda tensor: tensor),
         ):
             narrowed = [place for place in region.common if place in region.dims]
             values = leaves | {place: leaves[place].chunk(self._model.slices)[number] for place in narrowed}

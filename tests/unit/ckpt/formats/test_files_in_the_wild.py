@@ -4,7 +4,6 @@ import argparse
 import contextlib
 import copy
 import functools
-import itertools
 import json
 import logging
 import math
@@ -56,7 +55,7 @@ def test_no_value_beside_the_weights_bars_them(protocol, zipped):
 HARMLESS = {
     "logger": [print, logging.info, logging.LoggerAdapter(logging.getLogger("job"), {})],
     "functions": [json.dumps, copy.deepcopy, functools.reduce, os.path.join, isinstance, contextlib.nullcontext()],
-    "methods": [str.lower, dict.get, itertools.repeat(0).__next__],
+    "methods": [str.lower, dict.get, iter([0]).__next__],
 }
 
 
@@ -106,7 +105,7 @@ def first_format(path):
 
 
 OTHERS = {
-    "TorchScript": lambda path: torch.jit.trace(nn.Linear(1, 1), torch.ones(1)).save(str(path)),
+    "TorchScript": lambda path: torch.jit._trace.trace(nn.Linear(1, 1), torch.ones(1)).save(str(path)),
     "plain pickle": lambda path: path.write_bytes(pickle.dumps(WEIGHTS)),
     "safetensors format": lambda path: save_file(WEIGHTS, path),
     "torch 0.1": first_format,

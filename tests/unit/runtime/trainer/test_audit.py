@@ -1,7 +1,5 @@
 """--audit-every finds the rank that computes wrongly, and changes nothing else. Threads are the ranks."""
 
-import itertools
-
 import pytest
 import torch
 from torch import nn
@@ -68,7 +66,7 @@ class Unsteady(list):
 
     def __init__(self, samples):
         super().__init__(samples)
-        self.reads = itertools.count()
+        self.reads = iter(range(1 << 30))
 
     def __getitem__(self, index):
         x, y = super().__getitem__(index)

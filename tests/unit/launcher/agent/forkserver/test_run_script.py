@@ -41,7 +41,7 @@ ENDS = {
     "one that a signal's handler holds": (
         "import signal\nf = open('f', 'w'); f.write('x')\ndef g(*a): f.flush()\nsignal.signal(signal.SIGTERM, g)"
     ),
-    "a gzip": "import gzip\nf = gzip.GzipFile('f.gz', 'wb', mtime=0); f.write(b'x' * 1000)",
+    "a compressed file": "import bz2\nf = bz2.BZ2File('f.bz2', 'wb'); f.write(b'x' * 1000)",
     "a zip archive": "import zipfile\nz = zipfile.ZipFile('a.zip', 'w'); z.writestr(zipfile.ZipInfo('a'), 'x')",
     "one in another module": "import other\nother.log.write('x')",
     "a temporary file": "import tempfile as t\nf = t.NamedTemporaryFile(dir='.')\nd = t.TemporaryDirectory(dir='.')",

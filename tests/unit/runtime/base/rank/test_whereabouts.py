@@ -46,7 +46,19 @@ def observed(blocks, release, mailbox=None):
 def groups():
     store = dist.HashStore()
     with ThreadPoolExecutor(2) as pool:
-        return list(pool.map(lambda rank: dist.ProcessGroupGloo(store, rank, 2), range(2)))
+        backends = list(pool.map(lambda rank: dist.ProcessGroupGloo(store, rank, 2), range(2)))
+    hook = getattr(torch._C._distributed_c10d, "FlightRecorderHook", None)
+    if hook is None:  # Earlier backends record by themselves.
+        yield backends
+        return
+    groups = [dist.ProcessGroup(store, rank, 2) for rank in range(2)]
+    for group, backend in zip(groups, backends, strict=True):
+        group._register_backend(torch.device("cpu"), dist.ProcessGroup.BackendType.GLOO, backend)
+        group._set_default_backend(dist.ProcessGroup.BackendType.GLOO)
+    hooks = [hook.attach(group, [0, 1]) for group in groups]
+    yield groups
+    for attached in hooks:
+        attached.remove()
 
 
 @pytest.fixture

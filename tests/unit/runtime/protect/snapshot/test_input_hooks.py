@@ -36,7 +36,7 @@ def test_only_the_models_own_training_calls_are_seen(wrap):
         model(x)
     pickled = pickle.dumps(model)
     assert b"holdfast" not in pickled
-    for other in (copy.deepcopy(model), pickle.loads(pickled), torch.jit.script(inner)):
+    for other in (copy.deepcopy(model), pickle.loads(pickled), torch.jit._script.script(inner)):
         assert torch.equal(other(x), inner(x))
     assert seen == [[{"input": x}]]
 

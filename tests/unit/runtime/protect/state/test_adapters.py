@@ -421,7 +421,7 @@ def test_unusual_held_objects_are_restored_or_passed_over():
         queue.register_buffer("items", None)
         queue.register_buffer("graph", torch.eye(2).to_sparse())
         return holding(
-            scripted=torch.jit.script(nn.Linear(2, 2)), lazy=nn.LazyLinear(2), queue=queue, odd=NeedsArgument()
+            scripted=torch.jit._script.script(nn.Linear(2, 2)), lazy=nn.LazyLinear(2), queue=queue, odd=NeedsArgument()
         )
 
     (old, old_state), (new, new_state) = script(0), script(1)
