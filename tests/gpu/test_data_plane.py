@@ -100,7 +100,10 @@ def test_opposite_transfers_are_one_operation(kind):
 
 
 def test_a_backend_that_another_package_has_registered_carries_tensors(monkeypatch):
-    plugin = torch.distributed.Backend._BackendPlugin(torch.distributed.ProcessGroupNCCL, False)
+    def create(store, rank, size, timeout):
+        return torch.distributed.ProcessGroupNCCL(store, rank, size)
+
+    plugin = torch.distributed.Backend._BackendPlugin(create, False)
     monkeypatch.setitem(torch.distributed.Backend._plugins, "VENDOR", plugin)
     with network_on("cuda", 2) as network:
         for pool in network.pools.values():

@@ -45,4 +45,4 @@ def _resumes_exactly(dataset: Any) -> bool:
 def forget_loaded_state(loader: Any) -> None:
     """Call after the first read. A dataset would otherwise start every later pass of the same epoch number there."""
     for dataset in streams_in(loader):
-        dataset.load_state_dict(None)
+        dataset._starting_state_dict = None

@@ -9,6 +9,7 @@ from deepspeed.utils import safe_get_full_fp32_param, safe_get_full_optimizer_st
 from loops import save_parts, seed_all
 from torch import nn
 
+torch.multiprocessing.set_start_method("fork", force=True)  # Loader workers use this script's objects.
 deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # Use only gloo, which needs no compiler.
 given = arguments("--replicas", "--zero", "--bf16", "--random", "--seeded", "--own-iterator")
 

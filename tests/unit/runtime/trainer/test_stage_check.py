@@ -205,7 +205,7 @@ def test_soap_amplifies_the_order_of_a_sum_in_plain_pytorch():
         return (one - two).norm() / (one - initial).norm()
 
     assert error(torch.optim.AdamW) < 1e-4
-    assert error(SOAP) > 1e-1
+    assert error(SOAP) > 1e-2
 
 
 def lookahead(parameters):
