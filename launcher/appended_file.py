@@ -18,8 +18,12 @@ from holdfast.proto.slow_storage import WAIT_S, StorageQueue
 class AppendedFile:
     """Each line is one unbuffered write. Errors are warnings: a log must not cost a job its last checkpoint."""
 
-    def __init__(self, path: Path, what: str) -> None:
-        """`what` names the file in messages."""
+    def __init__(self, path: Path, what: str, *, stays_open: bool = True) -> None:
+        """`what` names the file in messages.
+
+        A process that starts others must not keep the file open: a child waits for the storage when it closes its copy.
+        """
+        self._stays_open = stays_open
         self._path = path
         self._what = what
         self._file: io.FileIO | None = None
@@ -63,6 +67,10 @@ class AppendedFile:
             if not self._torn:
                 job_log.warning(f"cannot write {self._what}: {error}")
             self._torn = True
+        if self._file is not None and not self._stays_open:
+            with contextlib.suppress(OSError):
+                self._file.close()
+            self._file = None
 
 
 @contextlib.contextmanager

@@ -26,8 +26,8 @@ class EventLog:
     coordinator needs, and of those that wait for the storage, which the next writer adds if this one could not.
     """
 
-    def __init__(self, path: Path | None, local: Path | None = None) -> None:
-        self._file = None if path is None else AppendedFile(path, "the event log")
+    def __init__(self, path: Path | None, local: Path | None = None, *, stays_open: bool = True) -> None:
+        self._file = None if path is None else AppendedFile(path, "the event log", stays_open=stays_open)
         self._local = local
         if self._file is not None and local is not None and (late := _late_lines(local)):
             self._file.append_missing(late)

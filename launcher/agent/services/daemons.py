@@ -358,7 +358,7 @@ class SaverProcess(Service):
             parity_socket=parity_socket,
             launch=launch,
         )
-        self._events = EventLog(events)
+        self._events = EventLog(events, stays_open=False)
         self._trainer = self._running = 1
         """Numbers of the script's current trainer and of the trainer that the running process saves."""
         self._waiting: list[int] = []  # the trainers that still need a saver, in order
