@@ -81,7 +81,8 @@ def _closure(function: types.FunctionType) -> dict[str, Any]:
 def _is_class_state(member: Any) -> bool:
     if type(member) is types.FunctionType:
         return bool(parts_of(member))
-    return type(member) is functools.partial or not (has_method(member, "__get__") or is_of(member, type))
+    is_bound = type(member) in (functools.partial, types.MethodType)
+    return is_bound or not (has_method(member, "__get__") or is_of(member, type))
 
 
 def _state_attributes(value: object) -> dict[str, Any]:

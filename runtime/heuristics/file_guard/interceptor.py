@@ -109,7 +109,7 @@ class _Wrapper:
         self.chain = [(policy, handler) for policy, handler in self.chain if policy is not closed]
         if not self.chain and self.undo is not None:
             self.undo.close()
-            del _wrappers[self._name]
+            _wrappers.pop(self._name, None)  # A policy may have added two handlers.
 
     def __call__(self, *args: Any, **kwargs: Any) -> object:
         return self._dispatch(self.chain, *args, **kwargs)
