@@ -65,7 +65,7 @@ def _stores(node):
     if isinstance(node, ast.Call) and last_name(node.func) == "setattr" and len(node.args) == 3:
         # What a general function is given cannot be seen here, so a computed name always counts.
         name = _text(node.args[1])
-        yield node.args[0], name, ast.Lambda() if name == ANY else node.args[2]
+        yield node.args[0], name, ast.Lambda(ast.arguments(), node.args[2]) if name == ANY else node.args[2]
     for target in node.targets if isinstance(node, ast.Assign) else ():
         is_paired = isinstance(target, ast.Tuple) and isinstance(node.value, ast.Tuple)
         for place, value in zip(target.elts, node.value.elts, strict=False) if is_paired else [(target, node.value)]:

@@ -19,6 +19,7 @@ NOT_PATCHES = {
     "ckpt/cli/arguments.py": {ANY},
     "ckpt/universal/files.py": {ANY},
     "launcher/agent/control/client.py": {"address"},
+    "launcher/agent/forkserver/run_script.py": {"stdout"},  # at exit, as the interpreter does
     "launcher/agent/rendezvous/bootstrap.py": {"local_addr"},
     "launcher/cli/arguments.py": {ANY},
     "launcher/cli/run.py": {"signals_to_handle"},
