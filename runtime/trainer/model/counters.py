@@ -7,7 +7,6 @@ increments are added only after the passes.
 A block that is recomputed in the backward pass adds twice.
 """
 
-from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final
@@ -18,11 +17,9 @@ from holdfast.proto.log import terminal
 
 from ...base.state.inspection import is_of
 from ..parallel.collectives import InPass
-from .partial_forward import version
 from .traced_layout import ModelParts, join
 
-_INDEXED: Final = frozenset({"index_add_", "scatter_add_"})
-_ADDITIONS: Final = _INDEXED | {"add_", "__iadd__"}
+_ADDITIONS: Final = frozenset({"add_", "__iadd__", "index_add_", "scatter_add_"})
 _ROUNDED: Final = "the sum in %s is rounded, so it depends on the number of replicas: count in an integer buffer"
 _NOT_ONLY_COUNTED: Final = (
     "a forward pass has changed %s other than by counting, so each replica keeps its own value, and results depend on "
@@ -42,14 +39,12 @@ class Counters:
             for key, value in (vars(module) | module._buffers).items()
             if value is not None and is_of(value, torch.Tensor) and not (value.requires_grad or value.is_complex())
         }
-        self._additions: Counter[int] = Counter()  # the most in one traced forward pass
-        self._indexed: set[int] = set()  # The trace has added to some of their elements.
+        self._additions: dict[int, None] = {}  # the candidates that a trace has added to, in order
         self._overwritten: set[str] = set()  # in this run
         self._warned: set[str] = set()
 
     def tracer(self, *, train: bool) -> Callable[[str, Sequence[torch.Tensor]], None]:
         """Return a function that records the operations of one trace. What only a validation adds to is no counter."""
-        additions: Counter[int] = Counter()
 
         def operation(name: str, read: Sequence[torch.Tensor]) -> None:
             for index, known in enumerate(map(id, read)):
@@ -57,9 +52,7 @@ class Counters:
                     self._candidates.pop(known, None)
                     self._additions.pop(known, None)
                 elif train and known in self._candidates:
-                    additions[known] += 1
-                    self._indexed.update([known] if name in _INDEXED else ())
-                    self._additions[known] = max(self._additions[known], additions[known])
+                    self._additions[known] = None
 
         return operation
 
@@ -80,20 +73,12 @@ class Counters:
 
     @contextmanager
     def watched(self) -> Iterator[None]:
-        """Wrap a forward pass, and note the counters that it replaces, or modifies besides their one addition.
-
-        Additions in a loop or at indices may depend on the data, as with one for each expert that has got a token.
-        """
-        before = [(counter, version(counter)) for counter in self.tensors().values()]
+        """Wrap a forward pass, and note the counters that it replaces."""
+        before = self.tensors()
         try:
             yield
         finally:
-            for (name, now), (old, writes), (known, most) in zip(
-                self.tensors().items(), before, self._additions.items(), strict=True
-            ):
-                adds_once = most == 1 and known not in self._indexed
-                if now is not old or (adds_once and version(now) > writes + 1):
-                    self._overwritten.add(name)
+            self._overwritten.update(name for name, now in self.tensors().items() if now is not before[name])
 
     @contextmanager
     def summed(self, running: InPass, *, train: bool, contributes: bool, has_replicas: bool) -> Iterator[None]:

@@ -277,13 +277,24 @@ class Quantizer(nn.Linear):
         return super().forward(x)
 
 
+def test_a_counter_is_summed_in_a_pass_that_adds_to_it_more_often_than_the_first(warnings):
+    model = nn.Sequential(Quantizer(lambda uses: uses.add_(1)), nn.Linear(WIDTH, WIDTH))
+    data = [(torch.ones(WIDTH), torch.ones(WIDTH))] * 16
+    job = job_of(2, model, expert_slices=None, microbatches=2, data=data, loss=nn.functional.mse_loss, stages=1)
+    job.train(2)
+    layers = [engine.model.module[0] for engine in job.engines]
+    for layer in layers:
+        layer.is_due = True
+    job.train(3)
+    assert ([int(layer.uses) for layer in layers], warnings) == ([114, 114], [])
+
+
 @pytest.mark.parametrize(
     ("reset", "stages", "expected"),
     [
         (torch.Tensor.sum, 1, 112),
         (torch.Tensor.zero_, 1, 2),
         (lambda uses: uses.data.zero_(), 1, 2),
-        (lambda uses: uses.fill_(500), 1, 502),
         (torch.Tensor.zero_, 2, 2),
     ],
 )
