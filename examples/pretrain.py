@@ -101,7 +101,6 @@ def make_trainer(arguments: argparse.Namespace, cfg: DecoderConfig, tokens: torc
         data=TextDataset(tokens, cfg.context, "train", arguments.seed),
         validation=validation,
         validate_every=arguments.validate_every,
-        validation_microbatches="all",
         microbatch_size=arguments.microbatch_size,
         microbatches=arguments.microbatches,
         stages=arguments.stages,

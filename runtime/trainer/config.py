@@ -1,5 +1,6 @@
 """The arguments of a Trainer, validated before anything is built."""
 
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
@@ -11,6 +12,8 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.recovery.interval import AUTO, DEFAULT_EVERY, Every
 from holdfast.proto.recovery.neighbours import NeighbourOptions
 
+from ..base.data.loaders import length_of
+from .data_source import has_random_access
 from .layers.optimizers import MakeOptimizer
 
 
@@ -230,7 +233,13 @@ class TrainerConfig:
         """The most microbatches that a validation scores; None for all."""
         if isinstance(self.validation_microbatches, str):
             return None
-        return self.validation_microbatches or self.step_microbatches
+        if self.validation_microbatches is not None:
+            return self.validation_microbatches
+        if length_of(self.validation) is None:  # It may be endless.
+            return self.step_microbatches
+        if has_random_access(self.validation):
+            return sys.maxsize  # Unlike "all", this passes over the samples that a sampler repeats.
+        return self.step_microbatches if self.validation is self.data else None
 
     @property
     def validation_round(self) -> int:

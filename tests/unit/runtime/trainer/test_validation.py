@@ -245,7 +245,7 @@ def test_workers_read_every_round_and_stop_at_the_end():
 @pytest.mark.parametrize(
     ("data", "limit", "scored", "warns"),
     [
-        (DATA, None, DATA[:8], True),
+        (DATA, None, DATA, False),
         (DATA, 5, DATA[:10], True),
         (DATA[:3], None, DATA[:3], False),
         (DATA[:8], None, DATA[:8], False),
