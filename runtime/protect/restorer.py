@@ -11,6 +11,8 @@ from dataclasses import astuple
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+import torch.distributed as dist
+
 from holdfast.ckpt.step_evidence import epoch_conflict
 from holdfast.proto.errors import ConfigError, PeerLost, SnapshotError
 from holdfast.proto.ids import NO_STEP
@@ -279,6 +281,9 @@ class Restorer:
         if self._loop.global_batch is not None:
             session.guarded(batches.keep_steps)
         own = batches.own_generators
+        if self._loop.ranks_before not in (0, session.identity.world_size) and dist.is_initialized():
+            stage = self._state.pipeline.holders[0] if self._state.pipeline else 0
+            self._state.generators.compare_seeds(own, f"loop {session.trainer}/{session.generation}/{stage}")
         position = self._state.generators.with_loader(own, self._loop.position, shares_order=batches.shares_order)
         if position is None:
             return

@@ -15,6 +15,7 @@ import torch.distributed as dist
 
 from holdfast.ckpt.snapshot_metadata import SnapshotMetadata
 
+from ...base import torch_compat
 from ...base.data.generators import Generators, States, of_process
 from ...base.device import rng
 from ...base.device.backend import generators
@@ -89,6 +90,7 @@ class RankGenerators:
         self._seeds: dict[str, int] = {}
         self._passed = sorted(passed)[:_COMPARED_SEEDS]
         self._as_loaded: States = {}  # The generators that were reseeded only because the script gave them other seeds.
+        self._shared: set[str] = set()
         self._add({**passed, **self._global})
 
     def _add(self, named: Mapping[str, Any]) -> None:
@@ -139,6 +141,8 @@ class RankGenerators:
 
     def _salt(self, name: str) -> tuple[int, int] | None:
         assert self.reseeding is not None
+        if name in self._shared:
+            return None
         # A script that has seeded torch alike on all replicas may seed the global generators again after protect().
         is_unknown = name in self._global and self.reseeding.source.seeds.get("torch") == self._seeds["torch"]
         return self.reseeding.salt(name, self._seeds[name], is_unknown=is_unknown)
@@ -149,6 +153,21 @@ class RankGenerators:
             if (salt := self._salt(name)) is not None:
                 result[name] = Generators(self._named).derived(name, states[name], salt)
         return result
+
+    def compare_seeds(self, own: Mapping[str, Any], place: str) -> None:
+        """Find those of a loader's `own` generators that the setup has seeded as on the first replica.
+
+        An old state with one replica cannot show that. `place` is unique to the generation and the stage.
+        """
+        self._add(own)
+        seeds = {name: self._seeds[name] for name in own}
+        store = torch_compat.world_store()
+        key = f"holdfast seeds of {place}, member {self.role.member}"
+        if self.role.replica == 0:
+            store.set(key, json.dumps(seeds))
+        elif own and self.role.replica > 0 and self.reseeding is not None and self.reseeding.by_replica is None:
+            first = json.loads(store.get(key))
+            self._shared = {name for name, seed in seeds.items() if first.get(name) == seed}
 
     def with_loader(self, own: Mapping[str, Any], position: Any, *, shares_order: bool) -> Any:
         """Add a loader's `own` generators, and return the restored position with the random numbers of this role."""
