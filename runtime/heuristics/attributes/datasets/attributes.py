@@ -453,12 +453,10 @@ class DatasetAttributes:
                 self._set(name, state)
 
     def _load(self, label: str, state: bytes) -> None:
-        """Load a declared state that the attributes have not brought back. Those that were right keep their values."""
+        """Load a declared state, which may also seek a file. The attributes that were right keep their values."""
         holder = self.objects.holders[label]
         summaries, declared = split_summaries(state)
         self.now[label + DECLARED] = state
-        if declared_by(holder) == declared:
-            return
         before = {name: (replace(old), self.now.get(name)) for name, old in self._attributes.items()}
         load_declared(holder, declared)
         self.look(thoroughly=True)
