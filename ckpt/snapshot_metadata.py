@@ -153,7 +153,9 @@ class SnapshotMetadata(TypedDict):
     flags: NotRequired[list[str]]
     """Changes to `training`, `requires_grad` and `require_forward_param_sync`, with one character per object."""
     switches: NotRequired[dict[str, list[str]]]
-    """For the path of each module that overrides train(), its attributes that are True."""
+    """Up to 0.8.0, the attributes that are True in each module that overrides train(), by its path."""
+    modes: NotRequired[dict[str, Any]]
+    """The attributes that the modules' own train() assigns, by their paths."""
     attributes: NotRequired[dict[str, float]]
     """Numeric module attributes that the script has set since protect()."""
     gradients: NotRequired[dict[str, Any]]

@@ -75,7 +75,7 @@ class SetupChanges:
         moments = [(e.name, e.state, e.tensor.data_ptr()) for e in entries if e.state not in MODEL_STATES]
         parts["optimizer state"] = [repr(moments), metadata["scalars"]]
         parts["weights"] = [parameter.data_ptr() for parameter in self._weights()]
-        parts[MODES] = [metadata["switches"], [local_of(parameter).detach() for parameter in self._modes.weights()]]
+        parts[MODES] = [metadata["modes"], [local_of(parameter).detach() for parameter in self._modes.weights()]]
         return {name: _fingerprint(value) for name, value in parts.items()}
 
 

@@ -1,89 +1,107 @@
-"""Restores the modules' training modes through their own train(), before their tensors are loaded.
+"""Restores what the modules' own train() has assigned. It is never called, because it would see the initial weights.
 
 A module may keep more than `training` in step with its mode: a loralib layer adds its adapter to its weight in eval(),
-and notes that in a flag. Lightning sets `training` without calling train(), so snapshots also record those flags.
+and notes that in a flag. Lightning sets `training` without calling train(), so the mode does not imply those values.
 """
 
+import dis
 import inspect
-import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from types import NoneType
+from functools import cache
+from types import CodeType, NoneType
+from typing import Any, Final
 
+import torch
 from torch import nn
 
-from ...base.objects.ownership import assigned_in
+from holdfast.ckpt.snapshot_metadata import SnapshotMetadata
+
+from ...base.objects.ownership import of_framework
 from .param_names import Named
 
-log = logging.getLogger(__name__)
+_PLAIN: Final = (NoneType, bool, int, float, str, torch.Tensor)
+_RESTORED_ELSEWHERE: Final = frozenset({"training", "requires_grad", "data"})
 
 
 class Modes:
-    """The modules that override train(), outermost first."""
+    """The attributes that an overridden train() assigns, in its module and in those below it."""
 
     def __init__(self, found: Named) -> None:
-        numbered = enumerate(zip(found.paths, found.modules, strict=True))
-        self._modules = {path: (number, module) for number, (path, module) in numbered if _overrides_train(module)}
-        self._first = self.capture()
+        keys: dict[int, set[str]] = {}
+        for module in filter(_overrides_train, found.modules):
+            kind: type = type(module)
+            assigned = _assigned_by_train(kind, frozenset(map(type, module.modules())))
+            for part in module.modules():
+                keys.setdefault(id(part), set()).update(key for key in assigned if part is module or hasattr(part, key))
+        self._numbered = list(enumerate(zip(found.paths, found.modules, strict=True)))
+        self._places = {
+            f"{path}.{key}": (module, key)
+            for _, (path, module) in self._numbered
+            for key in sorted(keys.get(id(module), ()))
+            if key not in module._parameters and key not in module._buffers
+        }
 
-    def capture(self) -> dict[str, list[str]]:
-        """The flags that are set in each of these modules."""
-        return {path: _set_flags(module) for path, (_, module) in self._modules.items()}
+    def capture(self) -> dict[str, Any]:
+        """The plain values of these attributes, by name."""
+        values = {name: getattr(module, key, ...) for name, (module, key) in self._places.items()}
+        plain = {name: value for name, value in values.items() if type(value) in _PLAIN}
+        return {name: value.detach() if type(value) is torch.Tensor else value for name, value in plain.items()}
+
+    def outline(self) -> dict[str, Any]:
+        """Like capture(), with the address of each tensor in its place."""
+        return {
+            name: value.data_ptr() if type(value) is torch.Tensor else value for name, value in self.capture().items()
+        }
 
     def restored(self) -> set[tuple[int, str]]:
-        """The attributes that train() assigns, each with its module's id."""
-        modules = [module for _, module in self._modules.values()]
-        return {
-            (id(module), key) for module in modules for key in assigned_in(type(module).train.__code__) - {"training"}
-        }
+        """These attributes, each with its module's id."""
+        return {(id(module), key) for module, key in self._places.values()}
 
     def weights(self) -> list[nn.Parameter]:
         """The parameters that train() may write to, as far as it assigns attributes."""
-        switching = {key for key, _ in self.restored()}
-        return [p for _, module in self._modules.values() if id(module) in switching for p in module.parameters()]
+        modules = {id(module): module for module, _ in self._places.values()}
+        return [parameter for module in modules.values() for parameter in module.parameters()]
 
-    def restore(self, modes: Sequence[bool], kept: Mapping[str, list[str]], attributes: Mapping[str, float]) -> None:
-        """Call train() with `modes`, or with the opposite mode where that agrees better with a result of capture().
+    def restore(self, metadata: SnapshotMetadata) -> None:
+        """Assign the values of a snapshot."""
+        kept = metadata["modes"] if "modes" in metadata else dict(self._flags_of_earlier_release(metadata))
+        for name in kept.keys() & self._places.keys():
+            value = kept[name]
+            setattr(*self._places[name], value.clone() if type(value) is torch.Tensor else value)
 
-        Checkpoints of earlier releases have the flags only as changed `attributes`.
-        """
-        for path, (number, module) in self._modules.items():
-            suffix = f" of module {number} ({type(module).__name__})"
-            changed = {name.removesuffix(suffix) for name in attributes if name.endswith(suffix)}
-            flags = set(kept[path]) if path in kept else changed.symmetric_difference(self._first[path])
-            flags -= _set_by_forward(type(module))
-            if module.training == modes[number] and flags == set(_set_flags(module)):
-                continue  # The script may never call train(), which need not agree with the constructor.
-            try:
-                differences = _switch(module, modes[number], flags)
-                if differences and _switch(module, not modes[number], flags) >= differences:
-                    module.train(modes[number])
-            except Exception as error:  # The script itself may never call it.
-                log.warning("cannot restore the mode of %s: its train() raised %r", type(module).__name__, error)
-
-
-def _switch(module: nn.Module, mode: bool, flags: set[str]) -> int:
-    """Set the mode, and return how many flags then differ."""
-    module.train(mode)
-    return len(flags.symmetric_difference(_set_flags(module)))
+    def _flags_of_earlier_release(self, metadata: SnapshotMetadata) -> Iterator[tuple[str, bool]]:
+        """Those have stored which flags are set, or only which have changed since protect()."""
+        switches: Mapping[str, list[str]] = metadata.get("switches", {})
+        changed = metadata.get("attributes", {})
+        for number, (path, module) in self._numbered:
+            for key, value in vars(module).items():
+                if type(value) is not bool:
+                    continue
+                if path in switches:
+                    yield f"{path}.{key}", key in switches[path]
+                elif (name := f"{key} of module {number} ({type(module).__name__})") in changed:
+                    yield f"{path}.{key}", bool(changed[name])
 
 
-def _set_flags(module: nn.Module) -> list[str]:
-    """The attributes that are True, and what else train() has assigned, such as a name or a copy of the weights."""
-    held = vars(module).copy()
-    unrelated = _set_by_forward(type(module)) | {"training"}
-    flags = [key for key, value in held.items() if value is True and key not in unrelated]
-    for key in sorted(assigned_in(type(module).train.__code__)):
-        if type(value := held.get(key)) not in (bool, NoneType):
-            flags.append(f"{key}={value}" if type(value) in (int, str) else key)
-    return flags
+@cache
+def _assigned_by_train(kind: type, parts: frozenset[type]) -> frozenset[str]:
+    """The names of the attributes that train() assigns, itself or through methods of its module and of these parts."""
+    waiting = list(_methods_named("train", kind))
+    seen: set[CodeType] = set()
+    while waiting:
+        if (code := waiting.pop()) not in seen:
+            seen.add(code)
+            names = set(code.co_names) - {"train", "forward"}
+            waiting += [method for name in names for part in parts for method in _methods_named(name, part)]
+    stores = (instruction for code in seen for instruction in dis.get_instructions(code))
+    return frozenset(store.argval for store in stores if store.opname == "STORE_ATTR") - _RESTORED_ELSEWHERE
 
 
-def _set_by_forward(kind: type[nn.Module]) -> frozenset[str]:
-    """The attributes that forward() assigns and train() does not, such as a note that a first batch has been seen."""
-    if not inspect.isfunction(kind.forward):
-        return frozenset()
-    return assigned_in(kind.forward.__code__) - assigned_in(kind.train.__code__)
+def _methods_named(name: str, kind: type) -> Iterator[CodeType]:
+    for base in kind.__mro__:
+        if inspect.isfunction(method := vars(base).get(name)) and not of_framework(base):
+            yield method.__code__
 
 
 def _overrides_train(module: nn.Module) -> bool:

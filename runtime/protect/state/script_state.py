@@ -325,10 +325,10 @@ class ScriptState:
 
     def watch_modes(self) -> Callable[[], set[str]]:
         """Return a function that names the weights which train() may have written since, uncounted (any thread)."""
-        before = self.modes.capture()
+        before = self.modes.outline()
 
         def switched() -> set[str]:
-            weights = set() if self.modes.capture() == before else set(map(id, self.modes.weights()))
+            weights = set() if self.modes.outline() == before else set(map(id, self.modes.weights()))
             return {name for name, weight in self._found.by_name.items() if id(weight) in weights} if weights else set()
 
         return switched
@@ -452,7 +452,7 @@ class ScriptState:
             "rng": rng.capture(self._devices),
             "outside": self.outside.stored(),
             "flags": [self._flags[0].capture(), trainable, self._flags[2].capture()],
-            "switches": self.modes.capture(),
+            "modes": self.modes.capture(),
         }
         if self.groups:
             metadata["replica_groups"] = [group.name for group in self.groups]
@@ -547,8 +547,7 @@ class ScriptState:
             self.objects.add_groups(self._found.by_name, counts, metadata["groups"])
             self._register()
         self._kept_attributes = metadata.get("attributes", {})
-        modes = self._flags[0].values(metadata.get("flags", [""])[0])
-        self.modes.restore(modes, metadata.get("switches", {}), self._kept_attributes)
+        self.modes.restore(metadata)
         self._load_masters(tensors, metadata)
         with torch.no_grad():
             for name, parameter in self._found.by_name.items():

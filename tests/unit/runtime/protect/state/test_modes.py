@@ -63,7 +63,8 @@ def test_every_mode_is_restored_from_every_other(at_protect: str, is_earlier_rel
             at_restore(new)
             metadata = saved.metadata()
             if is_earlier_release:
-                del metadata["switches"]
+                del metadata["modes"]
+                metadata["switches"] = {str(number): ["folded"] * old[number].folded for number in (0, 1)}
             restored.load(1, tensors_of(saved), metadata)
             assert described(new) == described(old)
             assert restored.set_attributes() == []
@@ -83,23 +84,34 @@ def test_a_change_of_mode_is_noticed_during_a_copy_and_in_a_repeated_setup() -> 
     assert state.changed()
 
 
-def test_train_is_called_only_if_the_mode_or_what_it_assigns_differs() -> None:
-    class Swapping(nn.Linear):
-        backup = None
+def test_what_train_has_derived_from_the_trained_weights_comes_back_without_a_call() -> None:
+    class Caching(nn.Linear):
+        cached = None
 
-        def train(self, mode: bool = True) -> Swapping:
+        def derive(self) -> None:
+            self.cached = self.weight.detach().clone()
+
+    class Outer(nn.Sequential):
+        def train(self, mode: bool = True) -> Outer:
             calls.append(mode)
-            self.backup = None if mode else self.weight.detach().clone()
+            self[0].derive()
             return super().train(mode)
 
     calls = []
-    saved = protect(Swapping(2, 2))
-    restored = protect(model := Swapping(2, 2))
+    saved, restored = protect(old := Outer(Caching(2, 2))), protect(new := Outer(Caching(2, 2)))
+    old.eval()
     restored.load(1, tensors_of(saved), saved.metadata())
-    assert calls == []
-    validate_as_lightning(model)
-    restored.load(1, tensors_of(saved), saved.metadata())
-    assert (calls, model.backup) == ([False, True], None)
+    assert (calls, new.training, new[0].cached.tolist()) == ([False], False, old[0].weight.tolist())
+
+
+def test_the_oldest_checkpoints_have_a_flag_only_as_a_changed_attribute() -> None:
+    old, new = (nn.Sequential(Folding()) for _ in range(2))
+    saved, restored = protect(old), protect(new)
+    old.eval()
+    metadata = saved.metadata()
+    del metadata["modes"]
+    restored.load(1, tensors_of(saved), metadata)
+    assert described(new) == described(old)
 
 
 def test_a_flag_that_only_the_forward_pass_sets_is_no_reason_to_call_train() -> None:
