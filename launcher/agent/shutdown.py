@@ -157,8 +157,6 @@ class HostShutdown:
         daemons, session, supervisor = parts.daemons, parts.session, parts.supervisor
         idle = self._site.index < 0 and supervisor is not None and not supervisor.has_ranks
         finished = supervisor is None or supervisor.status.finished
-        for hook in self._run.hooks:
-            hook.host_closes()
         with contextlib.ExitStack() as stack:
             # The callbacks run in reverse order, and each runs even if an earlier one raised.
             stack.callback(self._close_recorder, finished)  # last, so that saving never waits for the report

@@ -273,9 +273,6 @@ def launch(arguments: argparse.Namespace, run: LocalRun, early: Sequence[int] = 
                 signal.raise_signal(number)
             _take_part(arguments, run)
         code, reason = after_finish(run.disk)
-        if not code:
-            for hook in run.hooks:
-                hook.job_succeeded(is_resume_named=run.saving.is_named)
         if arguments.experiment and not arguments.protect and run.local and not (run.host and run.host.protects):
             job_log.warning("warning: nothing was protected: the program used neither protect() nor holdfast.Trainer")
     except _expected_errors() as error:

@@ -7,13 +7,11 @@ from pathlib import Path
 from types import ModuleType
 
 from holdfast.proto import env
-from holdfast.proto.errors import ConfigError
 
 from ..base.compat.import_hooks import after_import
 from ..base.repeat import launch
 from ..base.repeat.hooks import AgentHook, Flush, Setup, SetupHook
 from ..base.repeat.patches import replace_everywhere
-from .experiment.ending import LaunchNotes
 from .file_guard import atomic_save
 from .file_guard.guard import FileGuard, FolderRecorder
 from .file_guard.journal import SetupJournal
@@ -150,18 +148,10 @@ def make_saves_atomic(markers: Path) -> None:
 
 
 class _Leftovers(AgentHook):
-    """The experiment's notes, and the files that the file guard has moved."""
+    """The files that the file guard has moved."""
 
     def __init__(self, environment: Mapping[str, str]) -> None:
         self._environment = environment
-        self._notes = LaunchNotes()
-
-    def host_closes(self) -> None:
-        self._notes = LaunchNotes.read(self._environment[env.SETUP_RECORDS])
 
     def standbys_ended(self) -> None:
         SetAside(self._environment).put_back()  # The job may have ended during a repeated setup.
-
-    def job_succeeded(self, *, is_resume_named: bool) -> None:
-        if refusal := self._notes.conclude(is_named=is_resume_named):
-            raise ConfigError(refusal)

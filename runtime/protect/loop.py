@@ -222,6 +222,8 @@ class ProtectedLoop:
 
     def _end_epoch(self, epoch: int) -> None:
         if self._counter.is_first:
+            if epoch + 1 >= self._epoch_count:
+                self._check_idle()
             self.notify(
                 f"epoch {epoch} has no batch left, so the code after its loop lacks any sums outside run.memory"
             )
@@ -349,9 +351,14 @@ class ProtectedLoop:
             self.restorer.check_counts()
             self._commit(math.nan, updated=self._updated)
 
+    def _check_idle(self) -> None:
+        for observer in self._observers:
+            observer.idle()
+
     def _explain_if_idle(self, why: str) -> None:
         if self._counter.is_first and not self._has_explained:
             self._has_explained = True
+            self._check_idle()
             self._session.explain_idle_launch(self.step, why)
 
     def end(self, *, why: str = "the script has ended its loop") -> None:

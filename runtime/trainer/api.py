@@ -187,7 +187,8 @@ class Trainer:
         validation: Validation data, in any form that `data` accepts. It is evaluated inside `step.run()`.
         validate_every: Steps between validations; 0 disables validation.
         validation_microbatches: "all" scores each sample of `validation` once. A number scores at most that many
-            microbatches, and defaults to the number in a training step. The job warns once if that leaves samples out.
+            microbatches. By default, data with a length is scored completely, and any other stream for as many
+            microbatches as a training step has. The job warns once if a limit leaves samples out.
         stages: Number of pipeline stages. By default, all ranks form one pipeline.
         replicas: Number of data-parallel replicas. Ranks are numbered `replica * stages + stage`.
         split: Number of layers in each stage. By default, the stages are balanced automatically.
@@ -403,6 +404,8 @@ class Trainer:
         if self._session.solo and engine.report is not None:
             worker.until = self.step  # the step at which the other ranks finished
         if self.step >= worker.last_step:
+            for observer in worker.observers:
+                observer.idle()
             self._session.explain_idle_launch(self.step, f"the loop ends at step {worker.last_step}")
         if (self.step == worker.last_step and engine.report is not None) or engine.loop.has(self.step):
             self._over = self.step

@@ -22,7 +22,7 @@ from support import warm
 from support.jobs import DEADLINE_S, Ended, job, reference
 from support.waiting import wait_for
 
-RECORDS = {".finished.json", ".holdfast-experiment.json"}
+RECORDS = {".holdfast-experiment.json"}
 SCRIPTS = Path(__file__).resolve().parents[1] / "support" / "scripts"
 SAVEJOB, FEATURES = SCRIPTS / "savejob.py", SCRIPTS / "features.py"
 
@@ -338,7 +338,7 @@ def test_a_full_disk_is_reported_once_and_training_continues(
         assert ended.err.count("no space left") == 1
         assert run.events("checkpoint_written") == []
         assert committed(run.folder) == []
-        assert {path.name for path in run.folder.iterdir()} == RECORDS - {".finished.json"}
+        assert {path.name for path in run.folder.iterdir()} == RECORDS
     finally:
         subprocess.run(["umount", "-l", str(small)], check=True)
 

@@ -41,5 +41,5 @@ def test_a_killed_rank_changes_no_bit_when_all_optional_calls_are_refused(tmp_pa
     assert run.started() == {0: 1, 1: 2}
     assert run.told() == unbroken.told()
     torch.testing.assert_close(run.state(), unbroken.state(), rtol=0, atol=0)
-    assert sorted(os.listdir(bucket)) == [".finished.json", ".holdfast-experiment.json", "latest", "step-00000030"]
+    assert sorted(os.listdir(bucket)) == [".holdfast-experiment.json", "latest", "step-00000030"]
     assert verify(bucket / "step-00000030") == []

@@ -477,6 +477,10 @@ class Session:
         sys.stdout.flush()
         sys.exit(2)
 
+    def at_success(self, call: Callable[[], None]) -> None:
+        """Make this call, instead of any earlier one, when the script has ended without an error."""
+        setup.at_success(call)
+
     def fail(self, reason: str) -> NoReturn:
         """End a job that a restart would not help, with code 1. Without an agent, raise JobFailed."""
         if self._member is None:

@@ -54,13 +54,7 @@ class SetupHook:
 
 
 class AgentHook:
-    """Finishes what the ranks of one host have left. The methods are listed in the order of their calls."""
-
-    def host_closes(self) -> None:
-        """The ranks have exited, and the host's private folder still exists."""
+    """Finishes what the ranks of one host have left."""
 
     def standbys_ended(self) -> None:
         """No process can repeat the setup any more."""
-
-    def job_succeeded(self, *, is_resume_named: bool) -> None:
-        """The job is about to exit with code 0. Raises ConfigError to refuse its result."""

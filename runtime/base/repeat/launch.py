@@ -127,15 +127,23 @@ def is_new() -> bool:
     return _process.restored is not None and _process.restored.id != _process.id
 
 
+def changed_files() -> list[str]:
+    """The source files that differ from those of the state that was loaded last."""
+    if (before := _process.restored) is None:
+        return []
+    loaded = code.files(also_new=True)
+    return [
+        code.shown(name)
+        for name, digest in before.files.items()
+        if code.is_source(name) and (loaded.get(name) or _digest_now(name) or digest) != digest
+    ]
+
+
 def changes() -> str:
     """The files and libraries that differ from those of the state that was loaded last. Empty if none does."""
     if (before := _process.restored) is None:
         return ""
-    loaded = code.files(also_new=True)
-    found = []
-    for name, digest in before.files.items():
-        if code.is_source(name) and (loaded.get(name) or _digest_now(name) or digest) != digest:
-            found.append(code.shown(name))
+    found = changed_files()
     for name, version in code.libraries().items():
         if before.libraries.get(name, version) != version:
             found.append(f"{name} ({before.libraries[name]} to {version})")

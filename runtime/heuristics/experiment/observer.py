@@ -36,6 +36,9 @@ class ExperimentObserver(LoopObserver):
     def admitted(self) -> None:
         self._described().trains()
 
+    def idle(self) -> None:
+        self._described().has_no_step()
+
 
 def _of_script(configuration: Configuration) -> dict[str, object]:
     return of_own_loop(configuration.optimizers) | {"settings": recorded(scheduler_settings(configuration.initial))}

@@ -7,13 +7,14 @@ import os
 import stat
 import sys
 from collections.abc import Iterator
+from pathlib import Path
 from types import CodeType, FrameType
 from typing import Any, Final
 
 from ...base.compat.own_code import is_own
 from ...base.repeat import code
 from ...base.state.inspection import all_items, script_frames
-from .fingerprint import parsed
+from .fingerprint import digest, parsed
 
 _CONFIG_BYTES: Final = 32 << 10
 _CONFIG_FORMATS: Final = (".json", ".toml", ".yaml", ".yml")
@@ -24,12 +25,13 @@ def arguments() -> list[str]:
     return [word for _, word in all_items(sys.argv) if type(word) is str][1:]
 
 
-def configuration_files() -> dict[str, list[str]]:
-    """The absolute paths that each option names, unless this process has written them."""
-    found: dict[str, list[str]] = {}
+def configuration_digests() -> dict[str, str]:
+    """The digest of the files that each option names, unless this process has written them."""
+    found = {}
     for option, values in parsed(arguments()).items():
-        for path in filter(_is_configuration, values):
-            found.setdefault(option, []).append(os.path.abspath(path))
+        with contextlib.suppress(OSError):
+            if paths := list(filter(_is_configuration, values)):
+                found[option] = digest(b"".join(Path(path).read_bytes() for path in paths))
     return found
 
 

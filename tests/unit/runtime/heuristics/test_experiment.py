@@ -1,4 +1,4 @@
-"""A launch is refused only if the last job has finished, this one has trained no step, and the two differ."""
+"""A launch is refused only if it has no step left, and differs from the training whose state it has got."""
 
 import json
 import os
@@ -11,40 +11,35 @@ import torch
 from torch.utils.data import DataLoader
 
 from holdfast.proto import env
-from holdfast.proto.errors import ConfigError
+from holdfast.proto.errors import ConfigError, JobFailed
 from holdfast.runtime.base.repeat import code, launch, patches
 from holdfast.runtime.heuristics.experiment import check, objects
-from holdfast.runtime.heuristics.experiment.ending import LaunchNotes
 from holdfast.runtime.heuristics.trackers.runs import Trackers
 from holdfast.runtime.protect.frameworks.lightning.integration import _Integration, numbers_in
 
 
 @pytest.fixture
 def start(monkeypatch, tmp_path):
-    """Runs a launch and its agent's ending. It resumes from the `saved` origin, if it gets one."""
+    """Runs a launch. It resumes from the `saved` origin, if it gets one."""
     monkeypatch.chdir(tmp_path)
-    os.mkdir("run")
 
     def refuse(error):
         raise error
 
-    def run(saved=None, command="", *, lr=0.1, ranks=1, batch=1, config="", trains=False, ending="0", later=None):
-        """With `later`, it is a recovery in a second training, which had these loop variables."""
-        recovers = later is not None
+    def fail(reason):
+        raise JobFailed(reason)
+
+    def run(saved=None, command="", *, lr=0.1, ranks=1, batch=1, config="", trains=False, named="", recovers=False):
         Path("a.toml").write_text(config)
         os.utime("a.toml", (1, 1))
-        private = tmp_path / os.urandom(4).hex()
-        private.mkdir()
-        if recovers:
-            LaunchNotes(ours={"2": {"ranks": ranks, "loops": later}}).write(private)
         warnings = []
-        monkeypatch.setenv(env.SETUP_RECORDS, str(private))
+        monkeypatch.setenv(env.RESUME_NAMED, named)
         monkeypatch.setattr(check, "terminal", SimpleNamespace(warning=warnings.append))
         monkeypatch.setattr(sys, "argv", ["train.py", *command.split()])
         monkeypatch.setattr(launch, "_process", launch._Process(id="second" if saved and not recovers else "first"))
         optimizer = torch.optim.SGD(torch.nn.Linear(2, 1).parameters(), lr=lr, momentum=0.9)
         identity = SimpleNamespace(rank=0, world_size=ranks, incarnation=int(recovers), checkpoints="run")
-        session = SimpleNamespace(identity=identity, trainer=1, solo=recovers, refuse=refuse)
+        session = SimpleNamespace(identity=identity, trainer=1, refuse=refuse, fail=fail, at_success=lambda call: None)
         experiment = check.ExperimentCheck(session, lambda: objects.of_own_loop([optimizer]))
         if saved:
             launch.restored(saved)
@@ -52,7 +47,11 @@ def start(monkeypatch, tmp_path):
         experiment.reads(DataLoader(range(8), batch))
         if trains or not saved:
             experiment.trains()
-        refusal = "" if ending == "fails" else LaunchNotes.read(private).conclude(is_named=ending == "named")
+        refusal = ""
+        try:
+            experiment.has_no_step()
+        except ConfigError as error:
+            refusal = str(error)
         return SimpleNamespace(origin=launch.origin(), refusal=refusal, warnings=warnings)
 
     return run
@@ -82,25 +81,23 @@ def test_another_training_gets_a_finished_state_only_by_its_path(start, differen
     saved = start(**first).origin
     for _ in range(2):
         assert f"differs from this one in {difference}. " in start(saved, **second).refusal
-    assert not start(saved, **second, ending="named").refusal
+    assert not start(saved, **second, named="1").refusal
     assert not start(saved, **first).refusal
 
 
 @pytest.mark.parametrize("difference", OTHERS)
-def test_an_unfinished_or_extended_job_resumes_whatever_has_changed(start, difference):
+def test_a_job_with_steps_left_resumes_whatever_has_changed(start, difference):
     first, second = OTHERS[difference]
-    saved = start(**first, ending="fails").origin
-    resumed = start(saved, **second)
+    resumed = start(start(**first).origin, **second, trains=True)
     assert resumed.warnings == ([f"changed since the checkpoint: {difference}"] if "command" in first else [])
     assert not resumed.refusal
-    assert not start(saved, **second).refusal, "it equals the last job, though not the checkpoint"
-    assert not start(start(**first).origin, **second, trains=True).refusal
 
 
-def test_a_job_is_unfinished_again_after_a_launch_that_has_failed(start):
-    saved = start().origin
-    start(saved, ending="fails")
-    assert not start(saved, "--smaller-evaluation").refusal
+def test_a_recovery_stops_the_job_if_its_configuration_file_has_changed(start):
+    saved = start(command="--config a.toml", config="a = 1").origin
+    assert not start(saved, "--config a.toml", config="a = 1", recovers=True).refusal
+    with pytest.raises(JobFailed, match="the file in --config has changed during the job"):
+        start(saved, "--config a.toml", config="a = 2", recovers=True)
 
 
 def test_the_spelling_of_options_and_a_rate_that_follows_the_ranks_are_no_difference(start):
@@ -120,22 +117,20 @@ def test_a_record_with_the_command_as_text_differs_only_in_what_has_changed(star
     training = {"ranks": 1, "part": "0", "arguments": words, "optimizer": {}, "options": {}, "files": {"a": ["", "#1"]}}
     origin = {"launch": json.dumps({"id": "old", "training": training})}
     command = f"--hf-token MADEUP --note {'x' * 300} --alpha"
-    assert start(origin, f"{command} 0.5", ending="fails").warnings == []
+    assert start(origin, f"{command} 0.5").warnings == []
     assert start(origin, f"{command} 0.7").warnings == ["changed since the checkpoint: --alpha"]
 
 
-def test_a_skipped_fold_is_named_and_ends_a_recovery(start):
+@pytest.mark.parametrize("recovers", [False, True])
+def test_a_fold_does_not_get_the_finished_state_of_a_skipped_one(start, recovers):
     def train(folds, saved=None, **options):
         for fold in folds:  # noqa: B007
             return start(saved, **options)
         return None
 
-    saved = train([0], ending="fails").origin
-    assert not train([0], saved, ending="fails").warnings
-    assert "differs in fold (0 to 1). Runs are matched by order" in train([1], saved).warnings[0]
-    with pytest.raises(ConfigError, match=r"fold \(0 to 1\).*do not skip"):
-        train([1], saved, later={"fold": 1})
-    assert "fold (0 to 7)" in train([7], saved, later={"fold": 1}).warnings[0], "it may be a random seed"
+    saved = train([0]).origin
+    assert not train([0], saved, recovers=recovers).refusal
+    assert "differs in fold (0 to 1). Trainings are matched by order" in train([1], saved, recovers=recovers).refusal
 
 
 def test_a_computed_hyperparameter_is_no_setting():
@@ -148,7 +143,7 @@ def test_no_value_of_an_argument_is_stored(start):
     command = "MADEUP== --openai_key MADEUP --pwd=MADEUP -pMADEUP --key -MADEUP hook=MADEUP --x MADEUP=1 --cfg a.toml"
     origin = start(command=command, config="login = 'MADEUP'").origin
     assert "--openai_key" in origin["launch"]
-    assert "MADEUP" not in origin["launch"] + Path("run/.finished.json").read_text()
+    assert "MADEUP" not in origin["launch"]
 
 
 def test_describing_a_process_runs_no_code_of_its_objects_and_modules(monkeypatch):
