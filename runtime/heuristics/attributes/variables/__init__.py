@@ -1,0 +1,1 @@
+"""Restores the variables of a script's own loop."""
