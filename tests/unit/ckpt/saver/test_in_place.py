@@ -28,7 +28,8 @@ def in_place(monkeypatch):
 class Paused(Disk):
     """Blocks the writes of tensors, which follow a header."""
 
-    def __init__(self):
+    def __init__(self, on_header=lambda: None):
+        self.on_header = on_header
         self.reached = threading.Event()
         self.resumed = threading.Event()
 
@@ -36,6 +37,8 @@ class Paused(Disk):
         if offset:
             self.reached.set()
             assert self.resumed.wait(120)
+        else:
+            self.on_header()
         super().pwrite(fd, data, offset)
 
 
@@ -57,7 +60,8 @@ def test_a_large_state_is_saved_without_a_copy(fake_manager, page, runs):
 
 
 def test_the_step_is_retained_during_the_write_and_keeps_its_validation_loss(in_place, fake_manager, page, runs):
-    disk = Paused()
+    at_headers = []  # Later, the writing threads may already have requested all blocks.
+    disk = Paused(on_header=lambda: at_headers.append(page.busy_ns))
     fill(fake_manager, 0, 10, validates=True, validation_due=True)
     page.validated(10, 0.25)
     run = Run(fake_manager, page, runs, disk)
@@ -65,10 +69,9 @@ def test_the_step_is_retained_during_the_write_and_keeps_its_validation_loss(in_
     assert (page.due, page.reading) == (10, 10)
     for later in range(VALIDATIONS):
         page.validated(11 + later, 0.5)
-    stalled_ns = page.busy_ns
     disk.resumed.set()
     run.await_(lambda: page.due == 20)
-    assert page.busy_ns > stalled_ns
+    assert page.busy_ns > at_headers[0]
     assert page.reading == -1
     assert metric_of(runs / "step-00000010") == 0.25
 
