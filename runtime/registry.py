@@ -26,7 +26,6 @@ if TYPE_CHECKING:
     from .protect.frameworks.views import Owners, Training
     from .protect.state.adapters import Implicit
     from .protect.state.module_flags import ModuleAttributes
-    from .protect.state.variables import Variables
     from .recorder import Files
 
 _IS_INSTALLED: Final = Path(__file__).with_name("heuristics").joinpath("__init__.py").exists()
@@ -146,15 +145,6 @@ def program_state(
     from .heuristics.attributes.auxiliary_state import program_state
 
     return program_state(owners, protected, models, training)
-
-
-def script_variables(memory: Mapping[str, object], findings: Findings, ranks: int) -> Variables | None:
-    """What restores the variables of a script's own loop, other than `run.memory`."""
-    if not has_heuristics():
-        return None
-    from .heuristics.attributes.variables.restoring import ScriptVariables
-
-    return ScriptVariables(memory, findings, ranks)
 
 
 def hook_variables(hooks: Sequence[object]) -> Mapping[str, object]:

@@ -27,16 +27,6 @@ FILLS_MAX: Final = 8
 READS_MAX: Final = 32
 """The same for all attributes."""
 
-# ---- variables of a script's own loop -----------------------------------------------------------------
-
-VARIABLE_FIRST_ITEMS: Final = 16
-"""A container that has more items before the loop is taken for data."""
-VARIABLE_ARRAYS: Final = 16
-VARIABLE_ARRAY_BYTES: Final = 4096
-"""The tensors of one variable. Each snapshot copies them."""
-WATCHED_ITEMS: Final = 1024
-"""Of a longer container that is not stored, only the length is compared."""
-
 # ---- variables that no snapshot includes --------------------------------------------------------------
 
 REPORTED_CHANGES_MAX: Final = 256

@@ -63,7 +63,6 @@ from .state.objects import tensors_in
 from .state.registration import OWN_NAME, Registration, register, register_in_advance
 from .state.stages import SEPARATE
 from .state.uneven_objects import UNEVEN, with_uneven
-from .state.variables import VARIABLES, Variables
 from .step_counter import StepCounter
 from .uneven_inputs import JoinWatch
 from .update_hooks import UpdateHooks
@@ -179,9 +178,6 @@ class _Assembly:
         self.state = self.registered.state
         self.progress = LoopState(self.device, session.identity.world_size, OtherLoaders())
         self.state.keep(OWN_NAME, self.progress)
-        if by_script:
-            found = registry.script_variables(self.progress.memory, self.state.outside, session.identity.world_size)
-            self.state.keep(VARIABLES, found or Variables())
         self.rebuild = StageRebuild(self.state, session)
         self.release.callback(self.rebuild.detach)
         if not session.identity.incarnation:

@@ -40,7 +40,6 @@ from .snapshot.left_step import LeftStep
 from .snapshot.progress_reporter import Reporter
 from .snapshot.snapshotter import Snapshotter
 from .state.script_state import ScriptState
-from .state.variables import VARIABLES, Variables
 from .step_counter import StepCounter
 from .uneven_inputs import JoinWatch
 
@@ -86,7 +85,6 @@ class ProtectedLoop:
         self._joins = joins
         self.restorer = restorer
         self._observers = observers
-        self._variables: Variables = state.others.get(VARIABLES) or Variables()
         self.keeps_batches_because = ""
         """See Parts. A framework sets it before track_position()."""
         self._has_explained = False
@@ -174,7 +172,6 @@ class ProtectedLoop:
             setup.looping(True)
             self._joins.epoch_begins()
             self.progress.epoch_generators = rng.capture(self._device.devices)
-            self._variables.epoch_begins()
             yield epoch
             self._guard.left(SystemExit())
             for observer in self._observers:
@@ -199,7 +196,7 @@ class ProtectedLoop:
             return
         batches.is_unwrapped = self._unwraps_loader
         batches.begin(epoch)
-        self._resume(None)
+        self._resume()
         while (batch := self._session.guarded(batches.within)) is not END:
             self._mark_possible_end()
             for step in self._run_step():
@@ -227,7 +224,9 @@ class ProtectedLoop:
         if self._counter.is_first:
             if epoch + 1 >= self._epoch_count:
                 self._check_idle()
-            self.notify(f"epoch {epoch} has no batch left, so the code after its loop may lack what the body creates")
+            self.notify(
+                f"epoch {epoch} has no batch left, so the code after its loop lacks any sums outside run.memory"
+            )
         else:
             self._session.lease.page.mark_step(Word.EPOCH_END, self._session.trainer, self.step)
         if epoch + 1 < self._epoch_count:
@@ -318,13 +317,13 @@ class ProtectedLoop:
             self._explain_if_idle(f"the loop ends at step {until}")
             self._session.done()
             return
-        self._resume(until)
+        self._resume()
         self._counter.ends_at(until)
         while self.step < until and not self._session.solo:
             yield from self._run_step(on_pass)
         self.end(why=f"the loop ends at step {until}")
 
-    def _resume(self, until: int | None) -> None:
+    def _resume(self) -> None:
         """Resume from the restored state. Later loops of the script continue from this one."""
         self._session.done(over=False)
         self.progress.begin(has_stages=self._state.pipeline is not None)
@@ -332,7 +331,6 @@ class ProtectedLoop:
         self.restore_rng()
         self.progress.announces_start = True
         self.restorer.generators = None
-        self.restorer.report_lost(self._variables.loop_begins(self.step, until))
         self.first_step_begins()
 
     def _run_step(self, on_pass: Callable[[], object] = lambda: None) -> Iterator[int]:

@@ -118,7 +118,7 @@ class _AcceleratorLoop(ProtectedLoop):
 
     def _until(self, loader: Any, until: int) -> Steps:
         epochs = self._follow(loader)
-        self._resume(until)
+        self._resume()
         self._counter.ends_at(until)
         while self.step < until:
             yield from self._epoch_of(loader, epochs, until)
@@ -131,7 +131,7 @@ class _AcceleratorLoop(ProtectedLoop):
         if epoch < epochs.epoch:  # See ProtectedLoop.
             return
         epochs.begin(epoch)
-        self._resume(None)
+        self._resume()
         yield from self._epoch_of(loader, epochs, None)
         self._end_epoch(epoch)
 

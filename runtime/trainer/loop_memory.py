@@ -17,7 +17,7 @@ from typing import Any, Final
 from holdfast.ckpt.memory.history import Histories
 from holdfast.proto.errors import ConfigError
 
-from ..base.state.plain_data import refilled
+from ..base.snapshot.mutation_check import refill
 
 RECENT_STEPS: Final = 2
 """The loop's current step and the one before it, from either of which the ranks' live state may resume."""
@@ -68,7 +68,7 @@ class LoopMemory:
     def restore(self, step: int) -> None:
         """Restore the copy for `step` in place, because the script may refer to its lists and dictionaries."""
         if self.has(step):
-            refilled(self._values, self._histories.restored(copy.deepcopy(self._at_run[step])))
+            refill(self._values, self._histories.restored(copy.deepcopy(self._at_run[step])))
 
     def forget(self, reached: int, snapshotted: int) -> None:
         """Drop the copies that no snapshot will need.

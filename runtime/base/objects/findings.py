@@ -3,10 +3,8 @@
 The search for state extends these classes. Without it, a job knows only the names in the checkpoint that it resumes.
 """
 
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 from typing import Final
-
-from holdfast.proto.trace import users_names
 
 from .protection import Protection
 
@@ -43,10 +41,6 @@ class Findings:
     def variables(self) -> list[str]:
         """The other `names`."""
         return [name for name in self.names if name in self._variables]
-
-    def lacks_more_than(self, variables: Collection[str]) -> bool:
-        """Whether a restart loses any of the user's state besides these variables, which are given as "scope:name"."""
-        return bool(users_names(self.names))
 
     def stored(self) -> list[str]:
         """The findings, for a snapshot."""

@@ -37,13 +37,7 @@ SMALL_BYTES: Final = 8192
 BATCH_TENSORS: Final = 8
 SUMS: Final = 16
 _TOPICS: Final = {"rng": GENERATORS, "extra": "extra state of modules", "gradients": "accumulated gradients"}
-_UNCOMPARED: Final = (
-    "user.trainer.",
-    "user.callback values.",
-    "user.script variables.",
-    "user.run.data",
-    "user.run.turn",
-)
+_UNCOMPARED: Final = ("user.trainer.", "user.callback values.", "user.run.data", "user.run.turn")
 """A framework's logged metrics may be timings, and a loader may describe the same position in several ways."""
 
 Samples = dict[str, list[torch.Tensor]]

@@ -10,7 +10,7 @@ import copy
 from collections.abc import Iterable
 from itertools import compress
 from operator import attrgetter
-from typing import Final
+from typing import Any, Final
 
 import torch
 
@@ -71,3 +71,18 @@ class Watch:
             flags = [(name, checksum(one) != before) for name, one, before in self._sums if one.device == device]
             counted.update(compress((name for name, _ in flags), torch.stack([flag for _, flag in flags]).tolist()))
         return counted
+
+
+def refill(there: Any, kept: Any, *, inner: bool = False) -> Any:
+    """Restore `kept` into the list, dict or tensor `there` if possible, since the script may refer to that object."""
+    if isinstance(there, dict) and isinstance(kept, dict):
+        filled = {key: refill(there.get(key), value, inner=True) for key, value in kept.items()}
+        there.clear()
+        there.update(filled)
+    elif isinstance(there, list) and isinstance(kept, list):
+        there[:] = kept
+    elif isinstance(there, torch.Tensor) and isinstance(kept, torch.Tensor) and not inner:
+        there.data = kept.to(there.device)
+    else:
+        return kept
+    return there

@@ -62,21 +62,6 @@ def refill(container: Any, content: Collection[object]) -> None:
         container.update(content)
 
 
-def refilled(there: Any, kept: Any, *, inner: bool = False) -> Any:
-    """Restore `kept` into the list, dict or tensor `there` if possible, since the script may refer to that object."""
-    if isinstance(there, dict) and isinstance(kept, dict):
-        filled = {key: refilled(there.get(key), value, inner=True) for key, value in kept.items()}
-        there.clear()
-        there.update(filled)
-    elif isinstance(there, list) and isinstance(kept, list):
-        there[:] = kept
-    elif isinstance(there, torch.Tensor) and isinstance(kept, torch.Tensor) and not inner:
-        there.data = kept.to(there.device)
-    else:
-        return kept
-    return there
-
-
 def is_generator(value: object) -> bool:
     """Whether it is a random generator that has a state."""
     return is_of(value, GENERATORS) and not is_of(value, random.SystemRandom)

@@ -47,7 +47,7 @@ def _is_configuration(path: str) -> bool:
 def loop_variables() -> dict[str, Any]:
     """The first variable of each `for` loop that the script is in, such as a fold's number."""
     found: dict[str, Any] = {}
-    for frame in own_frames():
+    for frame in _own_frames():
         found |= {name: frame.f_locals.get(name) for name, body in _loops(frame.f_code) if frame.f_lasti in body}
     return found
 
@@ -61,17 +61,7 @@ def loop_targets() -> set[str]:
     return found
 
 
-def is_in_outer_loop() -> bool:
-    """Whether a `for` or `while` statement of the script encloses the loop that is asking for its next item."""
-    return any(
-        jump.opname == "JUMP_BACKWARD" and jump.argval < frame.f_lasti < jump.offset
-        for frame in own_frames()
-        for jump in dis.get_instructions(frame.f_code)
-    )
-
-
-def own_frames() -> Iterator[FrameType]:
-    """The frames of the user's program, innermost first."""
+def _own_frames() -> Iterator[FrameType]:
     return (frame for frame in script_frames() if is_own(frame.f_globals.get("__name__")))
 
 

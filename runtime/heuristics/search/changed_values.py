@@ -148,10 +148,6 @@ class ChangedValues:
         remembered = _remembered(inventory)
         return [change for change in new if not self._is_per_epoch(change.root) and change.last not in remembered]
 
-    def outer_roots(self) -> set[str]:
-        """The user's variables and objects in which something has changed, unless each epoch creates them."""
-        return {one.root for one in self.changes.values() if not one.mark and not self._is_per_epoch(one.root)}
-
     def _watched(self, places: Iterable[Place]) -> Iterator[Place]:
         for place in places:
             is_candidate = place.own or (is_of(place.holder, torch.nn.Module) and place.key not in _OF_ONE_PASS)

@@ -116,10 +116,6 @@ class UnprotectedState(Findings):
         self._carried = CarriedTensors()
         self._searches_heap = True  # That is too slow to repeat in every recovery.
 
-    def lacks_more_than(self, variables: Collection[str]) -> bool:
-        """See Findings."""
-        return super().lacks_more_than(variables) or not self._values.outer_roots() <= set(variables)
-
     def stored(self) -> list[str]:
         """See Findings."""
         return [*super().stored(), *self._stored_values]

@@ -9,7 +9,7 @@ from ...base.device import rng
 from ...base.device.backend import Device
 from ...base.guard.finite import ByDesign
 from ...base.recovery.restorable import SavedProgress
-from ...base.state.plain_data import refilled
+from ...base.snapshot.mutation_check import refill
 from .loader import Batches
 from .worker_seeds import OtherLoaders
 
@@ -88,7 +88,7 @@ class LoopState:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the result of state_dict()."""
         for name, kept in state["memory"].items():
-            self.memory[name] = kept if name in state.get("replaced", ()) else refilled(self.memory.get(name), kept)
+            self.memory[name] = kept if name in state.get("replaced", ()) else refill(self.memory.get(name), kept)
         self._restored = set(state["memory"])
         self.unchanged = dict(state.get("unchanged", {}))
         self.other_loaders.load_state_dict(state.get("worker_seeds"))

@@ -1,4 +1,4 @@
-"""A DDP loop of short steps whose flag `late` first changes in step 151. `plain` runs it without Holdfast."""
+"""A DDP loop of short steps whose variable `late` first changes in step 151. `plain` runs it without Holdfast."""
 
 import sys
 
@@ -13,12 +13,12 @@ if sys.argv[1] != "plain":
     import holdfast
 
     steps = holdfast.protect(model, optimizer).steps(400)
-late = False
+late = 0
 for step in steps:
     model(torch.randn(4, 8)).square().mean().backward()
     optimizer.step()
     optimizer.zero_grad()
-    late |= step >= 150
+    late += step >= 150
 if not torch.distributed.get_rank():
     print(model.module.weight.tolist())
 torch.distributed.destroy_process_group()

@@ -1,1 +1,0 @@
-"""Restores the variables of a script's own loop."""
