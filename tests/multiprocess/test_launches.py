@@ -103,7 +103,8 @@ def test_the_last_stage_may_be_extended_but_a_finished_job_gives_no_state_to_ano
         ("0.3 8 named", 0, "changed since the checkpoint: the positional arguments"),
         ("0.3 3 skip", 2, "the optimizer's lr (0.1 to 0.3)"),
         ("0.4 8", 2, "holds a finished training"),
-        ("0.2 5", 0, "resuming from step 3"),
+        ("0.2 5", 2, "the optimizer's lr (0.3 to 0.2)"),
+        ("0.3 8 named", 0, "resuming from step 3"),
     ):
         options = ("--checkpoint-dir", "saved", "--resume", "saved" if "named" in arguments else "latest")
         ended = jobs.job(tmp_path, 1, tmp_path / "train.py", *arguments.split(), options=options)

@@ -9,11 +9,13 @@ import inspect
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from functools import cache
+from itertools import pairwise
 from types import CodeType, NoneType
 from typing import Any, Final
 
 import torch
 from torch import nn
+from torch.utils._pytree import tree_map_only
 
 from holdfast.ckpt.snapshot_metadata import SnapshotMetadata
 
@@ -21,6 +23,7 @@ from ...base.objects.ownership import of_framework
 from .param_names import Named
 
 _PLAIN: Final = (NoneType, bool, int, float, str, torch.Tensor)
+_ABSENT: Final = " is absent"
 _RESTORED_ELSEWHERE: Final = frozenset({"training", "requires_grad", "data"})
 
 
@@ -45,14 +48,13 @@ class Modes:
     def capture(self) -> dict[str, Any]:
         """The plain values of these attributes, by name."""
         values = {name: getattr(module, key, ...) for name, (module, key) in self._places.items()}
-        plain = {name: value for name, value in values.items() if type(value) in _PLAIN}
-        return {name: value.detach() if type(value) is torch.Tensor else value for name, value in plain.items()}
+        plain = {name: value for name, value in values.items() if _is_plain(value)}
+        plain |= {name + _ABSENT: True for name, value in values.items() if value is ...}
+        return dict(tree_map_only(torch.Tensor, torch.Tensor.detach, plain)) if plain else {}
 
     def outline(self) -> dict[str, Any]:
         """Like capture(), with the address of each tensor in its place."""
-        return {
-            name: value.data_ptr() if type(value) is torch.Tensor else value for name, value in self.capture().items()
-        }
+        return dict(tree_map_only(torch.Tensor, torch.Tensor.data_ptr, self.capture())) if self._places else {}
 
     def restored(self) -> set[tuple[int, str]]:
         """These attributes, each with its module's id."""
@@ -66,9 +68,11 @@ class Modes:
     def restore(self, metadata: SnapshotMetadata) -> None:
         """Assign the values of a snapshot."""
         kept = metadata["modes"] if "modes" in metadata else dict(self._flags_of_earlier_release(metadata))
-        for name in kept.keys() & self._places.keys():
-            value = kept[name]
-            setattr(*self._places[name], value.clone() if type(value) is torch.Tensor else value)
+        for name, (module, key) in self._places.items():
+            if name in kept:
+                setattr(module, key, tree_map_only(torch.Tensor, torch.Tensor.clone, kept[name]))
+            elif name + _ABSENT in kept:
+                vars(module).pop(key, None)
 
     def _flags_of_earlier_release(self, metadata: SnapshotMetadata) -> Iterator[tuple[str, bool]]:
         """Those have stored which flags are set, or only which have changed since protect()."""
@@ -86,7 +90,7 @@ class Modes:
 
 @cache
 def _assigned_by_train(kind: type, parts: frozenset[type]) -> frozenset[str]:
-    """The names of the attributes that train() assigns, itself or through methods of its module and of these parts."""
+    """The names of the attributes that train() sets, deletes or clears, also through the methods of these parts."""
     waiting = list(_methods_named("train", kind))
     seen: set[CodeType] = set()
     while waiting:
@@ -94,8 +98,19 @@ def _assigned_by_train(kind: type, parts: frozenset[type]) -> frozenset[str]:
             seen.add(code)
             names = set(code.co_names) - {"train", "forward"}
             waiting += [method for name in names for part in parts for method in _methods_named(name, part)]
-    stores = (instruction for code in seen for instruction in dis.get_instructions(code))
-    return frozenset(store.argval for store in stores if store.opname == "STORE_ATTR") - _RESTORED_ELSEWHERE
+    changed = set()
+    for code in seen:
+        for one, following in pairwise(dis.get_instructions(code)):
+            is_cleared = one.opname == following.opname == "LOAD_ATTR" and following.argval == "clear"
+            if is_cleared or one.opname in ("STORE_ATTR", "DELETE_ATTR"):
+                changed.add(one.argval)
+    return frozenset(changed) - _RESTORED_ELSEWHERE
+
+
+def _is_plain(value: Any) -> bool:
+    if type(value) is dict:
+        return all(type(key) in (str, int) and _is_plain(item) for key, item in value.items())
+    return all(map(_is_plain, value)) if type(value) in (list, tuple) else type(value) in _PLAIN
 
 
 def _methods_named(name: str, kind: type) -> Iterator[CodeType]:

@@ -27,6 +27,7 @@ NOT_PATCHES = {
     "runtime/base/data/anchors/preparation.py": {"ex_iterable"},  # of its own copy of a stage
     "runtime/base/device/determinism.py": {"benchmark", "fill_uninitialized_memory"},
     "runtime/heuristics/attributes/modules.py": {ANY},
+    "runtime/protect/state/modes.py": {ANY},
     "runtime/heuristics/file_guard/interceptor.py": {"suspended"},
     "runtime/base/state/subclasses.py": {ANY},
     "runtime/protect/frameworks/held_objects.py": {ANY},

@@ -104,6 +104,46 @@ def test_what_train_has_derived_from_the_trained_weights_comes_back_without_a_ca
     assert (calls, new.training, new[0].cached.tolist()) == ([False], False, old[0].weight.tolist())
 
 
+class Scoring(nn.Linear):
+    def score(self) -> list[float]:
+        return vars(self).setdefault("cache", {}).setdefault("weight", self.weight.detach().clone()).tolist()
+
+
+class Replacing(Scoring):
+    def train(self, mode: bool = True) -> nn.Module:
+        if mode:
+            self.cache = {}
+        return super().train(mode)
+
+
+class Clearing(Scoring):
+    def train(self, mode: bool = True) -> nn.Module:
+        if mode and hasattr(self, "cache"):
+            self.cache.clear()
+        return super().train(mode)
+
+
+class Deleting(Scoring):
+    def train(self, mode: bool = True) -> nn.Module:
+        if mode and hasattr(self, "cache"):
+            del self.cache
+        return super().train(mode)
+
+
+@pytest.mark.parametrize("kind", [Replacing, Clearing, Deleting])
+@pytest.mark.parametrize("is_evaluating", [False, True])
+def test_a_cache_that_the_setup_has_filled_from_the_initial_weights_does_not_last(kind, is_evaluating) -> None:
+    old, new = kind(2, 2), kind(2, 2)
+    for model in (old, new):
+        model.eval().score()
+    saved, restored = protect(old), protect(new)
+    old.train()
+    if is_evaluating:
+        old.eval().score()
+    restored.load(1, tensors_of(saved), saved.metadata())
+    assert new.eval().score() == old.weight.tolist()
+
+
 def test_the_oldest_checkpoints_have_a_flag_only_as_a_changed_attribute() -> None:
     old, new = (nn.Sequential(Folding()) for _ in range(2))
     saved, restored = protect(old), protect(new)
