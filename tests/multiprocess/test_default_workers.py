@@ -31,12 +31,14 @@ if __name__ == "__main__":
     model = torch.nn.Linear(4, 1)
     optimizer = torch.optim.Adam(model.parameters(), 0.1)
     loader = torch.utils.data.DataLoader(Noisy(), 2, shuffle=True, num_workers=1, persistent_workers=True)
-    epochs, batches = range, enumerate
+    epochs = range
+    batches = enumerate
     if sys.argv[1] == "protected":
         import holdfast
 
         run = holdfast.protect(model, optimizer)
-        epochs, batches = run.epochs, run.batches
+        epochs = run.epochs
+        batches = run.batches
     for epoch in epochs(2):
         for _, x in batches(loader):
             optimizer.zero_grad()
