@@ -171,6 +171,11 @@ class LauncherRestart:
         """Several ranks give way only to their children, if those train together in their place."""
         return request.can_run_as(self._ranks) if request.is_from_trainer else self._ranks == 1
 
+    @property
+    def is_requested(self) -> bool:
+        """Whether start_again() will start a second run."""
+        return self._request is not None
+
     def start_again(self) -> None:
         """Replace this process with the command's second run. It returns if there was no request."""
         if self._request is None:

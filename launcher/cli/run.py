@@ -48,6 +48,7 @@ from ..agent.forkserver.fresh import use_hash_seed
 from ..agent.forkserver.standby_pool import begin_early, early_arguments, is_postponed
 from ..agent.gpus import check_gpu_names, gpu_count
 from ..agent.host_daemons import parity_address
+from ..agent.lost_signal import LostSignalCheck
 from ..agent.rendezvous.bootstrap import Bootstrap, await_name, own_address, place
 from ..agent.rendezvous.loopback import LOOPBACK, UNSHARED_STORE, bound_store, is_local_job
 from ..agent.run_context import LocalRun, RunFolder, ensure_temporary_folder
@@ -460,22 +461,30 @@ def _signals(names: str, run: LocalRun) -> Iterator[None]:
 
     received = False
 
+    def is_ending() -> bool:
+        return run.host is not None and run.host.ending
+
     def stop(number: int, frame: FrameType | None) -> None:
         # Schedulers often signal twice, so only Ctrl-C interrupts the last checkpoint at once (write_limit.py).
         nonlocal received
         if signal.Signals(number).name not in known:  # torch 2.9 installs this handler for a fixed set of signals
             return
         run.signals.record(number, time.monotonic())
-        if number == signal.SIGINT or not (received or (run.host is not None and run.host.ending)):
-            received = True
-            run.signals.interrupt(SignalException(f"got signal {number}", sigval=signal.Signals(number)))
+        if number == signal.SIGINT or not (received or is_ending()):
+            error = SignalException(f"got signal {number}", sigval=signal.Signals(number))
+            if not received:
+                received = True
+                lost_signal.start(error)
+            run.signals.interrupt(error)
 
+    lost_signal = LostSignalCheck(run.signals, is_ending)
     known = [name.strip() for name in names.split(",") if name.strip() in signal.Signals.__members__]
     before = {name: signal.signal(signal.Signals[name], stop) for name in known}
     try:
         with torch_compat.use_signal_handler(stop):
             yield
     finally:
+        lost_signal.close()
         for name, handler in before.items():
             signal.signal(signal.Signals[name], handler)
 
@@ -508,6 +517,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     for name in env.OF_RANK if env.AGENT in os.environ else ():  # a rank of another job has started this one
         os.environ.pop(name, None)
     fork_server = run = None
+    starts_again = False
     try:
         INTERPRETER.require(features.RUN)
         command = resolve_command(sys.argv[1:] if argv is None else argv)
@@ -533,6 +543,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             del os.environ[CPP_LOG]  # torch has read it by now, and the ranks must not inherit it
         with handover.offered(arguments, run):
             launch(arguments, run, early)
+        starts_again = handover.is_requested
     except Stopped as stopped:
         _print_error(stopped.message, label="error: " if stopped.is_error else "")
         return stopped.code
@@ -545,8 +556,12 @@ def main(argv: Sequence[str] | None = None) -> int:
         if fork_server is not None:
             fork_server.close()
         # srun --kill-on-bad-exit signals all hosts when the first one exits, which must not replace the exit code.
-        signal.signal(signal.SIGTERM, signal.SIG_IGN if run is not None and run.host is not None else handler)
+        has_run = run is not None and run.host is not None and not starts_again
+        signal.signal(signal.SIGTERM, signal.SIG_IGN if has_run else handler)
         gc.freeze()  # saves half a second of garbage collection over torch's objects at exit
+    if starts_again and (early or run.signals.times_s):  # A host that is ending only records a signal.
+        _print_error("stopped by a signal", label="")
+        return exits.AGAIN
     handover.start_again()
     return 0
 

@@ -298,6 +298,25 @@ def test_a_signal_in_the_middle_of_the_start_leaves_nothing(job: Job) -> None:
     job.await_the_end()
 
 
+@pytest.mark.parametrize("place", ["finalizer", "except"])
+def test_a_signal_whose_exception_is_discarded_still_ends_the_job(job: Job, place: str) -> None:
+    job.env |= {warm.MODULES: "support.lost_stop", "LOST_STOP": place}
+    assert job.run("--nproc-per-node", "2", *HELD) != 0
+    assert job.err.strip().endswith("stopped by SIGTERM")
+    job.await_the_end()
+
+
+def test_a_signal_while_the_first_run_ends_prevents_the_handover_to_the_programs_launcher(job: Job) -> None:
+    job.env |= {warm.MODULES: "support.lost_stop", "LOST_STOP": "ending"}
+    (job.folder / "parent.py").write_text(
+        "import subprocess, sys\n"
+        f"subprocess.run([sys.executable, '-m', 'torch.distributed.run', '--standalone', {PLAIN!r}])\n"
+    )
+    assert job.run("--protect", "parent.py") == 75, job.err
+    assert job.err.strip().endswith("stopped by a signal")
+    job.await_the_end()
+
+
 def test_sigkill_of_the_agent_leaves_no_process(job: Job) -> None:
     job.start("--nproc-per-node", "2", *ENDLESS)
     job.await_ups((0, 0), (1, 0))

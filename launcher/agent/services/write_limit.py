@@ -25,7 +25,7 @@ class StopSignals:
     def __init__(self) -> None:
         self.times_s: list[float] = []
         self._own = 0
-        self._is_held = False
+        self.is_held = False
         self._interruption: BaseException | None = None
 
     def expect_own(self) -> None:
@@ -41,7 +41,7 @@ class StopSignals:
 
     def interrupt(self, error: BaseException) -> None:
         """Raise `error` in the main thread: now, or at the end of held(). A second one does not wait."""
-        if not self._is_held or self._interruption is not None:
+        if not self.is_held or self._interruption is not None:
             self._interruption = None
             raise error
         self._interruption = error
@@ -49,11 +49,11 @@ class StopSignals:
     @contextmanager
     def held(self) -> Iterator[None]:
         """Postpone an interruption until the end of the block."""
-        self._is_held = True
+        self.is_held = True
         try:
             yield
         finally:
-            self._is_held = False
+            self.is_held = False
             if self._interruption is not None:
                 self.interrupt(self._interruption)
 
