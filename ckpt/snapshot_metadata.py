@@ -157,7 +157,7 @@ class SnapshotMetadata(TypedDict):
     modes: NotRequired[dict[str, Any]]
     """The attributes that the modules' own train() assigns, by their paths."""
     attributes: NotRequired[dict[str, float]]
-    """Numeric module attributes that the script has set since protect()."""
+    """Up to 0.8.0, the numeric module attributes that the script has set since protect()."""
     gradients: NotRequired[dict[str, Any]]
     """Nonzero gradients that no optimizer step has consumed yet, by parameter name."""
     graded: NotRequired[str]

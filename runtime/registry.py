@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from .protect.data.introspection import DatasetObjects
     from .protect.frameworks.views import Owners, Training
     from .protect.state.adapters import Implicit
-    from .protect.state.module_flags import ModuleAttributes
     from .recorder import Files
 
 _IS_INSTALLED: Final = Path(__file__).with_name("heuristics").joinpath("__init__.py").exists()
@@ -116,15 +115,6 @@ def search(modules: Mapping[int, torch.nn.Module] | Mapping[str, torch.nn.Module
     return UnprotectedState(modules)
 
 
-def module_attributes(modules: Sequence[torch.nn.Module]) -> ModuleAttributes | None:
-    """The numeric attributes of these protected modules."""
-    if not has_heuristics():
-        return None
-    from .heuristics.attributes.modules import NumericAttributes
-
-    return NumericAttributes(modules)
-
-
 def dataset_attributes(
     objects: DatasetObjects, fetch: Fetch, device: torch.device, *, in_worker: bool
 ) -> DatasetObserver | None:
@@ -137,14 +127,18 @@ def dataset_attributes(
 
 
 def program_state(
-    owners: Owners, protected: Collection[object], models: Sequence[torch.nn.Module], training: Training | None
+    owners: Owners,
+    protected: Collection[object],
+    models: Sequence[torch.nn.Module],
+    training: Training | None = None,
+    parts: Mapping[str, torch.nn.Module] | None = None,
 ) -> tuple[Implicit, Implicit] | None:
-    """What restores the attributes of a framework's trainer, models and callbacks, and the objects in those."""
+    """What restores the attributes of the owners and of some `parts` of the models, and the objects in those."""
     if not has_heuristics():
         return None
     from .heuristics.attributes.auxiliary_state import program_state
 
-    return program_state(owners, protected, models, training)
+    return program_state(owners, protected, models, training, parts)
 
 
 def hook_variables(hooks: Sequence[object]) -> Mapping[str, object]:

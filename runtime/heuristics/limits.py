@@ -5,17 +5,6 @@ These values are examined in every step, so the limits bound a step's cost. Lowe
 
 from typing import Final
 
-# ---- attributes of trainers, modules and callbacks ----------------------------------------------------
-
-GROWTH_BYTES: Final = 512 << 10
-"""The attributes of all objects may together grow by this much. Larger values are mostly outputs or data."""
-GROWTH_TENSORS: Final = 256
-SMALL_BYTES: Final = 256
-"""A value up to this size is always stored."""
-ATTRIBUTE_ITEMS_MAX: Final = 4096
-FLOATS_MAX: Final = 32768
-"""A list of floats may be longer, because it is encoded at once."""
-
 # ---- attributes of samplers, datasets and collators ---------------------------------------------------
 
 COST_MAX: Final = 1 << 25

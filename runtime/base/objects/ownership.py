@@ -30,6 +30,7 @@ _FRAMEWORKS: Final = (
     *("builtins.", "torch.", "torchmetrics.", "transformers.", "accelerate.", "peft.", "trl.trainer.", "deepspeed."),
     *("lightning.", "lightning_fabric.", "pytorch_lightning.", "holdfast.runtime.", "holdfast.lightning."),
 )
+_LAYERS: Final = ("torch.nn.", "torch.ao.", "transformers.", "peft.")
 _SET_BY_HOLDFAST: Final = frozenset({"eval_on_start", "ignore_data_skip"})
 
 
@@ -99,7 +100,7 @@ def names_of_framework(kind: type) -> frozenset[str]:
     bases = [base for base in kind.__mro__ if not packages_of(base)]
     names = {name for base in kind.__mro__ for name, member in vars(base).items() if type(member) is FunctionType}
     if issubclass(kind, nn.Module):  # The settings of a layer are the user's to change.
-        bases = [base for base in bases if not base.__module__.startswith("torch.nn.")]
+        bases = [base for base in bases if not base.__module__.startswith(_LAYERS)]
         names |= MODULE_INTERNALS
     return assigned_by(bases).union(names)
 

@@ -29,6 +29,9 @@ from .roles import Role
 Slots = Mapping[int, SnapshotMetadata]
 _ATTRIBUTE: Final = re.compile(r"(.*) of module (\d+) \(.*\)")
 _ALL: Final = "*"
+MODULE_ATTRIBUTES: Final = "module attributes"
+MODULE_OBJECTS: Final = "module objects"
+"""The names of the states of protect/state/module_attributes.py."""
 
 
 @dataclass(slots=True)
@@ -39,6 +42,9 @@ class NamedSettings:
     trainable: dict[str, str] = field(default_factory=dict)
     graded: dict[str, str] = field(default_factory=dict)
     attributes: dict[str, dict[str, float]] = field(default_factory=dict)
+    """The numbers that earlier releases have stored."""
+    found: list[Mapping[str, Any]] = field(default_factory=list)
+    """The states of each rank's objects. MODULE_ATTRIBUTES and MODULE_OBJECTS have paths in their keys."""
 
     @staticmethod
     def of(meta: SnapshotMetadata) -> NamedSettings:
@@ -50,6 +56,7 @@ class NamedSettings:
     def add(self, meta: SnapshotMetadata) -> bool:
         """Add those of an old rank. Returns False if their names are unknown."""
         training, trainable, *_ = meta.get("flags", ("", ""))
+        self.found.append(meta["user"])
         if "paths" not in meta:
             self.training[_ALL] = training[:1] or "."
             return not (trainable or meta.get("attributes") or len(set(training)) > 1)
@@ -57,7 +64,7 @@ class NamedSettings:
         self.training.update(zip(modules, training, strict=False))
         self.trainable.update(zip(parameters, trainable, strict=False))
         self.graded.update(zip(parameters, meta["graded"], strict=False))
-        for name, value in meta["attributes"].items():
+        for name, value in meta.get("attributes", {}).items():
             match = _ATTRIBUTE.fullmatch(name)
             assert match is not None
             self.attributes.setdefault(modules[int(match[2])], {})[match[1]] = value

@@ -46,7 +46,7 @@ from ..state.owner import StateOwner
 from ..state.tensor_views import arena_entry
 from .arenas import Arenas
 from .buffer import CopyJob
-from .deferred import DEFERRED_BYTES, DeferredSnapshot, Deferrer, Listing
+from .deferred import DeferredSnapshot, Deferrer, Listing
 from .double_buffer import SaverReservation, buffer_for_stop, choose_spare, free_buffer, handed_over
 from .just_in_time import JustInTime
 from .parity_client import ParityClient
@@ -57,9 +57,7 @@ log = logging.getLogger(__name__)
 
 LOOK_STEPS: Final = 8
 """Of the steps that are not deferred, one in so many looks for news from the daemons."""
-TOO_LARGE: Final = (
-    f"over {DEFERRED_BYTES >> 20} MiB of buffers, weights or other state may change before the next update"
-)
+TOO_LARGE: Final = "too much of the buffers, weights, attributes or other state may change before the next update"
 
 
 def _competes(device: Device, local_ranks: int) -> bool:

@@ -23,7 +23,6 @@ _RECIPES: Final = f"{_PACKAGE}common.recipe"
 _ALLOW_PICKLES: Final = "NVTE_ALLOW_UNSAFE_PICKLE_EXTRA_STATE"
 _SETTINGS: Final = "holdfast_fp8"
 _VARIABLES: Final = ("num_gemms", "fp8_checkpoint", "fp8_max_fwd", "fp8_max_bwd")
-_FLAGS: Final = ("fp8", "fp8_initialized", "fp8_calibration", "fp8_parameters", "fp8_meta_tensors_initialized")
 _FORWARD_SCALES_PER_GEMM: Final = 3
 
 
@@ -43,7 +42,7 @@ def extra_state_of(module: Any) -> Any:
         bits = torch.cat([tensor.flatten() for tensor in tensors]).view(torch.int32)
         return {_SETTINGS: json.dumps(settings), "scaling": bits}
     state = module.get_extra_state()
-    if isinstance(state, torch.Tensor) and state.numel() and _is_transformer_engines(module):
+    if isinstance(state, torch.Tensor) and state.numel() and is_transformer_engines(module):
         _warn_of_pickles()
     return state
 
@@ -58,12 +57,8 @@ def load_extra_state(module: Any, state: Any) -> None:
         module.set_extra_state(state)
 
 
-def is_derived_flag(module: nn.Module, name: str) -> bool:
-    """Whether Transformer Engine sets this attribute in the next forward pass."""
-    return name in _FLAGS and _is_transformer_engines(module)
-
-
-def _is_transformer_engines(module: nn.Module) -> bool:
+def is_transformer_engines(module: nn.Module) -> bool:
+    """Whether it is a layer of that library, which sets its attributes in each forward pass."""
     return any(kind.__module__.startswith(_PACKAGE) for kind in type(module).__mro__)
 
 

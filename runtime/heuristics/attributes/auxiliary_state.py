@@ -18,6 +18,7 @@ from ...base.state.inspection import CONTAINERS, attributes_of, few_items
 from ...base.state.plain_data import SCALARS
 from ...protect.frameworks.held_objects import HeldModule, HeldObjects
 from ...protect.frameworks.views import Owners, Training
+from ...protect.state.values import declares_own_state
 from .datasets.attributes import is_in_position
 from .program_attributes import ProgramAttributes
 from .program_objects import ProgramObjects, is_stateful, is_stateful_type
@@ -27,10 +28,14 @@ SMALL_BYTES: Final = 16 << 20
 
 
 def program_state(
-    owners: Owners, protected: Collection[object], models: Iterable[nn.Module], training: Training | None
+    owners: Owners,
+    protected: Collection[object],
+    models: Iterable[nn.Module],
+    training: Training | None,
+    parts: Mapping[str, nn.Module] | None,
 ) -> tuple[ProgramAttributes, AuxiliaryState]:
     """The attributes and the objects that one search finds."""
-    objects = ProgramObjects(owners, protected, models)
+    objects = ProgramObjects(owners, protected, models, parts)
     return ProgramAttributes(objects, training), AuxiliaryState(owners, protected, objects)
 
 
@@ -42,7 +47,8 @@ class AuxiliaryState(HeldObjects):
         self._objects = objects
 
     def _candidates(self) -> Iterable[tuple[str, object]]:
-        direct = [pair for label, owner in self._owners().items() for pair in _attributes(label, owner)]
+        owners = {label: owner for label, owner in self._owners().items() if not declares_own_state(owner)}
+        direct = [pair for label, owner in owners.items() for pair in _attributes(label, owner)]
         return [*direct, *self._objects.stateful.items()]
 
     def _wrap(self, module: nn.Module, *, replaces: bool) -> HeldModule:

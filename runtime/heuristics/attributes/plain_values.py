@@ -5,9 +5,10 @@ whether all attributes of an object can be restored before it sets the first.
 """
 
 import copy
+import sys
 from array import array
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from enum import Enum
 from types import BuiltinFunctionType, FunctionType, MethodType
 from typing import Any, Final
@@ -15,15 +16,14 @@ from typing import Any, Final
 import numpy as np
 import torch
 
-from holdfast.ckpt.memory.history import LONG_ITEMS, expanded
+from holdfast.ckpt.memory.history import LONG_ITEMS, Histories, expanded
 from holdfast.ckpt.memory.metadata import is_numpy_scalar
 
 from ...base.state.digest import digest, sample_by_index
 from ...base.state.inspection import all_items, is_of
-from ...base.state.plain_data import CONTAINERS, SCALARS, write_count
+from ...base.state.plain_data import CONTAINERS, SCALARS
 from ...base.state.tensor_views import flat_bytes
 from ...protect.state.values import is_storable
-from ..limits import ATTRIBUTE_ITEMS_MAX, FLOATS_MAX
 from ..search.mapped import Backing, MappedFiles
 
 _DEPTH_MAX: Final = 8
@@ -33,7 +33,7 @@ _TYPES: Final[dict[str, Any]] = {kind.__name__: kind for kind in (*CONTAINERS, O
 
 
 class _TooLarge(Exception):
-    """The value has more than ATTRIBUTE_ITEMS_MAX items, or contains itself."""
+    """The value has too many items, or contains itself."""
 
 
 class CannotRebuild(Exception):
@@ -44,13 +44,19 @@ class PlainValue:
     """A value as a tree of scalars and tagged tuples, with its tensors and other objects beside it."""
 
     def __init__(
-        self, value: Any, elsewhere: Collection[int] = (), history_of: Callable[[Any], Any] | None = None
+        self,
+        value: Any,
+        elsewhere: Collection[int] = (),
+        *,
+        histories: Histories | None = None,
+        items_max: int = sys.maxsize,
     ) -> None:
         """`elsewhere` has the ids of tensors that are snapshotted otherwise. They count as objects.
 
-        `history_of` returns the history of a long container, or None. A history has no limit, and is not in `nbytes`.
+        `histories` encodes the long containers, which then count in neither `items` nor `nbytes`.
         """
-        self._history_of = history_of
+        self._histories = histories
+        self._items_max = items_max
         self.value = value
         self.arrays: list[Any] = []
         """The tensors and numpy arrays, in the order of the tree."""
@@ -59,16 +65,16 @@ class PlainValue:
         self.nbytes = 0
         self.is_complete = True
         self.has_text = False
-        """Whether it has strings or bytes. The caller that passes `history_of` adds those of the histories."""
+        """Whether it has strings or bytes, or histories that may have some."""
         self._elsewhere = elsewhere
-        self._items = 0
+        self.items = 0
         try:
             self.tree = self._describe(value, "", 0)
         except _TooLarge, RuntimeError:  # Another thread may be changing a container.
             self.arrays = []
             self.objects = {}
             self.is_complete = False
-            self.tree = ("large", self.outline())
+            self.tree = ("large", id(value))
 
     def _describe(self, value: Any, place: str, depth: int) -> Any:
         kind = type(value)
@@ -84,11 +90,9 @@ class PlainValue:
             self.nbytes += value.nbytes
             return "array", len(self.arrays) - 1, "numpy" if kind is np.ndarray else value.device.type
         is_long = kind in (list, dict) and len(value) >= LONG_ITEMS
-        if is_long and self._history_of and (history := self._history_of(value)):
+        if is_long and self._histories and (history := self._histories.of(value)):
+            self.has_text |= self._histories.work.has_text
             return "history", history
-        if kind is list and len(value) <= FLOATS_MAX and set(map(type, value)) == {float}:
-            self.nbytes += 8 * len(value)
-            return "floats", array("d", value).tobytes()
         if issubclass(kind, CONTAINERS):
             return self._container(value, place, depth)
         if issubclass(kind, Enum):
@@ -97,8 +101,8 @@ class PlainValue:
         return "object", kind_of(value)
 
     def _container(self, value: Any, place: str, depth: int) -> Any:
-        self._items += next(kind for kind in CONTAINERS if is_of(value, kind)).__len__(value)
-        if self._items > ATTRIBUTE_ITEMS_MAX or depth == _DEPTH_MAX:
+        self.items += next(kind for kind in CONTAINERS if is_of(value, kind)).__len__(value)
+        if self.items > self._items_max or depth == _DEPTH_MAX:
             raise _TooLarge
         pairs = list(value.items() if type(value) is OrderedDict else all_items(value, kinds=CONTAINERS))
         keys = [self._describe(key, place, depth + 1) for key, _ in pairs]
@@ -110,28 +114,24 @@ class PlainValue:
 
     def tensors(self) -> list[torch.Tensor]:
         """The arrays as tensors that share their memory."""
-        return [torch.from_numpy(item) if type(item) is np.ndarray else item.detach() for item in self.arrays]
+        return list(map(_as_tensor, self.arrays))
 
     @property
     def is_output(self) -> bool:
-        """Whether it is still attached to a forward pass, and not a collection of those that grows."""
-        return not is_of(self.value, (list, deque)) and any(getattr(item, "grad_fn", None) for item in self.arrays)
+        """Whether it is still attached to a forward pass."""
+        return any(getattr(item, "grad_fn", None) for item in self.arrays)
 
-    def write_counts(self) -> list[int | None]:
-        """See write_count()."""
-        return list(map(write_count, self.arrays))
 
-    def sampled(self) -> int:
-        """A digest of samples of the arrays. It waits for their device."""
-        files = MappedFiles()
-        pairs = zip(self.arrays, self.tensors(), strict=True)
-        tensors = [tensor for item, tensor in pairs if tensor.numel() and not _is_corpus(item, files)]
-        views = [flat_bytes(sample_by_index(tensor, _SAMPLES).clone()) for tensor in tensors]
-        return digest(torch.cat([view.to(views[0].device) for view in views])) if views else 0
+def sampled(arrays: Sequence[Any]) -> int:
+    """A digest of samples of some tensors and numpy arrays. It waits for their device."""
+    files = MappedFiles()
+    tensors = [_as_tensor(item) for item in arrays if item.nbytes and not _is_corpus(item, files)]
+    views = [flat_bytes(sample_by_index(tensor, _SAMPLES).clone()) for tensor in tensors]
+    return digest(torch.cat([view.to(views[0].device) for view in views])) if views else 0
 
-    def outline(self) -> list[Any]:
-        """What is compared in place of a value that is too large to store: its length or -1, and samples."""
-        return [len(self.value) if is_of(self.value, CONTAINERS) else -1, self.sampled()]
+
+def _as_tensor(item: Any) -> torch.Tensor:
+    return torch.from_numpy(item) if type(item) is np.ndarray else item.detach()
 
 
 def _is_corpus(item: Any, files: MappedFiles) -> bool:
@@ -169,7 +169,7 @@ def rebuilt(tree: Any, tensors: Sequence[torch.Tensor], there: Any) -> Any:  # n
             return number
         case ("history", history):
             return copy.copy(expanded(history))
-        case ("floats", data):
+        case ("floats", data):  # Up to 0.8.0.
             return array("d", data).tolist()
         case ("enum", name) if is_of(there, Enum) and name in type(there).__members__:
             return type(there)[name]

@@ -1,4 +1,4 @@
-"""The plain attributes that training changes in a program's trainer, modules, losses and callbacks.
+"""The plain attributes that training changes in a model's modules, and in a framework's trainer and callbacks.
 
 Recomputing a step does not reveal that a counter was reset, because it may take effect much later. Only changes since
 the start of training are stored, so a resumed script keeps its own settings. flags/ decides on the booleans.
@@ -6,16 +6,17 @@ the start of training are stored, so a resumed script keeps its own settings. fl
 A new launch decides again when to stop. It therefore keeps the clock readings and other floats that its own hooks have
 set before the first step, and does not restore the counters and flags of the callback that stopped the last one.
 
-Invariant: an object gets back all of its other changed attributes or none, because one may describe another. If it gets
-none, so do the objects that refer to it or that it refers to, and the recovery reports that.
+Invariant: an object gets back all of its other changed attributes or none, because one may describe another. It gets
+none if one has become an object that this process has not created, and the recovery reports that.
 """
 
 import json
 import weakref
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any
+from functools import partial
+from typing import Any, Final
 
 import numpy as np
 import torch
@@ -24,47 +25,65 @@ from ...base.objects.ownership import assign, of_framework, owner_mark
 from ...base.objects.protection import Protection
 from ...base.repeat import launch
 from ...base.state.inspection import is_of, slots_of
-from ...base.state.plain_data import MUTABLE_CONTAINERS, are_like_arrays, refill
+from ...base.state.plain_data import MUTABLE_CONTAINERS, are_like_arrays, refill, write_count
 from ...base.state.sealing import CannotUnseal, Sealer, unsealed_value
 from ...protect.frameworks.views import Training
-from ...protect.state.adapters import Implicit, trained_bytes
-from ..limits import GROWTH_BYTES, GROWTH_TENSORS, SMALL_BYTES
+from ...protect.state.adapters import Implicit
+from ...protect.state.values import declares_own_state
 from .flags.decision import ProgramFlags
-from .plain_values import CannotRebuild, PlainValue, rebuilt
-from .program_objects import Holder, ProgramObjects, mark_of
+from .plain_values import CannotRebuild, PlainValue, rebuilt, sampled
+from .program_objects import Holder, ProgramObjects, attributes_to_store, mark_of
 from .save_hooks import HookVariables
+from .value_watch import QuietObjects, ValueWatch
+
+STEP_BYTES: Final = 512 << 10
+"""A step without a snapshot copies the attributes only while they have grown by less. Snapshots have no limit."""
+_STEADY_SEARCHES: Final = 16
+"""A module whose changed scalars have stayed equal for so long is only watched again."""
+_ITEM_BYTES: Final = 128
+_ARRAY_BYTES: Final = 2048
+"""Describing an item or an array takes as long as this much of that allowance."""
 
 
 class _Initial:
     """An attribute as it was when training began."""
 
-    def __init__(self, value: PlainValue) -> None:
+    def __init__(self, holder: Holder, key: str) -> None:
+        value = holder.values[key]
         self.tree = value.tree
-        self.nbytes = value.nbytes
+        self.cost = _cost(holder, value) if value.is_complete else 0
         self.identity = id(value.value)
         self.arrays = [weakref.ref(array) for array in value.arrays]
-        self.copies = [tensor.clone() for tensor in value.tensors()] if value.nbytes <= GROWTH_BYTES else None
-        self.write_counts = value.write_counts()
-        self._sampled = value.sampled()
+        self.copies = [tensor.clone() for tensor in value.tensors()] if value.nbytes <= STEP_BYTES else None
+        self._is_buffer = is_of(holder.thing, torch.nn.Module) and key in holder.thing._buffers
+        self._is_on_host = all(type(array) is np.ndarray or array.is_cpu for array in value.arrays)
+        self._is_sampled = self._is_on_host or not holder.in_model
+        self._write_counts = list(map(write_count, value.arrays))
+        self._sampled = sampled(value.arrays) if value.arrays else 0
         self._written = False
 
     def has_arrays_of(self, value: PlainValue) -> bool:
         return [self.tree] == [value.tree] and [id(array()) for array in self.arrays] == list(map(id, value.arrays))
 
-    def differs(self, value: PlainValue, *, in_model: bool, is_buffer: bool) -> bool:
+    def is_written(self, *, waits: bool = True) -> bool:
         """A write through `.data` is not counted, and DDP's broadcast of a buffer is, so samples decide in those cases.
 
         Sampling waits for the device, which would be too slow for the constants in every layer of a model.
         """
-        if not self.has_arrays_of(value):
-            return True
-        if value.arrays and not self._written:
-            is_counted = value.write_counts() != self.write_counts
-            if is_counted and not is_buffer:
-                self._written = True
-            elif is_counted or not in_model:
-                self._written = value.sampled() != self._sampled
+        if self._written or not self.arrays:
+            return self._written
+        arrays = [reference() for reference in self.arrays]
+        is_counted = list(map(write_count, arrays)) != self._write_counts
+        if (is_counted and not self._is_buffer) or any(array is None for array in arrays):
+            self._written = True
+        elif (is_counted or self._is_sampled) and (waits or self._is_on_host):
+            self._written = sampled(arrays) != self._sampled
         return self._written
+
+
+def _cost(holder: Holder, value: PlainValue) -> int:
+    """See STEP_BYTES. The tensors of callbacks are mostly moving averages, which such a step does not copy."""
+    return _ITEM_BYTES * value.items + (0 if holder.in_callback else value.nbytes + _ARRAY_BYTES * len(value.arrays))
 
 
 class ProgramAttributes(Implicit):
@@ -74,16 +93,19 @@ class ProgramAttributes(Implicit):
         self._objects = objects
         holders = objects.search()
         self._initial = {
-            name: {key: _Initial(value) for key, value in holder.values.items()} for name, holder in holders.items()
+            name: {key: _Initial(holder, key) for key in holder.values} for name, holder in holders.items()
         }
         self._callback_bytes = sum(
             value.nbytes for holder in holders.values() if holder.in_callback for value in holder.values.values()
         )
-        self._copy_bytes = sum(2 * trained_bytes(model.parameters()) for model in objects.models)
         self._flags = ProgramFlags(objects, holders, training)
         self._sealer = Sealer()
-        self._room = GROWTH_BYTES
-        self._searches = 0  # consecutive complete ones
+        self._quiet_arrays: list[_Initial] = []
+        self._quiet_changes: dict[str, dict[str, PlainValue]] = {}
+        self._ages: dict[str, tuple[dict[str, Any], int]] = {}  # The changed scalars, and the searches since.
+        self._costly_searches = 0  # Consecutive ones. A history merges its chunks now and then.
+        self._has_changed = bool(objects.owners())  # A framework repeats its hooks, which a restore must undo.
+        self._set_aside(holders, {})
         self._stopper = training.stopper if training else str
         self._of_setup: dict[tuple[str, str], float] = {}  # The floats that hooks have set before the first step.
         self._loaded: set[tuple[str, str]] = set()
@@ -92,6 +114,10 @@ class ProgramAttributes(Implicit):
     def essential(self) -> Sequence[str]:
         """See Implicit. Only a flag's block has been seen to change the model or its optimizer."""
         return self._harmful_flags
+
+    def modules(self) -> Collection[torch.nn.Module]:
+        """See Implicit."""
+        return self._objects.model_parts.values()
 
     def first_step_begins(self) -> None:
         """Note what the hooks have set so far."""
@@ -102,149 +128,161 @@ class ProgramAttributes(Implicit):
 
     def extend(self, protection: Protection) -> Protection:
         """See Implicit. This asks what a snapshot would store now."""
-        self._room = GROWTH_BYTES
-        objects = list(protection.objects)
         holders = set(protection.holders)
         attributes = set(protection.attributes)
         for name, holder in self._objects.search().items():
             keys = self._restored_keys(name, holder)
             if type(holder.thing) is HookVariables:
                 attributes.update((id(None), key.rstrip("'")) for key in keys)
-            elif _saves_itself(holder.thing):
-                objects.append(holder.thing)
             else:
                 holders.add(id(holder.thing))
                 attributes.update((id(holder.thing), key) for key in keys)
-        return replace(
-            protection,
-            objects=objects,
-            holders=holders,
-            attributes=attributes,
-            owners=self._objects.owners(),
-            program=self._objects.program,
-        )
+        protection = replace(protection, holders=holders, attributes=attributes)
+        if not (owners := self._objects.owners()):
+            return protection
+        objects = [*protection.objects, *filter(declares_own_state, owners.values())]
+        return replace(protection, objects=objects, owners=owners, program=self._objects.program)
 
     def _restored_keys(self, name: str, holder: Holder) -> list[str]:
         """An unchanged value is restored by the new process's setup. A write to an array may go unnoticed here."""
         changed = self._changed(name, holder)
-        stored = self._stored(name, holder, changed)
-        keys = [key for key, record in stored.items() if "tree" in record]
-        for key, value in holder.values.items():
-            if value.is_output or (key not in changed and value.is_complete and not value.arrays):
-                keys.append(key)
-        return keys
+        values = holder.values.items()
+        return [key for key, value in values if value.is_complete and (key in changed or not value.arrays)]
 
     def growth_bytes(self) -> int:
         """See Implicit. The tensors of callbacks are mostly moving averages, which are stored once they change."""
-        return GROWTH_BYTES + self._callback_bytes if self._initial else 0
+        return STEP_BYTES + self._callback_bytes if self._objects.owners() else 0
 
     def _changed(self, name: str, holder: Holder) -> dict[str, PlainValue]:
         initial = self._initial.get(name, {})
-        buffers = holder.thing._buffers if is_of(holder.thing, torch.nn.Module) else ()
         return {
             key: value
             for key, value in holder.values.items()
-            if key not in initial or initial[key].differs(value, in_model=holder.in_model, is_buffer=key in buffers)
+            if key not in initial or not initial[key].has_arrays_of(value) or initial[key].is_written()
         }
 
     # ---- capture ------------------------------------------------------------------------------------
 
     def state_dict(self) -> dict[str, Any]:
-        """The changes of each object. It is never empty if there are objects, so that a restore undoes later ones."""
-        self._room = GROWTH_BYTES
+        """The changes of each object. After the first one it is never empty, so that a restore undoes later ones."""
+        self._objects.notice_changed_data()
+        if not self._objects.quiet.touched() and not any(initial.is_written() for initial in self._quiet_arrays):
+            return self.predicted_state()
+        return self._state_of(None)
+
+    def predicted_state(self) -> dict[str, Any]:
+        """See Implicit."""
         active = self._objects.search_active()
+        return {} if active == {} and not self._has_changed else self._state_of(active)
+
+    def is_as_predicted(self, turn: int) -> bool:
+        """See Implicit."""
+        quiet = self._objects.quiet
+        return not quiet.things or not quiet.is_touched(turn % len(quiet.things))
+
+    def prediction_check(self) -> Callable[[], bool]:
+        """See Implicit."""
+        return partial(_is_untouched, self._objects.quiet, self._objects.data, self._quiet_arrays)
+
+    def _state_of(self, active: Mapping[str, Holder] | None) -> dict[str, Any]:
         holders = self._objects.search() if active is None else active
         changes = {name: found for name, holder in holders.items() if (found := self._changed(name, holder))}
+        self._measure(holders, changes)
+        has_settled = self._count_ages(holders, changes)
+        if active is None:
+            self._set_aside(holders, changes)
+        elif has_settled:
+            return self._state_of(None)
+        else:
+            changes = self._quiet_changes | changes
+        self._has_changed |= bool(changes)
+        if not self._has_changed:
+            return {}
         flags = [
-            f"{name} {key}" for name in changes for key, value in changes[name].items() if type(value.tree) is bool
+            f"{name} {key}"
+            for name in sorted(changes)
+            for key, value in changes[name].items()
+            if type(value.tree) is bool
         ]
         of_flags = self._flags.state_dict(flags)
-        self._set_aside(holders, changes, is_complete=active is None)
-        stored = {name: self._stored(name, holders[name], found) for name, found in changes.items()}
-        self._seal(stored, changes, of_flags)
-        # A step may create one of torch's losses for itself. Its settings are not state that a restore could miss.
-        layers = [name for name in stored if name not in self._initial and of_framework(type(holders[name].thing))]
-        if stopper := self._stopper():
-            of_flags["stopper"] = stopper
-        return {"objects": stored, **of_flags, "layers": layers} if holders or self._initial else {}
-
-    def _seal(
-        self, stored: Mapping[str, Any], changes: Mapping[str, Mapping[str, PlainValue]], of_flags: dict[str, Any]
-    ) -> None:
-        """Replace the values that have text, which nobody has asked to store."""
-        for name, records in stored.items():
-            for key, record in records.items():
-                if "tree" in record and changes[name][key].has_text:
-                    record["tree"] = self._sealer.sealed_value(record["tree"])
+        stored = {name: self._records(name, changes[name]) for name in sorted(changes)}
         for number, (name, key, value) in enumerate(of_flags.get("settings", ())):
             if type(value) in (str, bytes):
                 of_flags["settings"][number] = name, key, self._sealer.sealed_value(value)
         self._sealer.sweep()
+        # A step may create one of torch's losses for itself. Its settings are not state that a restore could miss.
+        layers = [name for name in stored if name not in self._initial and of_framework(type(holders[name].thing))]
+        if stopper := self._stopper():
+            of_flags["stopper"] = stopper
+        return {"objects": stored, **of_flags, "layers": layers}
 
-    def _set_aside(self, holders: Mapping[str, Holder], changed: Collection[str], *, is_complete: bool) -> None:
-        """After a complete search, watch the untouched holders. While that saves nothing, try it less often."""
-        self._searches = self._searches + 1 if is_complete else 0
-        if self._searches.bit_count() == 1:
-            names = [name for name in holders if name not in changed and not self._is_written(name, holders[name])]
-            self._objects.set_aside(holders, names)
+    def _count_ages(self, holders: Mapping[str, Holder], changes: Mapping[str, Mapping[str, PlainValue]]) -> bool:
+        """Returns whether a module has just become steady."""
+        ages = {}
+        for name, values in changes.items():
+            scalars = {key: value.tree for key, value in values.items()}
+            if holders[name].in_model and name in self._initial and tuple not in map(type, scalars.values()):
+                before, age = self._ages.get(name, ({}, 0))
+                ages[name] = scalars, age + 1 if scalars == before else 0
+        self._ages = {name: self._ages[name] for name in self._quiet_changes.keys() - holders.keys()} | ages
+        return any(age == _STEADY_SEARCHES for _, age in ages.values())
 
-    def _is_written(self, name: str, holder: Holder) -> bool:
-        return any(
-            value.write_counts() != self._initial[name][key].write_counts for key, value in holder.values.items()
-        )
+    def _set_aside(self, holders: Mapping[str, Holder], changes: Mapping[str, dict[str, PlainValue]]) -> None:
+        steady = {name for name, (_, age) in self._ages.items() if age >= _STEADY_SEARCHES}
+        quiet = self._objects.set_aside(holders, changes.keys() - steady)
+        self._quiet_changes = {name: changes[name] for name in quiet if name in changes}
+        self._quiet_arrays = [first for name in quiet for first in self._initial.get(name, {}).values() if first.arrays]
 
-    def _stored(self, name: str, holder: Holder, changed: Mapping[str, PlainValue]) -> dict[str, Any]:
-        stored: dict[str, Any] = {}
-        large: dict[str, PlainValue] = {}
-        for key, value in changed.items():
-            initial = self._initial.get(name, {}).get(key)
-            if value.is_complete and self._reserve(value, initial, holder):
-                stored[key] = {"tree": value.tree, "tensors": value.tensors()}
-                if initial is not None and (value.arrays or type(value.tree) is tuple):
-                    stored[key]["same"] = [initial.identity == id(value.value), initial.has_arrays_of(value)]
-                if value.is_output:
-                    stored[key]["output"] = True
-                if type(value.tree) is float and self._of_setup.get((name, key)) == value.tree:
-                    stored[key]["setup"] = True
-            elif not value.is_output:
-                large[key] = value
-        compared = [key for key, value in large.items() if stored or is_of(value.value, MUTABLE_CONTAINERS)]
-        return stored | {key: {"outline": large[key].outline()} for key in compared}
+    def _measure(self, holders: Mapping[str, Holder], changes: Mapping[str, Mapping[str, PlainValue]]) -> None:
+        work = self._objects.history_work
+        growth = _ITEM_BYTES * (work.encoded + work.compared // 8)
+        for name, values in changes.items():
+            initial = self._initial.get(name, {})
+            growth += sum(_cost(holders[name], value) for value in values.values())
+            growth -= sum(initial[key].cost for key in values if key in initial)
+        self._costly_searches = self._costly_searches + 1 if growth > STEP_BYTES else 0
+        self.is_costly = self._costly_searches > 1
 
-    def _reserve(self, value: PlainValue, initial: _Initial | None, holder: Holder) -> bool:
-        """Whether there is room for a value. A callback may also keep a copy of the weights, unless it saves that."""
-        if _saves_itself(holder.thing):
-            initial = None
-        elif holder.in_callback and value.nbytes <= self._copy_bytes and any(array.ndim > 1 for array in value.arrays):
-            return True
-        growth = value.nbytes - (initial.nbytes if initial else 0)
-        if len(value.arrays) > GROWTH_TENSORS + (len(initial.arrays) if initial else 0):
-            return False
-        if growth > max(self._room, SMALL_BYTES):
-            return False
-        self._room -= max(growth, 0)
-        return True
+    def _records(self, name: str, values: Mapping[str, PlainValue]) -> dict[str, Any]:
+        return {key: self._record(name, key, value) for key, value in values.items()}
+
+    def _record(self, name: str, key: str, value: PlainValue) -> dict[str, Any]:
+        """Text is sealed, because nobody has asked to store it. A value that contains itself is only named."""
+        if not value.is_complete:
+            return {}
+        tree = self._sealer.sealed_value(value.tree) if value.has_text else value.tree
+        record = {"tree": tree, "tensors": value.tensors()}
+        initial = self._initial.get(name, {}).get(key)
+        if initial is not None and type(value.tree) is tuple:
+            record["same"] = [initial.identity == id(value.value), initial.has_arrays_of(value)]
+        if type(value.tree) is float and self._of_setup.get((name, key)) == value.tree:
+            record["setup"] = True
+        if value.is_output:
+            record["output"] = True
+        return record
 
     # ---- restore ------------------------------------------------------------------------------------
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restore the attributes, and undo other changes to them."""
+        self._has_changed = True
         state = state if "needs" in state else _from_earlier_release(state)
         state, without_key = _with_unsealed_settings(state)
         holders = self._objects.search()
         own: set[str] = set()
-        if launch.is_new():
+        if launch.is_new() and self._objects.owners():
             state, own = self._for_new_launch(state, holders)
         self._note_loaded(state["objects"])
         flags = self._flags.load_state_dict(state, holders)
         self.note = "; ".join(filter(None, (flags.note, state.get("note"))))
-        places = [flag.rpartition(" ") for flag in flags.skipped]
-        self.left_alone = {(id(holders[name].thing), key) for name, _, key in places if name in holders}
         stored = {
             name: {key: record for key, record in records.items() if f"{name} {key}" not in flags.skipped}
             for name, records in state["objects"].items()
         }
-        self.left_alone |= {(id(holders[name].thing), key) for name, key in state.get("reset", ()) if name in holders}
+        for name, owner in self._objects.owners().items():
+            if declares_own_state(owner):  # Earlier releases have stored its attributes, and not always its state.
+                for key, value in _rebuilt_values(stored.pop(name, {}), owner).items():
+                    assign(owner, key, value)
         self.missing = flags.missing
         self._harmful_flags = flags.missing
         self.lost = [*flags.lost, *without_key]
@@ -267,7 +305,7 @@ class ProgramAttributes(Implicit):
     ) -> tuple[Mapping[str, Any], set[str]]:
         """The part of an earlier launch's state that applies, and the attributes that keep this process's values."""
         stopper = state.get("stopper")
-        present = {name.partition(" ")[0] for name in holders}
+        present = {name.partition(" ")[0] for name in (*holders, *self._objects.owners())}
         objects = {name: dict(found) for name, found in state["objects"].items() if name.partition(" ")[0] in present}
         own = set()
         reset = []
@@ -283,32 +321,25 @@ class ProgramAttributes(Implicit):
                     del records[key]
         names = ", ".join(f"{name}.{key}" for name, key in reset)
         note = f"{stopper} has stopped the last launch, so these are not restored: {names}" if reset else ""
-        return {**state, "objects": objects, "note": note, "reset": reset}, own
+        return {**state, "objects": objects, "note": note}, own
 
     def _restore(self, holders: Mapping[str, Holder], stored: Mapping[str, Any], untouched: Collection[str]) -> None:
-        values = {name: _rebuilt_values(stored.get(name, {}), holder) for name, holder in holders.items()}
-        broken = set()
-        for name, found in values.items():
-            records = stored.get(name, {})
-            lost = {key: record for key, record in records.items() if key not in found and "output" not in record}
-            if lost and any(_is_data(records[key]) for key in found):
-                broken.add(name)
-            if holders[name].in_model and all(key.startswith("_") for key in records):
-                continue  # A layer's private cache starts empty, as it did in the first process.
-            if name in broken or any(record.get("outline", [-1])[0] >= 0 for record in lost.values()):
-                mark = owner_mark(holders[name].thing, *records)
-                self.missing = [*self.missing, f"{', '.join(records)} of {name}{mark}"]
-            else:
-                self.lost = [*self.lost, *_lost_names(name, holders[name], lost)]
-        withheld = connected(broken, {name: holder.parts for name, holder in holders.items()})
         for name, holder in holders.items():
-            if name in withheld:
-                self.lost = [*self.lost, *_lost_names(name, holder, () if name in broken else values[name])]
-                continue
-            left = [key for key in holder.values if f"{name} {key}" in untouched]
-            self._undo(name, holder, [*stored.get(name, {}), *left])
-            for key, value in values[name].items():
-                self._put(name, holder, key, value, stored[name][key].get("same", [False, False]))
+            records = stored.get(name, {})
+            values = _rebuilt_values(records, holder.thing) if records else {}
+            lost = [key for key, record in records.items() if key not in values and "output" not in record]
+            is_broken = bool(lost) and any(_is_data(records[key]) for key in values)
+            # A layer's private cache starts empty, as it did in the first process.
+            if lost and not (holder.in_model and all(key.startswith("_") for key in records)):
+                if is_broken:
+                    mark = owner_mark(holder.thing, *records)
+                    self.missing = [*self.missing, f"{', '.join(records)} of {name}{mark}"]
+                else:
+                    self.lost = [*self.lost, *(f"{name}.{key}{owner_mark(holder.thing, key)}" for key in lost)]
+            if not is_broken:
+                self._undo(name, holder, [*records, *(key for key in holder.values if f"{name} {key}" in untouched)])
+                for key, value in values.items():
+                    self._put(name, holder, key, value, records[key].get("same", [False, False]))
 
     def _undo(self, name: str, holder: Holder, stored: Collection[str]) -> None:
         """Reset the attributes that only this process has changed, as in a hook that it has run again."""
@@ -344,23 +375,9 @@ class ProgramAttributes(Implicit):
             assign(holder.thing, key, value)
 
 
-def connected(names: Collection[str], parts: Mapping[str, Collection[str]]) -> set[str]:
-    """`names`, and all names that references in either direction connect them with."""
-    found = set(names)
-    groups = [{name, *others} for name, others in parts.items()]
-    while more := set[str]().union(*(group for group in groups if group & found)) - found:
-        found |= more
-    return found
-
-
-def _lost_names(name: str, holder: Holder, keys: Collection[str]) -> list[str]:
-    return [f"{name}.{key}{owner_mark(holder.thing, key)}" for key in keys]
-
-
-def _saves_itself(thing: Any) -> bool:
-    """Whether it overrides the state_dict() of a framework's base class, which the framework then calls."""
-    kinds = [kind for kind in type(thing).__mro__ if "state_dict" in vars(kind)]
-    return {of_framework(kind) for kind in kinds} == {True, False} and not is_of(thing, torch.nn.Module)
+def _is_untouched(quiet: QuietObjects, data: Mapping[int, ValueWatch], arrays: Sequence[_Initial]) -> bool:
+    is_written = any(initial.is_written(waits=False) for initial in arrays)
+    return not is_written and not quiet.touched() and all(watch.is_unchanged() for watch in data.values())
 
 
 def _with_unsealed_settings(state: Mapping[str, Any]) -> tuple[Mapping[str, Any], list[str]]:
@@ -379,16 +396,14 @@ def _is_data(record: Mapping[str, Any]) -> bool:
     return "tree" in record and not (type(record["tree"]) is tuple and record["tree"][0] == "object")
 
 
-def _rebuilt_values(records: Mapping[str, Any], holder: Holder) -> dict[str, Any]:
-    """The values of those attributes that can be restored, or that this process already has."""
+def _rebuilt_values(records: Mapping[str, Any], thing: Any) -> dict[str, Any]:
+    """The values of those attributes that can be restored."""
     found = {}
+    there = attributes_to_store(thing)
     for key, record in records.items():
-        there = holder.values.get(key) or PlainValue(None)
         if "tree" in record:
             with suppress(CannotRebuild, CannotUnseal):
-                found[key] = rebuilt(unsealed_value(record["tree"]), record["tensors"], there.value)
-        elif there.value is not None and there.outline() == record["outline"]:
-            found[key] = there.value
+                found[key] = rebuilt(unsealed_value(record["tree"]), record["tensors"], there.get(key))
     return found
 
 
@@ -409,7 +424,7 @@ def _from_earlier_release(state: Mapping[str, str]) -> dict[str, Any]:
         values, lengths = json.loads(text)
         described = {key: PlainValue(_earlier_scalar(value)) for key, value in values.items()}
         objects[name] = {key: {"tree": value.tree, "tensors": value.tensors()} for key, value in described.items()}
-        objects[name] |= {key: {"outline": [length, 0]} for key, length in lengths.items() if values}
+        objects[name] |= {key: {} for key in lengths if values}
     return {"objects": objects, "needs": "{}"}
 
 

@@ -1,11 +1,11 @@
-"""Chooses the objects of the inventory whose attributes a framework's snapshots include.
+"""Chooses the objects of the inventory whose attributes the snapshots include, and skips those that are untouched.
 
 Invariant: checkpoints store the holders' names, which follow from the depth-first order of the search.
 """
 
 import re
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import lru_cache, partial
 from typing import Any, Final
 
@@ -13,19 +13,25 @@ import torch
 from torch import nn
 from torch.utils.data import Dataset
 
+from holdfast.ckpt.memory.history import Histories, Work
+
 from ...base.objects.ownership import Program, of_framework, own_attributes, owner_mark, packages_of, settings_of
 from ...base.objects.walk import Place, Walk
 from ...base.state.inspection import WIDE, is_of, slots_of
-from ...base.state.plain_data import GENERATORS
+from ...base.state.plain_data import GENERATORS, SCALARS
 from ...protect.frameworks.views import Owners
-from ...protect.state.values import defines_state
-from .histories import AttributeHistories
+from ...protect.state.values import declares_own_state, defines_state
 from .plain_values import PlainValue, kind_of
-from .quiet_objects import QuietObjects, can_watch
 from .save_hooks import HookVariables
+from .value_watch import QuietObjects, ValueWatch
 
 DEPTH: Final = 3
 """The levels of the program's own objects below a trainer, module or callback whose attributes are restored."""
+DATA_ITEMS: Final = 4096
+"""A value that has more items when training begins is watched, and described only once it has changed."""
+_WATCHED_ITEMS: Final = 1 << 18
+_LOG_WIDTH: Final = 128
+"""A long container whose items have more values than this gets no history."""
 
 
 @dataclass(slots=True)
@@ -36,10 +42,8 @@ class Holder:
     values: dict[str, PlainValue]
     in_callback: bool
     in_model: bool
-    parts: list[str] = field(default_factory=list)
-    """The names of the holders that it refers to, other than the trainer, the model and the callbacks."""
-    leads_on: bool = False
-    """Whether the search has found another holder or a stateful object through it."""
+    root: str
+    """The name of the trainer, module or callback below which it was found."""
 
 
 def mark_of(name: str, holders: Mapping[str, Holder], *, is_flag: bool = False) -> str:
@@ -77,13 +81,18 @@ def _is_callback(thing: Any) -> bool:
 
 
 def _has_state(owner: Any) -> bool:
-    """The integrations restore the frameworks' own callbacks."""
-    return not _is_callback(owner) or bool(packages_of(type(owner)))
+    """The integrations restore the frameworks' own callbacks, and the owners that declare their state."""
+    return (not _is_callback(owner) or bool(packages_of(type(owner)))) and not declares_own_state(owner)
 
 
 def _is_model_card(thing: Any) -> bool:
     """Hugging Face's class for the data of a README. A framework's own resume does not restore it either."""
     return any(kind.__name__ == "CardData" and "huggingface_hub" in kind.__module__ for kind in type(thing).__mro__)
+
+
+def _is_bare(thing: Any) -> bool:
+    """Whether it is a module without tensors, such as a kernel's wrapper."""
+    return is_of(thing, nn.Module) and not any(part._parameters or part._buffers for part in thing.modules())
 
 
 def _is_arguments(thing: Any) -> bool:
@@ -116,8 +125,17 @@ def hooks_of(module: nn.Module) -> list[tuple[dict[int, Any], int, Any]]:
 class ProgramObjects:
     """The search. It is repeated for each snapshot, because programs create and replace objects during training."""
 
-    def __init__(self, owners: Owners, protected: Iterable[Any], models: Iterable[nn.Module]) -> None:
-        """`protected` are snapshotted otherwise. So are the tensors of `models`, but not their other attributes."""
+    def __init__(
+        self,
+        owners: Owners,
+        protected: Iterable[Any],
+        models: Iterable[nn.Module],
+        parts: Mapping[str, nn.Module] | None = None,
+    ) -> None:
+        """`protected` are snapshotted otherwise. So are the tensors of `models`, but not their other attributes.
+
+        `parts` names the modules in `models` that are searched. By default, they are those that the program defines.
+        """
         self.owners = owners
         self.models = list(models)
         self.protected = list(protected)
@@ -126,67 +144,110 @@ class ProgramObjects:
         self._elsewhere = {id(thing): thing for thing in (*given, *modules)}
         self._tensor_ids = {id(thing) for thing in given if isinstance(thing, torch.Tensor)}
         self.program = _program_of(owners().values())
-        parts = {id(part): part for model in self.models for part in model.modules()}.values()
-        own = [part for part in parts if self.program.owns(part)]
-        self._model_parts = {f"module {number} ({type(part).__name__})": part for number, part in enumerate(own)}
+        if parts is None:
+            found = {id(part): part for model in self.models for part in model.modules()}.values()
+            own = [part for part in found if self.program.owns(part)]
+            parts = {f"module {number} ({type(part).__name__})": part for number, part in enumerate(own)}
+        self.model_parts = parts
         self.stateful: dict[str, Any] = {}
         """The modules, generators and objects with a state_dict() that the holders refer to."""
+        self.quiet = QuietObjects([], attributes_to_store, ())
+        """The holders that search_active() skips."""
+        self.data: dict[int, ValueWatch] = {}
+        """The values with over DATA_ITEMS items that have not changed, by id."""
+        self.history_work = Work()
+        """What the histories have cost in the last search."""
         self._names: dict[int, str] = {}
         self._roots: set[int] = set()
-        self._histories = AttributeHistories(self._tensor_ids)
-        self._quiet: QuietObjects | None = None
-        self._active_parts = self._model_parts
+        self._references: list[tuple[str, Place]] = []  # Each with the root that it is below.
+        self._histories = Histories(width_max=_LOG_WIDTH)
+        self._active_parts = parts
+        self._restless: set[int] = set()  # They have been touched without a change, as by `self.cache = {}`.
+        self._quiet_parts: dict[int, str] = {}  # The other holders that the quiet ones refer to.
+        self._quiet_stateful: dict[str, Any] = {}
+        self._has_begun = False
+        self._is_outdated = False  # A quiet holder may have data that has changed.
 
     def search(self) -> dict[str, Holder]:
         """Return the holders by name, and update `stateful`. Do not keep the result, which may hold activations."""
-        self._quiet = None
-        return self._search(self._model_parts, ())
+        self.notice_changed_data()
+        return self._search(self.model_parts, (), {})
+
+    def notice_changed_data(self) -> None:
+        """Make the next searches describe those of `data` that have changed."""
+        unchanged = {key: watch for key, watch in self.data.items() if watch.is_unchanged()}
+        if len(unchanged) < len(self.data):
+            self.data = unchanged
+            self._is_outdated = True
 
     def search_active(self) -> dict[str, Holder] | None:
-        """Like search(), without the holders that set_aside() has chosen. None if one of those may have changed."""
-        quiet = self._quiet
-        if quiet is None or not quiet.is_unchanged():
+        """Like search(), without the `quiet` holders. None if only search() can tell what those hold now."""
+        if self._is_outdated:
             return None
-        holders = self._search(self._active_parts, quiet.ids)
-        return holders if quiet.parts.items() <= self._names.items() else None
+        if not self._active_parts and not self.owners():
+            self.stateful = self._quiet_stateful
+            return {}
+        holders = self._search(self._active_parts, self.quiet.ids, self._quiet_stateful)
+        return holders if self._quiet_parts.items() <= self._names.items() else None
 
-    def set_aside(self, holders: Mapping[str, Holder], untouched: Iterable[str]) -> None:
-        """Let search_active() skip those of the `untouched` holders of the last search() that can be watched."""
-        found = {name: holders[name] for name in untouched if not holders[name].leads_on}
-        found = {name: holder for name, holder in found.items() if not slots_of(holder.thing)}
-        quiet = {
-            name: holder
-            for name, holder in found.items()
-            if (holder.in_model or _is_arguments(holder.thing)) and all(map(can_watch, holder.values.values()))
+    def set_aside(self, holders: Mapping[str, Holder], changed: Collection[str]) -> list[str]:
+        """Make those modules of the last search() `quiet` below which nothing has changed. Returns their holders."""
+        roots = {name for name, holder in holders.items() if holder.in_model or _is_arguments(holder.thing)}
+        self._is_outdated = False
+        self._restless |= self.quiet.touched() - {id(holders[name].thing) for name in changed}
+        for name, holder in holders.items():
+            if name in changed or id(holder.thing) in self._restless or slots_of(holder.thing):
+                roots.discard(holder.root)
+        quiet = {name: holder.thing for name, holder in holders.items() if holder.root in roots}
+        self.quiet = QuietObjects(list(quiet.values()), attributes_to_store, self.data)
+        others = [place for root, place in self._references if root in roots and place.name not in quiet]
+        self._quiet_parts = {id(place.value): place.name for place in others}
+        self._quiet_stateful = {
+            name: thing
+            for name, thing in self.stateful.items()
+            if name.startswith(tuple(roots)) and not _is_bare(thing)
         }
-        self._quiet = QuietObjects(
-            {name: holder.thing for name, holder in quiet.items()},
-            [value for holder in quiet.values() for value in holder.values.values()],
-            {id(holders[name].thing): name for holder in quiet.values() for name in holder.parts},
-        )
-        self._active_parts = {name: part for name, part in self._model_parts.items() if name not in quiet}
+        self._active_parts = {name: part for name, part in self.model_parts.items() if name not in quiet}
+        return list(quiet)
 
-    def _search(self, parts: Mapping[str, Any], skipped: Collection[int]) -> dict[str, Holder]:
-        self.stateful = {}
+    def _search(
+        self, parts: Mapping[str, Any], quiet: Collection[int], stateful: Mapping[str, Any]
+    ) -> dict[str, Holder]:
+        self.stateful = dict(stateful)
+        self.history_work = Work()
         self._names = {}
+        self._references = []
         roots = {id(thing): Place(name, thing, DEPTH) for name, thing in (*parts.items(), *self.owners().items())}
         self._roots = set(roots)
-        searched = [place for place in roots.values() if id(place.value) not in skipped and _has_state(place.value)]
+        searched = [place for place in roots.values() if id(place.value) not in quiet and _has_state(place.value)]
         holders: dict[str, Holder] = {}
-        for place in Walk(partial(self._visit, holders), depth_first=True).through(searched):
-            if place.parent is not None:
-                holders[place.parent.name].parts.append((place.same_as or place).name)
-                holders[place.parent.name].leads_on |= place.same_as is None
-        self._histories.end_search()
+        for place in Walk(partial(self._visit, holders, quiet), depth_first=True).through(searched):
+            if place.same_as is not None:
+                self._references.append((place.root.name, place.same_as))
+        self._histories.sweep()
+        self._has_begun = True
         return holders
 
-    def _visit(self, holders: dict[str, Holder], place: Place) -> list[Place]:
+    def _described(self, value: Any) -> PlainValue:
+        if type(value) in SCALARS or id(value) in self.data:
+            return PlainValue(value, items_max=0)
+        if not self._has_begun and not (bounded := PlainValue(value, items_max=DATA_ITEMS)).is_complete:
+            self.data[id(value)] = ValueWatch([value], items_max=_WATCHED_ITEMS)
+            return bounded
+        work = self._histories.work = Work()
+        described = PlainValue(value, self._tensor_ids, histories=self._histories)
+        self.history_work.encoded += work.encoded
+        self.history_work.compared += work.compared
+        return described
+
+    def _visit(self, holders: dict[str, Holder], quiet: Collection[int], place: Place) -> list[Place]:
         """Add the holder at this place, and return the places of those that it refers to."""
         name = place.name
-        attributes = attributes_to_store(place.value)
-        values = {key: self._histories.described((name, key), value) for key, value in attributes.items()}
-        in_callback = holders[place.parent.name].in_callback if place.parent else _is_callback(place.value)
-        holder = Holder(place.value, values, in_callback=in_callback, in_model=name in self._model_parts)
+        values = {key: self._described(value) for key, value in attributes_to_store(place.value).items()}
+        root = place.root
+        holder = Holder(
+            place.value, values, in_callback=_is_callback(root.value), in_model=name in self.model_parts, root=root.name
+        )
         holders[name] = holder
         place.kind = "object"
         self._names[id(place.value)] = name
@@ -194,14 +255,13 @@ class ProgramObjects:
         for key, value in values.items() if place.depth else ():
             for subscript, thing in value.objects.items() if len(value.objects) <= WIDE else ():
                 below += self._follow(place, f"{name} {key}{subscript}", thing, holder)
-        return below
+        return [part for part in below if id(part.value) not in quiet]
 
     def _follow(self, parent: Place, name: str, thing: Any, holder: Holder) -> list[Place]:
         if id(thing) in self._elsewhere or id(thing) in self._roots:
             return []
         if is_stateful(thing):
             self.stateful[name] = thing
-            holder.leads_on = True
         parts = self._parts_of(thing, holder)
         return [Place(f"{name}.{prefix}" if prefix else name, part, parent.depth - 1, parent) for prefix, part in parts]
 

@@ -12,6 +12,7 @@ from ... import registry
 from ...base import torch_compat
 from ..state.adapters import Implicit, parameters_of
 from ..state.objects import labelled
+from ..state.stages import PIPELINE
 from .declared_objects import NoAttributes, RegisteredObjects
 from .views import Owners, Training
 
@@ -59,7 +60,8 @@ def with_held(
     if loose := [one for optimizer in optimizers for one in parameters_of(optimizer) if id(one) not in owned]:
         found["trained"] = torch_compat.module_of(loose)
     protected = [*found.values(), *elsewhere]
-    return found | held_by(owners, protected, models=found.values(), training=training, registered=registered)
+    models = () if PIPELINE in found else found.values()  # Stages need the names of state/module_attributes.py.
+    return found | held_by(owners, protected, models=models, training=training, registered=registered)
 
 
 def held_by(

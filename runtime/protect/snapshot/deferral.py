@@ -121,6 +121,8 @@ class ScriptDeferrer:
         return self._defer(routine.listing, routine.take_metadata()), routine.watch
 
     def _defer(self, listing: Listing, metadata: dict[str, Any], **options: Any) -> DeferredSnapshot | None:
+        if any(other.is_costly for other in self._state.objects.implicit()):
+            return None
         return self._deferrer.take(
             self._step, listing, metadata, lasts=self._lasts, compare_all=self._state.may_differ, **options
         )

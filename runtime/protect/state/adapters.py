@@ -6,9 +6,9 @@ communication hooks.
 """
 
 import json
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import nn
@@ -34,10 +34,10 @@ class Implicit:
     """Descriptions of the state that the last load_state_dict() could not restore."""
     lost: Sequence[str] = ()
     """The names of further attributes that it could not restore, which mostly describe the process."""
-    left_alone: Collection[tuple[int, str]] = ()
-    """The attributes that it has chosen not to restore, each with the id() of its owner."""
     note: str = ""
-    """A line for the user about such choices."""
+    """A line for the user about what it has chosen not to restore."""
+    is_costly = False
+    """Whether its last state was too large to capture in every step without a snapshot."""
 
     def essential(self) -> Sequence[str]:
         """Those of `missing` without which a recovery is not exact. The others are only named."""
@@ -46,6 +46,22 @@ class Implicit:
     def members(self) -> Collection[str]:
         """The names of the objects that it has found."""
         return ()
+
+    def modules(self) -> Collection[nn.Module]:
+        """The modules whose plain attributes it restores."""
+        return ()
+
+    def is_as_predicted(self, turn: int) -> bool:
+        """Whether a few of the values that predicted_state() skips, chosen by `turn`, are unchanged."""
+        return True
+
+    def predicted_state(self) -> Any:
+        """state_dict() for a step that repeats the last ones (routine.py). It may skip values that have not changed."""
+        return cast("Any", self).state_dict()
+
+    def prediction_check(self) -> Callable[[], bool]:
+        """Return a function that tells whether all values that are skipped now are still unchanged (any thread)."""
+        return lambda: True
 
     def fits_other_stages(self) -> bool:
         """Whether to load the state of a rank that had other layers. If not, this may set `missing`."""

@@ -5,22 +5,19 @@ of two optimizers steps only on every fourth batch.
 """
 
 import itertools
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from operator import attrgetter
 from typing import Any, Final
 
-import numpy as np
 import torch
 
 from ...base.state.dtensor import like, local_of
-from ...base.state.inferred import dropped
 from ...base.state.optimizer import MASTER_MARK, OptimizerState
 from ...base.state.step_hooks import after_step
 from ...base.state.subclasses import plain_like
 from .adapters import parameters_of
 
 Tensors = Mapping[str, torch.Tensor]
-NUMBERS: Final = (bool, int, float, np.float64)
 PROBES: Final = 16
 
 
@@ -58,46 +55,8 @@ class Flags:
                 setattr(owner, self._attribute, wanted)
 
 
-class ModuleAttributes:
-    """The numeric attributes of modules, such as a dropout rate. Only a heuristic stores and restores any."""
-
-    def __init__(self, modules: Sequence[torch.nn.Module]) -> None:
-        self._modules = modules
-
-    def are_as(self, captured: Mapping[str, float], turn: int) -> bool:
-        """Whether a few attributes, chosen by `turn`, are as in a result of capture()."""
-        return True
-
-    def restored(self) -> set[tuple[int, str]]:
-        """The attributes that restore() would set to the values that they have now, each with its module's id."""
-        return set()
-
-    def capture(self) -> dict[str, float]:
-        """The attributes that have changed since protect()."""
-        return {}
-
-    def restore(self, kept: Mapping[str, float], left_alone: Collection[tuple[int, str]] = ()) -> list[str]:
-        """Restore the result of capture(), and return the names of the attributes that differ unintentionally."""
-        now = self._numbers() if kept else {}
-        return [name for name, value in kept.items() if name not in now or now[name][2] != value]
-
-    def check(self, kept: Mapping[str, float], differing: Collection[str]) -> None:
-        """Call when all declared state is back. Raises ConfigError if the heuristics would restore any more."""
-        now = self._numbers() if differing else {}
-        dropped([name for name in differing if name in now and is_restored(now[name][0], kept[name])])
-
-    def _numbers(self) -> dict[str, tuple[torch.nn.Module, str, float]]:
-        """Each attribute's module, key and value, by its stored name."""
-        return {
-            f"{key} of module {number} ({type(module).__name__})": (module, key, value)
-            for number, module in enumerate(self._modules)
-            for key, value in vars(module).items()
-            if type(value) in NUMBERS
-        }
-
-
-def is_restored(module: torch.nn.Module, value: object) -> bool:
-    """Whether the heuristics restore a numeric attribute of `module` that has this value."""
+def is_setting(module: torch.nn.Module, value: object) -> bool:
+    """Whether a number is valid without the module's other attributes. Any other one may describe a cache."""
     return isinstance(value, float) or type(module).__module__.startswith("torch.nn.")
 
 

@@ -71,9 +71,12 @@ class ScriptObjects:
         expands_itself = isinstance(thing, (Implicit, RestoresHistories))
         thing.load_state_dict(state if expands_itself else self._histories[name].restored(state))
 
-    def state_dicts(self) -> dict[str, Any]:
+    def state_dicts(self, *, is_predicted: bool = False) -> dict[str, Any]:
         """The state of the other objects, without the implicit ones that have none."""
-        states = {name: self.state_of(name) for name in self.others}
+        states = {
+            name: other.predicted_state() if is_predicted and isinstance(other, Implicit) else self.state_of(name)
+            for name, other in self.others.items()
+        }
         return {name: one for name, one in states.items() if not self.is_implicit(name) or one}
 
     def check_others(self) -> int:

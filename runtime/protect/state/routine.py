@@ -5,6 +5,7 @@ that for a few parameters in turn. Invariant: changed() checks it for all, so a 
 step, which is then not taken.
 """
 
+from collections.abc import Callable
 from functools import cached_property
 from operator import sub
 from typing import Any, Final
@@ -18,7 +19,7 @@ from .module_flags import probed
 from .script_state import ScriptState
 
 _CONSTANT: Final = (
-    *("signature", "origin", "scalars", "report", "scaler", "attributes", "gradients", "graded", "grown", "config"),
+    *("signature", "origin", "scalars", "report", "scaler", "gradients", "graded", "grown", "config"),
     *("early", "separate", "model_topics", "sharding", "part", "paths", "uneven"),
 )
 
@@ -43,6 +44,7 @@ class Routine:
         self._constant: dict[str, Any] = {
             k: self._metadata[k] for k in _CONSTANT if k in self._metadata and self._is_plain
         }
+        self._checks: list[Callable[[], bool]] = []  # Of the values that the last metadata() has skipped.
         self._names = [group["names"] for group in self._metadata["groups"]]
         self._trainable = self._metadata["flags"][1]
         self._outline: Any = state.outline()
@@ -90,16 +92,19 @@ class Routine:
 
     def metadata(self) -> dict[str, Any]:
         """The rest of the metadata of the step that is being committed."""
-        return self._state.varying_metadata(self._constant_names, self._trainable)
+        metadata = self._state.varying_metadata(self._constant_names, self._trainable)
+        self._checks = [other.prediction_check() for other in self._state.objects.implicit()]
+        return metadata
 
     def is_current(self) -> bool:
-        """Whether the script still has the described tensors and attributes (any thread)."""
-        return not self._is_plain or self._state.matches(self.listed, self._constant["attributes"])
+        """Whether the script still has the described tensors (any thread)."""
+        return not self._is_plain or self._state.matches(self.listed)
 
     def changed(self, steps: int) -> set[str]:
         """What differs now from the prediction for so many `steps` later (any thread)."""
         written = self.watch.written(self._versions(steps, slice(None)))
-        return written or (set() if self.is_current() else {"a tensor or an attribute of the model"})
+        is_predicted = all(check() for check in self._checks)
+        return written or (set() if is_predicted and self.is_current() else {"a tensor or an attribute of the model"})
 
     def _versions(self, steps: int, some: slice) -> list[int]:
         pairs = zip(self.watch.versions[some], self._writes[some], strict=False)

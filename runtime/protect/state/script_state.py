@@ -56,7 +56,8 @@ from .adapters import FrameworkRecord, HookStates, Implicit, follows_role
 from .changes import ParameterChanges, SetupChanges
 from .forms.registry import state_forms
 from .modes import Modes
-from .module_flags import Flags, ModuleAttributes, WaitingGradients, probed
+from .module_attributes import ModuleAttributes
+from .module_flags import Flags, WaitingGradients, probed
 from .objects import ScriptObjects
 from .param_names import Named, Registered, named
 from .parameter_part import ParameterPart
@@ -155,8 +156,8 @@ class ScriptState:
         # DDP skips the buffer broadcast after a no-grad forward, such as a validation before the loop.
         self._flags.append(Flags(self.replicated, "require_forward_param_sync"))
         self.modes = Modes(self._named)
-        self._attributes = registry.module_attributes(self._named.modules) or ModuleAttributes(self._named.modules)
-        self._kept_attributes: dict[str, float] = {}
+        self._attributes = ModuleAttributes(self._named, objects.values(), found)
+        self.others.update(self._attributes.states)
         self._first_groups = self.objects.group_counts()
         self._loaded: SetupChanges | None = None
         self._extra_histories = Histories()
@@ -413,7 +414,6 @@ class ScriptState:
             },
             "report": None,
             "scaler": {},
-            "attributes": self._attributes.capture(),
             "gradients": self.gradients.capture(self._found.optimizer_states, self.untrained),
             "graded": self.gradients.present(self._found.by_name),
             "grown": counts if (counts := self.objects.group_counts()) != self._first_groups else [],
@@ -441,12 +441,12 @@ class ScriptState:
             metadata["by_role"] = [name for name, other in self.others.items() if follows_role(other)]
         return with_devices(cast("SnapshotMetadata", metadata), self._devices)
 
-    def _varying(self, names: Sequence[Any], trainable: str) -> dict[str, Any]:
+    def _varying(self, names: Sequence[Any], trainable: str, *, is_predicted: bool = False) -> dict[str, Any]:
         states = self._found.optimizer_states
         settings = [kept.settings(number) for kept in states for number in range(len(kept.optimizer.param_groups))]
         metadata: dict[str, Any] = {
             "step": self.step,
-            "user": self.objects.state_dicts(),
+            "user": self.objects.state_dicts(is_predicted=is_predicted),
             "extra": self._extra_histories.condensed(self.extra_states()),
             "groups": [{**group, "names": named} for group, named in zip(settings, names, strict=True)],
             "rng": rng.capture(self._devices),
@@ -469,7 +469,8 @@ class ScriptState:
 
     def varying_metadata(self, names: Sequence[Any], trainable: str) -> dict[str, Any]:
         """The part of metadata() that any step may change, given the groups' names and the flags of the parameters."""
-        return dict(with_devices(cast("SnapshotMetadata", self._varying(names, trainable)), self._devices))
+        metadata = self._varying(names, trainable, is_predicted=True)
+        return dict(with_devices(cast("SnapshotMetadata", metadata), self._devices))
 
     def outline(self) -> object:
         """A value that changes with the stepped optimizers, their sizes, the buffers, the plan and the fingerprint."""
@@ -484,15 +485,15 @@ class ScriptState:
         return (
             self._found.signature(some) == (addresses[some], trainable[some])
             and self.gradients.are_as(metadata["graded"], self._found.ordered, some)
-            and self._attributes.are_as(metadata["attributes"], turn)
+            and all(other.is_as_predicted(turn) for other in self.objects.implicit())
         )
 
-    def matches(self, listed: list[Entry], attributes: Mapping[str, Any]) -> bool:
-        """Whether these are still all entries apart from buffers, and all changed attributes (any thread)."""
+    def matches(self, listed: list[Entry]) -> bool:
+        """Whether these are still all entries apart from buffers (any thread)."""
         found = self._found
         is_listed = listed is self.listed and all(kept.unchanged(update=False) for kept in found.optimizer_states)
         is_placed = found.are_current() and found.signature() == self._signature
-        return is_listed and is_placed and self._attributes.capture() == attributes
+        return is_listed and is_placed
 
     # ---- restore ------------------------------------------------------------------------------------
 
@@ -538,6 +539,7 @@ class ScriptState:
             settings = restaged.settings if restaged else NamedSettings.of(metadata)
             modules = list(zip(self._named.paths, self._named.modules, strict=True))
             metadata |= cast("SnapshotMetadata", settings.by_position(modules, list(self._found.by_name)))
+            metadata["user"] = metadata["user"] | self._attributes.own_part(settings.found)
         launch.restored(metadata["origin"])
         self._first_topics = with_stored_digests(self._model_topics(), metadata.get("model_topics", ""))
         self._initial.restored = metadata["origin"]
@@ -546,7 +548,6 @@ class ScriptState:
         if counts := metadata.get("grown"):
             self.objects.add_groups(self._found.by_name, counts, metadata["groups"])
             self._register()
-        self._kept_attributes = metadata.get("attributes", {})
         self.modes.restore(metadata)
         self._load_masters(tensors, metadata)
         with torch.no_grad():
@@ -564,7 +565,7 @@ class ScriptState:
             self.gradients.restore(metadata.get("gradients", {}), metadata.get("graded", ""), self._found.by_name)
         for flags, text in zip(self._flags, metadata.get("flags", []), strict=False):  # older checkpoints have none
             flags.restore(text)
-        self._attributes.restore(self._kept_attributes)
+        self._attributes.load_numbers(metadata.get("attributes", {}))
         self.outside.load(metadata.get("outside", ()))
         self.metrics = (step, metadata.get("metrics", {}))
         extra = self._extra_histories.restored(metadata["extra"])
@@ -596,18 +597,14 @@ class ScriptState:
         """Load the parameters that an engine keeps in a form of its own."""
 
     def set_attributes(self) -> list[str]:
-        """Restore the modules' numeric attributes from the loaded state. Returns the names that could not be set."""
-        left_alone = {place for other in self.objects.implicit() for place in other.left_alone}
-        differing = self._attributes.restore(self._kept_attributes, left_alone)
-        self._attributes.check(self._kept_attributes, differing)
-        return differing
+        """See ModuleAttributes.finish()."""
+        return self._attributes.finish()
 
     def protection(self, protection: Protection) -> Protection:
         """Add the state that snapshots include to a loop's description of itself."""
         implicit = self.objects.implicit()
         objects = [thing for thing in (*protection.objects, *self.others.values()) if not isinstance(thing, Implicit)]
-        attributes = self._attributes.restored() | self.modes.restored()
-        protection = replace(protection, entries=self.entries(), objects=objects, attributes=attributes)
+        protection = replace(protection, entries=self.entries(), objects=objects, attributes=self.modes.restored())
         for other in implicit:
             protection = other.extend(protection)
         return protection

@@ -5,9 +5,11 @@ restarted script has created in its place.
 """
 
 import logging
+import sys
 from collections import deque
 from collections.abc import Callable, Mapping
 from enum import Enum
+from functools import lru_cache
 from pathlib import PurePath
 from types import ModuleType
 from typing import Any, Final
@@ -19,6 +21,7 @@ from torch.nn.parameter import is_lazy
 from holdfast.ckpt.memory.history import LONG_ITEMS, Histories, expanded
 from holdfast.ckpt.memory.metadata import is_numpy_scalar
 
+from ...base.objects.ownership import of_framework
 from ...base.objects.parts import is_plain
 from ...base.state.dtensor import is_sharded
 from ...base.state.inspection import attributes_of
@@ -27,7 +30,8 @@ from ...base.state.tensor_views import DTYPES
 
 OBJECT_DEPTH: Final = 3
 OBJECT_VALUES: Final = 10_000
-"""An object with more values than this is assumed to be a vocabulary or a dataset, and is not stored."""
+"""An object with more values than this is assumed to be a vocabulary or a dataset, and is not stored, unless
+a state_dict() has returned it."""
 _NOT_STATE: Final = (type, ModuleType, Enum, PurePath, logging.Logger, torch.dtype, torch.device)
 _SEQUENCES: Final[dict[str, Any]] = {"list": list, "tuple": tuple, "set": set, "frozenset": frozenset, "deque": deque}
 _UNCHANGED: Final = ("unchanged",)
@@ -47,6 +51,18 @@ def defines_state(kind: type) -> bool:
     return all(callable(getattr(kind, name, None)) for name in ("state_dict", "load_state_dict"))
 
 
+def declares_own_state(thing: Any) -> bool:
+    """Whether only its state_dict() restores it. That of a module or of a framework's base class is not complete."""
+    kind: type = type(thing)
+    return _declares_own_state(kind)
+
+
+@lru_cache(1024)
+def _declares_own_state(kind: type) -> bool:
+    own = {name for base in kind.__mro__ if not of_framework(base) for name in vars(base)}
+    return own >= {"state_dict", "load_state_dict"} and not issubclass(kind, torch.nn.Module)
+
+
 def is_storable(tensor: torch.Tensor) -> bool:
     """Whether a snapshot can store this tensor as it is."""
     if is_lazy(tensor) or is_sharded(tensor) or hasattr(tensor, "__tensor_flatten__"):
@@ -61,6 +77,7 @@ class Packer:
         """`references` maps the id() of each object that is stored elsewhere to a key for it."""
         self._references = references or {}
         self._histories = histories
+        self._values_max = OBJECT_VALUES
         self._left: int | None = None
 
     def pack(self, value: Any, depth: int = 0) -> Any:
@@ -92,11 +109,13 @@ class Packer:
         if is_generator(value):
             return "generator", self.pack(generator_state(value), depth)
         if has_state(value):
-            return "state_dict", self.pack(value.state_dict(), depth)
+            declared = Packer(self._references, self._histories)
+            declared._values_max = sys.maxsize
+            return "state_dict", declared.pack(value.state_dict(), depth)
         if isinstance(value, _NOT_STATE) or depth == OBJECT_DEPTH or not (found := attributes_of(value)):
             return _UNCHANGED
         outermost = self._left is None
-        self._left = OBJECT_VALUES if outermost else self._left
+        self._left = self._values_max if outermost else self._left
         try:
             return "attributes", {name: self.pack(item, depth + 1) for name, item in found.items()}
         except _TooLarge:

@@ -26,7 +26,7 @@ NOT_PATCHES = {
     "launcher/cli/run_help.py": {"formatter_class"},
     "runtime/base/data/anchors/preparation.py": {"ex_iterable"},  # of its own copy of a stage
     "runtime/base/device/determinism.py": {"benchmark", "fill_uninitialized_memory"},
-    "runtime/heuristics/attributes/modules.py": {ANY},
+    "runtime/protect/state/module_attributes.py": {ANY},
     "runtime/protect/state/modes.py": {ANY},
     "runtime/heuristics/file_guard/interceptor.py": {"suspended"},
     "runtime/base/state/subclasses.py": {ANY},

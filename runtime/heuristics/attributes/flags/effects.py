@@ -23,7 +23,7 @@ from ....base.state.digest import sample
 from ....base.state.dtensor import local_of, stored
 from ....base.state.inspection import all_items, attributes_of, is_of, slots_of
 from ....base.state.plain_data import CONTAINERS, SCALARS
-from ....protect.state.module_flags import is_restored
+from ....protect.state.module_flags import is_setting
 from ....protect.state.values import is_storable
 from ..plain_values import kind_of
 from ..program_objects import ProgramObjects, attributes_to_store, hooks_of
@@ -148,7 +148,7 @@ class Surroundings:
             survey.outside.update({(name, key): _mark(value, [], 1) for key, value in _public(namespace)})
         for name, module in self._layers.items():
             for key, value in settings_of(module).items():
-                is_protected = type(value) in (bool, int, float) and is_restored(module, value)
+                is_protected = type(value) in (bool, int, float) and is_setting(module, value)
                 (survey.attributes if is_protected else survey.outside)[name, key] = value
         for module in self._modules:
             survey.setup.update(key for _, key, _ in hooks_of(module))

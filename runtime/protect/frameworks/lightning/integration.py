@@ -31,6 +31,7 @@ from ...snapshot.sequence import repeats_script
 from ...state import differences
 from ...state.objects import labelled
 from ..callback_roster import CallbackRoster
+from ..declared_objects import CallbackStates
 from ..driver import Driver, Settings, may_restore
 from ..interface import Integration, Parts, Scope, StepResult
 from ..own_checkpoint import OwnCheckpoint
@@ -159,6 +160,7 @@ class _Integration(Integration):
         self._files = {one.state_key: CheckpointFiles(one, self._undo, lists=trainer.is_global_zero) for one in savers}
         objects |= {"trainer": self, "checkpoint hooks": self._hooks, "epoch metrics": EpochMetrics(trainer)}
         objects["framework record"] = record_of(trainer, package.__version__, objects)
+        objects["callback states"] = CallbackStates(lambda: {"trainer": trainer})  # Lightning saves the others.
         reads_itself = "dataloader_iter" in inspect.signature(trainer.lightning_module.training_step).parameters
         return Parts(
             objects=objects,

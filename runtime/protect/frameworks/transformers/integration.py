@@ -234,7 +234,7 @@ class _Integration(Integration, TrainerCallback, RestoresHistories):  # type: ig
         objects = {"model": trainer.model_wrapped, "optimizer": trainer.optimizer.optimizer, "trainer": self}
         objects["scheduler"] = trainer.lr_scheduler
         objects["framework record"] = self._progress.record
-        objects["callback states"] = CallbackStates(lambda: labelled(self._roster.known()))
+        objects["callback states"] = CallbackStates(lambda: {"trainer": trainer, **labelled(self._roster.known())})
         if has_rollouts(trainer):
             objects["generated completions"] = Rollouts(trainer)
         if trainer.accelerator.scaler is not None:

@@ -59,7 +59,7 @@ class PipelineProgress(Implicit):
         """Raises ConfigError if the script has given the engine another loader."""
         self._engine = engine
         # The module derives its layers' seeds from both. It sets the second before each use.
-        self.left_alone = {(id(engine.module), name) for name in ("micro_offset", "curr_layer")}
+        self._counters = {(id(engine.module), name) for name in ("micro_offset", "curr_layer")}
         self._read_samples = engine.train_micro_batch_size_per_gpu() * engine.dp_world_size
         self._repeating = engine.data_iterator
         self._samples = 0  # That all replicas have read in this epoch.
@@ -104,7 +104,7 @@ class PipelineProgress(Implicit):
         return replace(
             protection,
             objects=[*protection.objects, self._repeating],
-            attributes={*protection.attributes, *self.left_alone},
+            attributes={*protection.attributes, *self._counters},
             reads=lambda other: other is dataset or protection.reads(other),
         )
 

@@ -17,7 +17,12 @@ from torch import nn
 from holdfast.ckpt.memory import metadata as blob
 from holdfast.ckpt.memory.history import Histories
 from holdfast.runtime.heuristics.attributes.save_hooks import HookVariables
-from holdfast.runtime.protect.frameworks.framework_state import ATTRIBUTES, held_by
+from holdfast.runtime.protect.frameworks.declared_objects import CallbackStates
+from holdfast.runtime.protect.frameworks.framework_state import ATTRIBUTES, held_by, with_held
+from holdfast.runtime.protect.state.module_attributes import ModuleAttributes
+from holdfast.runtime.protect.state.objects import ScriptObjects
+from holdfast.runtime.protect.state.param_names import named
+from holdfast.runtime.protect.state.script_state import ScriptState
 from holdfast.runtime.protect.state.values import Packer, Unpacker
 
 from support.counting import counted
@@ -50,7 +55,8 @@ def restart(old, new):
     """Returns what is reported as lost."""
     for name, state in old.items():
         encoded, tensors = blob.encode(state.state_dict(), is_tensor=torch.is_tensor)
-        new[name].load_state_dict(blob.decode(encoded, [tensor.clone() for _, tensor in tensors]))
+        if stored := blob.decode(encoded, [tensor.clone() for _, tensor in tensors]):
+            new[name].load_state_dict(stored)
     return [name for state in new.values() for name in state.missing]
 
 
@@ -217,13 +223,106 @@ def test_settings_and_other_libraries_objects_stay_and_a_repeated_hook_is_undone
     assert (after.limit, after.waited, after.epochs, after.seen, after.jobs.qsize()) == (5, 2, 0, [], 0)
 
 
-def test_an_object_that_loses_an_attribute_starts_over_with_its_callback_and_is_reported():
-    before, after = (Callback(written=0, loss=Layer(filled=0, bank=None)) for _ in range(2))
+def test_an_object_with_a_resource_that_this_process_lacks_starts_over_and_is_reported():
+    before, after = (Callback(written=0, loss=Layer(filled=0, file=None)) for _ in range(2))
     states = [protected(ramp=callback) for callback in (before, after)]
     before.written = before.loss.filled = 1
-    before.loss.bank = [torch.zeros(1)] * 10_000
-    assert restart(*states) == ["filled, bank of ramp loss"]
-    assert (after.written, after.loss.filled) == (0, 0)
+    before.loss.file = io.StringIO()
+    assert restart(*states) == ["filled, file of ramp loss"]
+    assert (after.written, after.loss.filled, after.loss.file) == (1, 0, None)
+
+
+class Declaring(Callback):
+    def state_dict(self):
+        return {"seen": self.seen}
+
+    def load_state_dict(self, state):
+        self.seen = state["seen"]
+
+
+def test_a_callback_with_a_state_dict_is_restored_by_that_alone():
+    def script():
+        callback = Declaring(seen=None, calls=0, noise=random.Random(0))
+        return callback, protected(callback=callback) | {"declared": CallbackStates(lambda: {"callback": callback})}
+
+    (before, old), (after, new) = script(), script()
+    before.seen = SimpleNamespace(rows=list(range(20_000)))
+    before.calls = before.noise.random()
+    after.seen = SimpleNamespace(rows=[])
+    after.calls = 7
+    assert restart(old, new) == []
+    assert (after.seen, after.calls, after.noise.random()) == (before.seen, 7, before.calls)
+
+
+def test_the_attributes_that_an_earlier_release_stored_for_such_a_callback_still_load():
+    callback = Declaring(seen=0)
+    state = protected(callback=callback)[ATTRIBUTES]
+    state.load_state_dict({"objects": {"callback": {"seen": {"tree": 3, "tensors": []}}}, "needs": "{}"})
+    assert (callback.seen, state.missing) == (3, [])
+
+
+def under_protect(model):
+    return ScriptState({"model": model}, rank=0, world_size=1, device=torch.device("cpu")).others
+
+
+def under_a_framework(model):
+    objects = with_held({"model": model}, {}, lambda: {"trainer": SimpleNamespace()})
+    return ScriptState(objects, rank=0, world_size=1, device=torch.device("cpu")).others
+
+
+@pytest.mark.parametrize("protect", [under_protect, under_a_framework])
+@pytest.mark.parametrize("package", [__name__, "installed.layers", "transformers.models.bank"])
+def test_the_attributes_of_any_module_come_back_at_any_size(package, protect):
+    class Bank(nn.Module):
+        __module__ = package
+
+        def __init__(self):
+            super().__init__()
+            self._count = 0
+            self.rows = []
+            self.scores = [0.0] * 50_000
+            self.mean = torch.zeros(3)
+            self.counts = np.zeros(2)
+            self.noise = torch.Generator().manual_seed(0)
+            self.dropout = nn.Dropout(0.5)
+            self.log = io.StringIO()
+
+        def forward(self):
+            self._count += 1
+            self.rows += list(torch.rand(2500, 64, generator=self.noise))
+            self.scores[20_000 + self._count] = self._count / 3
+            self.mean.data += 1
+            self.counts += 2
+            self.dropout.p /= 2
+            self.log.write("x")
+            rows = torch.stack(self.rows).tolist()
+            return self._count, rows, list(self.scores), self.mean.tolist(), self.counts.tolist(), self.dropout.p
+
+    before, after = Bank(), Bank()
+    old, new = protect(before), protect(after)
+    before()
+    before()
+    assert restart(old, new) == []
+    assert after.log.getvalue() == ""
+    assert after() == before()
+
+
+def test_a_rank_with_other_stages_gets_the_attributes_of_its_own_modules():
+    def stage(*names):
+        modules = {name: nn.Dropout(0.5) for name in names}
+        model = nn.ModuleDict(modules)
+        return modules, ModuleAttributes(named({"model": model}), [model], ScriptObjects({"model": model}))
+
+    stored = []
+    for number, (modules, attributes) in enumerate([stage("a", "b"), stage("c")]):
+        for module in modules.values():
+            module.p = number / 4
+        stored.append({name: state.state_dict() for name, state in attributes.states.items()})
+    modules, attributes = stage("b", "c")
+    for name, state in attributes.own_part(stored).items():
+        attributes.states[name].load_state_dict(state)
+        assert attributes.states[name].missing == []
+    assert [module.p for module in modules.values()] == [0.0, 0.25]
 
 
 def test_the_callback_values_of_an_earlier_release_still_load():
@@ -272,13 +371,31 @@ def blocks(count):
     return nn.Sequential(*(Block(config) for _ in range(count)))
 
 
+def step_without_snapshot(state):
+    assert state.is_as_predicted(1)
+    return state.predicted_state(), state.prediction_check()
+
+
 def test_untouched_modules_add_no_work_to_a_step():
     lines = []
     for count in (50, 500):
         states = protected(blocks(count)).values()
-        work = [sum(counted(state.state_dict)[0] for state in states) for _ in range(2)]
+        work = [sum(counted(partial(step_without_snapshot, state))[0] for state in states) for _ in range(2)]
         lines.append(work[-1])
     assert lines[0] == lines[1]
+
+
+def test_settings_that_have_changed_once_are_stored_without_being_searched_in_each_step():
+    old, new = blocks(50), blocks(50)
+    states = protected(old)
+    for scale in (2, 3):
+        for block in old:
+            block.scale = scale
+        work = [counted(states[ATTRIBUTES].state_dict)[0] for _ in range(20)]
+        assert counted(states[ATTRIBUTES].predicted_state)[0] < work[5] / 4
+        assert restart(states, protected(new)) == []
+        assert [block.scale for block in new] == [scale] * 50
+        new = blocks(50)
 
 
 @pytest.mark.parametrize(
@@ -296,21 +413,32 @@ def test_the_first_change_to_a_module_is_in_the_next_snapshot(change):
     old = protected(models[0])
     for _ in range(3):
         old[ATTRIBUTES].state_dict()
+    _, is_unchanged = step_without_snapshot(old[ATTRIBUTES])
+    models[0].eval()
+    assert is_unchanged()
     change(models[0][30])
+    assert not is_unchanged()
     assert restart(old, protected(models[1])) == []
     found = [[(part.scale, part.sizes, part.centre.tolist(), part.config) for part in model] for model in models]
     assert found[0] == found[1]
 
 
-def test_data_and_long_windows_get_no_history(monkeypatch):
-    callback = Callback(prompts=[[1] * 100 for _ in range(500)], cache={}, window=list(range(5000)))
-    state = protected(callback=callback)[ATTRIBUTES]
-    callback.cache.update(dict.fromkeys(range(40_000)))
-    for _ in range(4):
-        callback.window.append(callback.window.pop(0))
-        state.state_dict()
-    monkeypatch.delattr(Histories, "of")
-    assert "prompts" not in state.state_dict()["objects"]["callback"]
+@pytest.mark.parametrize(
+    ("change", "is_costly"),
+    [
+        (lambda model: model.rows.append(torch.zeros(8)), False),
+        (lambda model: model.rows.append(torch.zeros(1 << 18)), True),
+        (lambda model: model.rows.extend(torch.zeros(300, 1)), True),
+        (lambda model: model.window.append(model.window.pop(0)), True),
+    ],
+)
+def test_only_snapshots_capture_attributes_that_would_slow_every_step(change, is_costly):
+    model = Layer(prompts=[[1] * 100 for _ in range(500)], rows=[], window=list(range(5000)))
+    state = protected(model)[ATTRIBUTES]
+    for _ in range(3):
+        change(model)
+        assert "prompts" not in state.state_dict()["objects"]["module 0 (Layer)"]
+    assert state.is_costly == is_costly
 
 
 def test_a_long_dict_is_restored_in_place():

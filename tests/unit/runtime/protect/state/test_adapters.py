@@ -276,7 +276,7 @@ def test_an_attribute_is_not_refused_if_declared_state_has_brought_it_back(make,
 
 
 @pytest.mark.parametrize("switch", ["on", "off"])
-def test_a_callbacks_state_dict_is_stored_without_heuristics_and_loaded_by_any_job(switch, monkeypatch):
+def test_a_callbacks_state_dict_is_stored_and_loaded_with_and_without_heuristics(switch, monkeypatch):
     monkeypatch.setenv(env.HEURISTICS, "off")
     old, new = nn.Linear(2, 2), nn.Linear(2, 2)
     stored = CallbackStates(lambda: {"Average": old, "Logger": object()}).state_dict()
@@ -284,7 +284,7 @@ def test_a_callbacks_state_dict_is_stored_without_heuristics_and_loaded_by_any_j
     states = CallbackStates(lambda: {"Average": new})
     states.load_state_dict(stored)
     assert torch.equal(new.weight, old.weight)
-    assert bool(states.state_dict()) == (switch == "off")
+    assert states.state_dict().keys() == {"Average"}
 
 
 def test_a_module_that_accelerates_hooks_save_is_restored_by_the_heuristics_or_refused(monkeypatch):

@@ -193,12 +193,12 @@ def test_without_heuristics_a_mode_comes_back_but_a_changed_rate_is_refused_unti
 
     old[1].p = 0.25
     restored.load(1, tensors_of(saved), saved.metadata())
-    with pytest.raises(ConfigError, match=r"p of module 2 \(Dropout\).*--heuristics drop"):
+    with pytest.raises(ConfigError, match=r"module 1 \(Dropout\)\.p.*--heuristics drop"):
         restored.set_attributes()
     new[1].p = 0.25  # as a schedule's load_state_dict() or a framework's hook would
     assert restored.set_attributes() == []
     new[1].p = 0.5
     monkeypatch.setenv("HOLDFAST_HEURISTICS", "drop")
     restored.load(1, tensors_of(saved), saved.metadata())
-    assert (new[1].p, restored.set_attributes()) == (0.5, ["p of module 2 (Dropout)"])
-    assert restored.metadata()["attributes"] == {}
+    assert (new[1].p, restored.set_attributes()) == (0.5, ["module 1 (Dropout).p"])
+    assert "module attributes" not in restored.metadata()["user"]
