@@ -139,8 +139,14 @@ GROUPS: Final = {
         Option(
             "--keep-global-batch",
             "",
-            "on another number of ranks, at a resume or in an elastic job, adjust the gradient accumulation of "
-            "transformers or Lightning so that each step keeps its samples and its learning rate",
+            "refuse a job from its start if its steps could not keep their samples on another number of ranks. By "
+            "default, the gradient accumulation is adjusted where that is possible, and only a launch that would "
+            "change the batch is refused",
+        ),
+        Option(
+            "--no-keep-global-batch",
+            "",
+            "on another number of ranks, at a resume or in an elastic job, let the global batch follow the ranks",
         ),
         Option(
             "--checkpoint-keep",

@@ -1,4 +1,4 @@
-"""The global batch that --keep-global-batch keeps, and the numbers of ranks that can share it. No I/O.
+"""The global batch that a job keeps, and the numbers of ranks that can share it. No I/O.
 
 Invariant: a microbatch is never divided or merged, so every rank must get equally many of each step's.
 """
@@ -7,8 +7,11 @@ import json
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass
 from math import gcd
+from typing import Final
 
 from .errors import ConfigError
+
+OR_CHANGE: Final = "To train with another global batch, pass --no-keep-global-batch"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -22,6 +25,11 @@ class GlobalBatch:
     """The microbatches of one of those ranks in an epoch."""
     trainer: int = 1
     """Which of the script's trainings it is."""
+
+    @staticmethod
+    def not_kept(trainer: int) -> GlobalBatch:
+        """Stands for a training whose batch follows its ranks. Every number of them fits."""
+        return GlobalBatch(ranks=0, accumulation=0, trainer=trainer)
 
     @property
     def microbatches(self) -> int:
@@ -48,7 +56,7 @@ class GlobalBatch:
             shared = f"the {self.ranks * (self.epoch_batches % self.accumulation)} microbatches of an epoch's last step"
         *smaller, largest = (size for size in range(1, self.most_ranks + 1) if self.fits(size))
         sizes = f"{', '.join(map(str, smaller))} or {largest} ranks" if smaller else "1 rank"
-        return f"--keep-global-batch: {ranks} ranks cannot share {shared} equally: use {sizes}"
+        return f"{ranks} ranks cannot share {shared} equally: use {sizes}"
 
 
 def largest_fit(batches: Iterable[GlobalBatch], ranks: int) -> int:
@@ -57,9 +65,17 @@ def largest_fit(batches: Iterable[GlobalBatch], ranks: int) -> int:
     return next((size for size in range(ranks, 0, -1) if not most % size), 0)
 
 
-def cannot_keep(reason: str) -> ConfigError:
-    """The error for a training whose steps would get other samples on another number of ranks."""
-    return ConfigError(f"--keep-global-batch cannot keep the samples of each step, because {reason}")
+class CannotKeep(ConfigError):
+    """The steps of a training would get other samples on another number of ranks."""
+
+    reason = ""
+
+
+def cannot_keep(reason: str) -> CannotKeep:
+    """The error with this reason, which may end with a remedy."""
+    error = CannotKeep(f"cannot keep the global batch, because {reason}. {OR_CHANGE}")
+    error.reason = reason
+    return error
 
 
 def encode(batches: Iterable[GlobalBatch]) -> str:

@@ -31,6 +31,7 @@ class RankOptions:
     mtbf_s: float = MTBF_S
     warm_standbys: bool = False
     keep_global_batch: bool = False
+    no_keep_global_batch: bool = False
     zero: str = ""
     transport: str = "auto"
     skip_bad_steps: int = 0

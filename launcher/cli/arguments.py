@@ -246,6 +246,8 @@ def _check(arguments: argparse.Namespace) -> None:
 
 
 def _check_startup(arguments: argparse.Namespace) -> None:
+    if arguments.keep_global_batch and arguments.no_keep_global_batch:
+        raise ConfigError("--keep-global-batch contradicts --no-keep-global-batch: pass one of them")
     if arguments.warm_standbys and not arguments.standbys:
         raise ConfigError("--warm-standbys needs the fork server: remove --standbys 0")
     if arguments.skip_bad_steps and arguments.snapshots == "off":

@@ -157,7 +157,7 @@ class ScriptJoin:
     prefers_checkpoint: bool = False
     """Whether its lost layers continue with their own weights in a checkpoint, if there is one."""
     global_batch: GlobalBatch | None = None
-    """The batch that it keeps under --keep-global-batch."""
+    """The batch that it keeps."""
     epoch_end: int = 0
     """The last step of the newest epoch that this rank has finished, in any of its processes; 0 for none."""
     possible_epoch_end: int = 0

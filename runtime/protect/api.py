@@ -59,7 +59,7 @@ class Protected:
     def accumulation(self) -> int:
         """The batches that this rank should accumulate for each update.
 
-        It is the `accumulation` that protect() got, or 1. Under `holdfast run --keep-global-batch`, it is adjusted so
+        It is the `accumulation` that protect() got, or 1. On another number of ranks, it is adjusted so
         that all ranks together have as many batches in an update as when the training began.
         """
         return self._implementation.progress.accumulation
@@ -215,7 +215,7 @@ def protect(
         skip_nonfinite: Skip the update of a step that makes the state non-finite, instead of stopping the job. Under
             `holdfast run` such a step is first redone from the last snapshot, in case the fault was transient.
         accumulation: The batches that the loop accumulates for each update, on the ranks that the training begins
-            with. `holdfast run --keep-global-batch` needs it. The loop must then use `run.accumulation`.
+            with. Keeping the global batch on other ranks needs it. The loop must then use `run.accumulation`.
         **named: More objects to protect, each with the name that it has in checkpoints. A rank that lacks one, such as
             an average that only rank 0 keeps, omits it or passes None.
 

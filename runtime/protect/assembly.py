@@ -17,7 +17,7 @@ from torch.optim import Optimizer
 
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
-from holdfast.proto.global_batch import GlobalBatch
+from holdfast.proto.global_batch import cannot_keep
 from holdfast.proto.messages.rank import RetentionDecision
 from holdfast.proto.recovery.interval import Every, checked_every
 
@@ -76,7 +76,7 @@ def start_loop(
     disk: CheckpointRequest | None = None,
     skip: bool = False,
     accumulation: int | None = None,
-    kept_batch: GlobalBatch | None = None,
+    kept_batch: global_batch.Keeping | None = None,
     updates: UpdateCount | None = None,
     tokenizers: Iterable[object] = (),
     loop_class: Callable[..., ProtectedLoop] = ProtectedLoop,
@@ -84,8 +84,8 @@ def start_loop(
     """Join the job and restore the given objects. See holdfast.protect() for the arguments and errors.
 
     `by_script` means that the script has chosen the objects, and may leave its loop anywhere. Otherwise a framework's
-    integration has, and calls end() after the last commit, before anything else changes the state. Under
-    --keep-global-batch, a script passes its `accumulation`, and an integration the `kept_batch` that it has applied.
+    integration has, and calls end() after the last commit, before anything else changes the state. To keep the
+    global batch, a script passes its `accumulation`, and an integration the `kept_batch` that it has applied.
     An integration also passes its count of `updates`, and calls Restorer.continue_from_own() itself.
     """
     _check_frameworks(list(given.values()))
@@ -199,15 +199,16 @@ class _Assembly:
             setup.checkpoints_to(folder)
             session.notify_agent(checkpoints=[folder, disk.interval, disk.compression, session.identity.resume])
 
-    def keep_batch(self, accumulation: int | None, batch: GlobalBatch | None) -> None:
+    def keep_batch(self, accumulation: int | None, keeping: global_batch.Keeping | None) -> None:
         identity = self.session.identity
         self.progress.accumulation = accumulation or 1
-        if not global_batch.is_wanted():
+        keeping = keeping or global_batch.of_own_loop(identity, self.session.trainer, accumulation)
+        if (batch := keeping.batch) is None:
+            if global_batch.is_wanted() and not global_batch.is_elastic(identity):
+                self.progress.unkept_because = keeping.obstacle
+            elif global_batch.is_wanted() and not identity.incarnation:
+                self.notify(f"the global batch will follow the number of ranks, because {keeping.obstacle}")
             return
-        if batch is None:
-            if accumulation is None:
-                raise ConfigError(global_batch.UNSUPPORTED)
-            batch = global_batch.kept_batch(identity, self.session.trainer, accumulation, is_own_loop=True)
         self.progress.global_batch = batch
         self.progress.accumulation = batch.accumulation_on(identity.world_size)
         if not identity.elastic:  # Otherwise the coordinator restarts fewer ranks, if it may, when these have joined.
@@ -217,7 +218,7 @@ class _Assembly:
         batch = self.progress.global_batch
         ranks = self.session.identity.world_size
         if batch is not None and not batch.fits(ranks):
-            raise ConfigError(batch.refusal(ranks))
+            raise cannot_keep(batch.refusal(ranks))
 
     def _announce_batch(self) -> None:
         batch = self.progress.global_batch
@@ -376,6 +377,8 @@ class _Assembly:
         identity = self.session.identity
         self.restorer.join(self.external, self.imports)
         self._check_ranks()
+        if self.progress.position is None:  # Otherwise the loop's loader shows more.
+            global_batch.check_batch(self.progress, self.state, identity, None)
         self._check_schedule()
         self._announce_batch()
         self._announce_layout()

@@ -1,4 +1,4 @@
-"""Compares a script's schedule with that of the restored state, because --keep-global-batch promises the same rates.
+"""Compares a script's schedule with that of the restored state, because a kept global batch promises the same rates.
 
 A schedule that is sized by len(loader) changes with the number of ranks.
 """
@@ -36,7 +36,7 @@ def check_schedule(state: ScriptState, notify: Callable[[str], None], *, may_ref
         changes.append("its settings differ")
     if not changes:
         return
-    text = f"--keep-global-batch cannot keep the learning rate if the schedule changes ({'; '.join(changes)})"
+    text = f"the global batch is kept, but not the learning rate, because the schedule changes ({'; '.join(changes)})"
     if wrong and may_refuse:
         raise ConfigError(f"{text}: {REMEDY}. To continue with the new schedule, name the checkpoint in --resume PATH")
     notify(f"warning: {text}: unless that is intended, {REMEDY}")

@@ -15,6 +15,7 @@ import torch.distributed as dist
 
 from holdfast.ckpt.step_evidence import epoch_conflict
 from holdfast.proto.errors import ConfigError, PeerLost, SnapshotError
+from holdfast.proto.global_batch import GlobalBatch
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase, Word
 from holdfast.proto.messages.rank import Form, HeldBefore, Join, Participant, Restored, ScriptJoin, Source
@@ -36,6 +37,7 @@ from ..base.state.reserved_memory import release_reserved
 from . import startup
 from .data.loader import Batches
 from .data.loop_state import LoopState
+from .global_batch import check_batch, is_elastic
 from .guard.guard import Guard
 from .own_progress import OwnProgress, UpdateCount, own_progress
 from .restart.import_reporter import ImportReporter
@@ -221,13 +223,17 @@ class Restorer:
                 layers=self._rebuild.layers,
                 sharded=bool(self._rebuild.layers) and self._is_sharded(),
                 prefers_checkpoint=self._rebuild.prefers_checkpoint,
-                global_batch=self._loop.global_batch,
+                global_batch=self._loop.global_batch or self._not_kept(),
                 epoch_end=page.marked_step(Word.EPOCH_END, self._session.trainer),
                 possible_epoch_end=page.marked_step(Word.POSSIBLE_EPOCH_END, self._session.trainer),
                 own_step=own.step,
                 outdated_step=own.outdated_step,
             ),
         )
+
+    def _not_kept(self) -> GlobalBatch | None:
+        """The restarted ranks of an elastic job must not begin to keep the batch that they then have."""
+        return GlobalBatch.not_kept(self._session.trainer) if is_elastic(self._session.identity) else None
 
     def _is_sharded(self) -> bool:
         return any(entry.whole is not None for entry in self._state.entries())
@@ -280,6 +286,8 @@ class Restorer:
         batches.place(*self._data_shard(), batches_per_step)
         if self._loop.global_batch is not None:
             session.guarded(batches.keep_steps)
+        elif self._loop.position is not None:
+            session.guarded(lambda: check_batch(self._loop, self._state, session.identity, batches.layout))
         own = batches.own_generators
         if self._loop.ranks_before not in (0, session.identity.world_size) and dist.is_initialized():
             stage = self._state.pipeline.holders[0] if self._state.pipeline else 0

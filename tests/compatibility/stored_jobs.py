@@ -19,7 +19,7 @@ def expected(release):
 
 
 def resume(checkpoint, folder, *arguments, ranks=2):
-    options = ["--nproc-per-node", str(ranks), "--job-id", f"stored-{uuid.uuid4().hex}"]
+    options = ["--nproc-per-node", str(ranks), "--job-id", f"stored-{uuid.uuid4().hex}", "--no-keep-global-batch"]
     argv = [sys.executable, "-m", "holdfast.launcher.cli", "run", *options, "--resume", checkpoint, *arguments]
     with warm.Popen(argv, cwd=folder, env=clean_environment()) as job:
         try:

@@ -111,6 +111,7 @@ def test_bfloat16_continues_from_deepspeeds_master_weights(original, tmp_path):
 def test_a_trainer_reads_each_sample_once_after_its_ranks_batch_size_and_accumulation_change(way, tmp_path):
     """Ten samples are used, so the rest does not begin with a batch of the second job."""
     run = ["holdfast.launcher.cli", "run", "--protect", "--checkpoint-dir", "run", "--checkpoint-every", "1"]
+    run.append("--no-keep-global-batch")
     _, output = launch(tmp_path, [*run, "--max-restarts", "0"], 1, "rebatched.py", way, 5, 2, 1)
     assert "RuntimeError: stopped" in output
     code, output = launch(tmp_path, [*run, "--resume", "latest"], 2, "rebatched.py", way, 2, 1)

@@ -1,4 +1,4 @@
-"""With --keep-global-batch, each step on any number of ranks is that of torchrun's job on the original number."""
+"""Without any option, each step on any number of ranks is that of torchrun's job on the original number."""
 
 import importlib.util
 import json
@@ -49,10 +49,12 @@ def torchrun(tmp_path_factory):
     return steps
 
 
-def launch(folder, way, ranks, *settings, options=RESUMES, faults=None, keeps=True):
-    options = (*["--protect"] * (way != "own"), *["--keep-global-batch"] * keeps, *options)
+def launch(folder, way, ranks, *settings, options=RESUMES, faults=None):
+    options = (*["--protect"] * (way != "own"), *options)
     variables = stacks.environment(IMAGES[way])
-    return jobs.job(folder, ranks, SCRIPT, way, *settings, options=options, faults=faults, env=variables)
+    return jobs.job(
+        folder, ranks, SCRIPT, way, *settings, options=options, faults=faults, env=variables, keeps_batch=True
+    )
 
 
 def check(found, expected, sizes, *, same_microbatches=True):
@@ -118,10 +120,10 @@ def test_only_fsdp2_that_did_not_accumulate_reduces_each_microbatch(ranks, accum
 @long
 @pytest.mark.parametrize("way", ["transformers", "trl", "lightning"])
 def test_launches_on_4_2_1_and_4_ranks_have_the_steps_of_torchrun_on_four(way, torchrun, tmp_path):
-    """The first launch lacks the option. The second ends with an epoch, and three ranks are refused."""
+    """The second launch ends with an epoch, and three ranks are refused."""
     expected = torchrun(way, 4)
     assert [len(step["microbatches"]) for step in expected] == ([8] * 7 + [4]) * 2
-    found = steps_of(launch(tmp_path, way, 4, "stop=3", keeps=False))
+    found = steps_of(launch(tmp_path, way, 4, "stop=3"))
     found += steps_of(launch(tmp_path, way, 2, "stop=8"))
     refused = launch(tmp_path, way, 3)
     assert refused.code == 2, refused.err
@@ -204,7 +206,26 @@ def test_a_sharded_job_leaves_a_host_idle_while_another_is_lost(torchrun):
         ("lightning", {}, "use a DistributedSampler, even on one rank"),
     ],
 )
-def test_a_training_that_cannot_keep_its_samples_is_refused_before_its_first_step(way, arguments, reason, tmp_path):
-    ended = launch(tmp_path, way, 1, f"arguments={json.dumps(arguments)}")
+def test_the_option_refuses_a_training_that_cannot_keep_its_samples_at_its_start(way, arguments, reason, tmp_path):
+    ended = launch(tmp_path, way, 1, f"arguments={json.dumps(arguments)}", options=["--keep-global-batch"])
     assert (ended.code, "STEP" in ended.out) == (2, False), ended.err
     assert reason in ended.errors[0]
+
+
+@long
+def test_a_launch_that_cannot_keep_the_batch_is_refused_unless_the_script_keeps_it_or_the_user_allows_that(tmp_path):
+    def grouped(ranks, stop, *options, size=2):
+        arguments = {"train_sampling_strategy": "group_by_length", "per_device_train_batch_size": size}
+        settings = f"arguments={json.dumps(arguments)}", f"stop={stop}"
+        return launch(tmp_path, "transformers", ranks, *settings, options=(*RESUMES, *options))
+
+    def samples(ended):
+        return [(step["step"], sum(map(len, step["microbatches"]))) for step in steps_of(ended)]
+
+    assert samples(grouped(2, 1)) == [(1, 8)]
+    refused = grouped(1, 2)
+    assert (refused.code, "STEP" in refused.out) == (2, False), refused.err
+    for part in ("0.5 times its samples", "the order of a LengthGroupedSampler", "pass --no-keep-global-batch"):
+        assert part in refused.errors[0]
+    assert samples(grouped(1, 2, size=4)) == [(2, 8)]
+    assert samples(grouped(2, 3, "--no-keep-global-batch", size=4)) == [(3, 16)]

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.slow("jobs that import the frameworks")
 SCRIPT = Path(__file__).parent / "fixtures" / "continued.py"
 PARTS = runpy.run_path(str(SCRIPT))
 RANKS = [2, pytest.param(1, marks=pytest.mark.long)]
-SAVING = ("--checkpoint-dir", "run", "--checkpoint-every", "5", "--checkpoint-keep", "9")
+SAVING = ("--checkpoint-dir", "run", "--checkpoint-every", "5", "--checkpoint-keep", "9", "--no-keep-global-batch")
 
 
 def train(folder, launcher, ranks, framework, *checkpoint):

@@ -155,6 +155,21 @@ def test_a_second_job_is_refused_the_folder_of_a_job_on_two_hosts(tmp_path, scri
     assert list(tmp_path.glob("saved/.owner-*")) == []
 
 
+@pytest.mark.long
+def test_a_launch_that_would_halve_the_batch_is_refused_and_loses_nothing(tmp_path, script):
+    def launch(ranks, steps, *options):
+        options = ("--checkpoint-dir", "saved", "--resume", "latest", *options)
+        return jobs.job(tmp_path, ranks, script, str(steps), options=options, keeps_batch=True)
+
+    assert launch(2, 2).code == 0
+    refused = launch(1, 4)
+    assert refused.code == 2, refused.err
+    assert "on 1 in place of 2 ranks, a step would have 0.5 times its samples" in refused.errors[0]
+    assert [path.name for path in tmp_path.glob("saved/step-*")] == ["step-00000002"]
+    allowed = launch(1, 4, "--no-keep-global-batch")
+    assert (allowed.code, "resuming from step 2" in allowed.err) == (0, True), allowed.err
+
+
 def test_a_job_has_one_curve_without_gaps_and_a_copy_of_its_folder_starts_another(tmp_path, script):
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 

@@ -73,7 +73,8 @@ class Program:
     def launch(self, folder, settings, *options, holdfast):
         launcher = ["torch.distributed.run"]
         if holdfast:
-            launcher = ["holdfast.launcher.cli", "run", "--checkpoint-grace=8", *self.options, *options]
+            launcher = ["holdfast.launcher.cli", "run", "--checkpoint-grace=8", "--no-keep-global-batch"]
+            launcher += [*self.options, *options]
         command = [sys.executable, "-m", *launcher, "--standalone", f"--nproc-per-node={settings['ranks']}"]
         folder.mkdir(exist_ok=True, parents=True)
         for name in ("steps.jsonl", "weights", "waiting"):

@@ -39,6 +39,7 @@ from holdfast.launcher.trial.faults.namespaces import (
 )
 
 from support import jobs, relay, warm
+from support.jobs import any_batch
 from support.relay import Shape
 from support.waiting import wait_for
 
@@ -411,7 +412,7 @@ def start_job(
         return [
             sys.executable, "-m", "holdfast.launcher.cli", "run",
             "--nnodes", str(nnodes or len(hosts)), "--nproc-per-node", str(nproc),
-            *meet, "--rdzv-id", job,
+            *meet, "--rdzv-id", job, *any_batch(*options),
             "--events", str(folder / f"host{index}" / "events.jsonl"),
             *options, str(script), *arguments, *to,
         ]  # fmt: skip

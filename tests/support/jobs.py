@@ -23,6 +23,11 @@ DEADLINE_S = 480.0
 """Ends a job that hangs. It leaves room for the longest job on a slow, busy machine."""
 
 
+def any_batch(*options: object) -> list[str]:
+    """The option that lets a job change its ranks with its global batch, unless `options` decide on that batch."""
+    return [] if any("keep-global-batch" in str(option) for option in options) else ["--no-keep-global-batch"]
+
+
 @dataclass(frozen=True, slots=True)
 class Ended:
     """The results of a finished job."""
@@ -120,12 +125,14 @@ def job(
     options: tuple[str, ...] = (),
     env: dict[str, str] | None = None,
     deadline_s: float = DEADLINE_S,
+    keeps_batch: bool = False,
 ) -> Ended:
-    """`holdfast run` of the script, with scripted faults."""
+    """`holdfast run` of the script, with scripted faults. Unless `keeps_batch`, its batch may follow its ranks."""
     command = [
         sys.executable, "-m", "holdfast.launcher.cli", "run", "--nproc-per-node", str(ranks), "--standbys", "1",
         "--lease-min", "1.0", "--events", str(folder / "events.jsonl"),
     ]  # fmt: skip
     command += ["--faults", ";".join(faults)] if faults else []
+    command += [] if keeps_batch else any_batch(*options)
     command += [*options, str(script), *arguments]
     return execute(folder, command, env=env, deadline_s=deadline_s)

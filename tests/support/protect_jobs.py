@@ -45,6 +45,7 @@ def run(
     events = folder / "events.jsonl"
     command = [
         sys.executable, "-m", "holdfast.launcher.cli", "run", "--nproc-per-node", str(ranks), "--events", str(events),
+        "--no-keep-global-batch",
         *options, str(SCRIPTS / script), "--steps", str(STEPS), "--out", str(folder / "out"), *arguments,
     ]  # fmt: skip
     process = warm.Popen(

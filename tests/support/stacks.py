@@ -66,6 +66,7 @@ def original(stack: Stack, folder: Path) -> Job:
 def protected(stack: Stack, folder: Path, *options: str, code: int = 0) -> Job:
     """Run the script under `holdfast run`, which must exit with `code`."""
     launcher = ["holdfast.launcher.cli", "run", "--events", str(folder / "events.jsonl"), *stack.options, *options]
+    launcher.append("--no-keep-global-batch")
     return _run(stack, folder, launcher, [], code)
 
 

@@ -108,7 +108,7 @@ def test_averages_and_an_interrupted_asynchronous_checkpoint_survive_a_kill(tmp_
 
 def test_two_stages_continue_as_fsdp2_alone_as_from_torchtitans_own_checkpoint(tmp_path, monkeypatch):
     output = tmp_path / "out"
-    saving = ("--protect", "--checkpoint-dir", str(tmp_path / "run"), "--resume", "latest")
+    saving = ("--protect", "--checkpoint-dir", str(tmp_path / "run"), "--resume", "latest", "--no-keep-global-batch")
 
     def launch(recipe, ranks):
         launcher = [sys.executable, "-m", "holdfast.launcher.cli", "run", "--nproc-per-node", str(ranks), *saving]

@@ -4,7 +4,7 @@
        └───── its host or its device is lost ──────────────┘
 
 The job continues without the ranks that are waiting or coming if at least --min-ranks others remain. Invariant: rank 0
-always exists. The ranks of a tensor-parallel group leave and return together. Under --keep-global-batch, ranks also
+always exists. The ranks of a tensor-parallel group leave and return together. To keep a global batch, ranks also
 wait although a host has room, until their number fits the batch.
 
 A job that starts with fewer than its maximum number of hosts has *extra* ranks, which are waiting from the start.

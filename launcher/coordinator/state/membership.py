@@ -62,7 +62,7 @@ class Membership:
         """When the previous generation was ended."""
         self.policy = RestartPolicy.REPLACE_ONE
         self.global_batches: dict[int, GlobalBatch] = {}
-        """Trainer -> the batch that it keeps under --keep-global-batch. The number of ranks must fit all of them."""
+        """Trainer -> the batch that it keeps. The number of ranks must fit all of them."""
         self.trainer = 1
         """Number of the newest trainer that any rank has joined."""
         self.trained = 0

@@ -8,7 +8,7 @@ A DistributedSampler gives rank r of W every W-th sample from r on, so the sampl
 beginning of the epoch's order. Invariants: that stays true in the rest of the epoch, and all ranks get the same number
 of batches, because a collective would otherwise wait forever.
 
-Under --keep-global-batch, `Redealt` gives the ranks the original batches instead (protect/data/redealing.py).
+To keep the global batch, `Redealt` gives the ranks the original batches instead (protect/data/redealing.py).
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence

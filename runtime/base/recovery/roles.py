@@ -24,3 +24,9 @@ class Role:
         """Earlier releases have counted every holder of a stage as a replica."""
         stored = meta["origin"].get("role")
         return Role(**json.loads(stored)) if stored else Role(StagePlace.of(meta).replica)
+
+
+def replicas_of(meta: SnapshotMetadata) -> int:
+    """The number of data-parallel replicas in the job of a rank with this metadata."""
+    replicas = StagePlace.of(meta).replicas
+    return replicas if "pipeline" in meta else replicas // Role.of(meta).members

@@ -161,6 +161,11 @@ class Batches:
         self._rank = rank
         self._layout = {**asdict(self._sharding.layout), "accumulation": batches_per_step}
 
+    @property
+    def layout(self) -> dict[str, Any]:
+        """How the ranks divide a step, as a position stores it."""
+        return self._layout
+
     def keep_steps(self) -> None:
         """Declare that a step has the same microbatches on any number of ranks. Raises ConfigError."""
         sharding = self._sharding

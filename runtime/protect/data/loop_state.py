@@ -38,7 +38,10 @@ class LoopState:
         self.inexact_since = 0  # The first step known to differ from an uninterrupted run; 0 for none.
         self.by_design: ByDesign | None = None  # None if it is not known.
         self.global_batch: GlobalBatch | None = None
-        """The batch that --keep-global-batch keeps. It is stored, and global_batch.py reads it before a restore."""
+        """The batch that the job keeps. It is stored, and global_batch.py reads it before a restore."""
+        self.unkept_because = ""
+        """Why it has none, if this launch must not change the samples of a step. Otherwise empty."""
+        self.accumulation_before = 1  # That of the restored state.
         self.accumulation = 1
         """See Protected.accumulation."""
 
@@ -68,6 +71,7 @@ class LoopState:
         kept = {} if self.global_batch is None else {"global_batch": encode([self.global_batch])}
         return {
             **kept,
+            "accumulation": self.accumulation,
             **({"unchanged": self.unchanged} if self.unchanged else {}),
             "memory": self.memory,
             "data": self.batches.state_dict() if self.batches is not None else self.position,
@@ -96,6 +100,7 @@ class LoopState:
         self.epoch_generators = state.get("turn")
         self.position = state["data"]
         self.ranks_before = state["ranks"]
+        self.accumulation_before = state.get("accumulation", self.accumulation)
         self.inexact_since = state.get("inexact_since", 0)
         resized = self.ranks_before != self._ranks
         self.by_design = None if resized else state.get("nonfinite")  # Other shards, other tensors.

@@ -8,11 +8,10 @@ from typing import Any, ClassVar
 
 from torch import nn
 
-from holdfast.proto.global_batch import GlobalBatch
-
 from ...base.rank.session import Session
 from ...base.repeat import launch
 from ..data.epoch_loader import Epochs
+from ..global_batch import Keeping
 from .callback_roster import CallbackRoster
 from .views import Owners
 
@@ -47,8 +46,8 @@ class Parts:
     follow: Callable[[], Epochs] | None = None
     """Makes the loop read through Holdfast's position. None if one of the objects holds the position."""
     batches_per_step: int = 1
-    global_batch: GlobalBatch | None = None
-    """Under --keep-global-batch, the batch to which the loader and `batches_per_step` have been adapted."""
+    global_batch: Keeping | None = None
+    """The batch to which the loader and `batches_per_step` have been adapted. None if they cannot be."""
     keeps_batches_because: str = ""
     """Why a step cannot run with other samples in place of a batch that fails; empty if it can."""
     settings: Mapping[str, Any] = field(default_factory=dict)

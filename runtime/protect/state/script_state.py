@@ -39,6 +39,7 @@ from ...base.device.placement import on_devices, with_devices
 from ...base.objects.findings import Findings
 from ...base.objects.protection import Protection
 from ...base.recovery.restaged import NamedSettings
+from ...base.recovery.roles import replicas_of
 from ...base.repeat import launch
 from ...base.repeat.setup import remember
 from ...base.snapshot.mutation_check import Watch
@@ -117,6 +118,8 @@ class ScriptState:
         self.separate_because: str = objects.get(SEPARATE, "")
         self.conflicts: list[str] = []
         """The entries of `run.memory` of which the stages of the loaded state had different values."""
+        self.replicas_before = 0
+        """The number of data-parallel replicas in the job of the loaded state."""
         self._uneven: dict[str, bool] = objects.get(UNEVEN, {})
         self._uneven_prefixes = tuple(f"{name}." for name, is_module in self._uneven.items() if is_module)
         configs = {name: value for name, value in objects.items() if is_config(value)}
@@ -534,6 +537,7 @@ class ScriptState:
         self.gradients.has_uncommitted_update = False
         metadata = on_devices(metadata, self._devices)
         restaged = metadata.get("restaged")
+        self.replicas_before = replicas_of(metadata)
         self.conflicts = restaged.conflicts if restaged else []
         if restaged or metadata.get("paths", self._paths) != self._paths:  # It comes from a rank with other modules.
             settings = restaged.settings if restaged else NamedSettings.of(metadata)

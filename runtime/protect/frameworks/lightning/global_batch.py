@@ -1,4 +1,4 @@
-"""--keep-global-batch for Lightning's Trainer, once it has its training loader and before it counts the batches."""
+"""Keeps the global batch of Lightning's Trainer, once it has its training loader and before it counts the batches."""
 
 import os
 from contextlib import ExitStack
@@ -6,42 +6,41 @@ from typing import Any
 
 from torch.utils.data import DistributedSampler, RandomSampler, SequentialSampler
 
-from holdfast.proto.errors import ConfigError
 from holdfast.proto.global_batch import GlobalBatch, cannot_keep
 
 from ...data.redealing import redeal_distributed
-from ...global_batch import of_next_training
+from ...global_batch import Keeping, adapted, of_next_training
 from ...refusal import refuse
 from .packages import package_of
 
 
-def keep_batch(trainer: Any, undo: ExitStack) -> GlobalBatch | None:
-    """Adapt the loader and the settings that count batches, until `undo` is closed. None without the option."""
-    batch = of_next_training(trainer.accumulate_grad_batches, trainer.world_size)
-    if batch is None:
-        return None
+def keep_batch(trainer: Any, undo: ExitStack) -> Keeping:
+    """Adapt the loader and the settings that count batches, until `undo` is closed."""
+    ranks = trainer.world_size
     loaders = trainer.fit_loop._combined_loader
     loader = loaders.flattened[0]
-    ranks = trainer.world_size
-    try:
+
+    def redeal(batch: GlobalBatch) -> GlobalBatch:
         _check(trainer)
         sampler = _sampler_of_several_ranks(loader) if ranks == 1 < batch.ranks else None
-        batch = redeal_distributed(loader, batch, trainer.global_rank, ranks, undo, sampler=sampler)
-    except ConfigError as error:
-        refuse(str(error))
+        return redeal_distributed(loader, batch, trainer.global_rank, ranks, undo, sampler=sampler)
+
+    keeping = adapted(of_next_training(trainer.accumulate_grad_batches, ranks), redeal)
+    if (batch := keeping.batch) is None:
+        return keeping
     loaders.limits = len(loader)
     values = {"accumulate_grad_batches": batch.accumulation_on(ranks)}
     if isinstance(trainer.val_check_interval, int) and batch.fits(ranks):
         values["val_check_interval"] = max(trainer.val_check_interval * batch.ranks // ranks, 1)
     undo.callback(vars(trainer).update, {name: getattr(trainer, name) for name in values})
     vars(trainer).update(values)
-    return batch
+    return keeping
 
 
 def check_schedulers(trainer: Any) -> None:
     """Refuse a schedule that depends on the accumulation. The schedulers may be created after the loader."""
     if any(config.interval == "step" and config.frequency != 1 for config in trainer.lr_scheduler_configs):
-        refuse("--keep-global-batch cannot keep the rate, because a scheduler's frequency counts batches: set it to 1")
+        refuse(str(cannot_keep("a scheduler's frequency counts batches: set it to 1")))
 
 
 def _check(trainer: Any) -> None:

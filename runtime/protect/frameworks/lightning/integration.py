@@ -18,7 +18,6 @@ import torch
 from torch.optim.swa_utils import AveragedModel
 
 from holdfast.proto.errors import ConfigError
-from holdfast.proto.global_batch import GlobalBatch
 
 from ....base.compat import features
 from ....base.objects.replacement import replace_until
@@ -26,6 +25,7 @@ from ....base.recovery.restorable import SavedProgress
 from ....base.repeat import launch, setup
 from ....base.state.inspection import all_items, attributes_of, is_of
 from ...data.epoch_loader import Epochs
+from ...global_batch import Keeping
 from ...refusal import refuse, refuse_unless_supported
 from ...snapshot.sequence import repeats_script
 from ...state import differences
@@ -133,7 +133,7 @@ class _Integration(Integration):
         self._why_stopped = ""
         self._loss = 0.0
         self._early: Epochs | None = None
-        self._global_batch: GlobalBatch | None = None
+        self._keeping = Keeping()
         self._earlier_metrics: dict[str, Any] = {}
         self._validated: tuple[int, dict[str, float]] = (0, {})
         self._load_states = replace_until(undo, trainer.fit_loop, "_load_combined_loader_states", self._before_iter)
@@ -172,7 +172,7 @@ class _Integration(Integration):
             loader=trainer.fit_loop._combined_loader.flattened[0],
             follow=lambda: self._early or self._follow(),
             batches_per_step=trainer.accumulate_grad_batches,
-            global_batch=self._global_batch,
+            global_batch=self._keeping,
             keeps_batches_because="training_step() reads its own batches" if reads_itself else "",
             settings=self._settings(),
         )
@@ -318,7 +318,7 @@ class _Integration(Integration):
             return
         is_finished = trainer.should_stop or 0 <= trainer.max_steps <= trainer.global_step
         # The stored count of batches may be from another number of ranks. A kept loader has marked its last one.
-        batch_count = trainer.num_training_batches if self._global_batch is None else inf
+        batch_count = trainer.num_training_batches if self._keeping.batch is None else inf
         self._is_between_epochs = is_finished or has_used_all_batches(self._restored, batch_count)
         if not self._is_between_epochs:
             self._restored = reopened(self._restored)
@@ -332,7 +332,7 @@ class _Integration(Integration):
         epoch_loop = trainer.fit_loop.epoch_loop
         self._starts_twice = self._early is None or trainer.ckpt_path is not None  # A restore replaces this.
         self._own_step = -1 if trainer.ckpt_path is None else self.completed_steps()
-        if self._global_batch is not None:
+        if self._keeping.batch is not None:
             check_schedulers(trainer)
         driver.begin()
         self._own.began_with(str(trainer.ckpt_path) if trainer.ckpt_path else None, is_restored=driver.step > 0)
@@ -447,7 +447,7 @@ class _Integration(Integration):
         loop = self._trainer.fit_loop
         del loop._load_combined_loader_states
         self._load_states()
-        self._global_batch = keep_batch(self._trainer, self._undo)
+        self._keeping = keep_batch(self._trainer, self._undo)
         if not loop.restarting and not self._trainer.current_epoch:
             with suppress(ConfigError):  # on_train_start() reports it.
                 self._early = self._follow()

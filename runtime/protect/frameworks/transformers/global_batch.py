@@ -1,16 +1,15 @@
-"""--keep-global-batch for transformers.Trainer, which derives its steps from the loader and the accumulation."""
+"""Keeps the global batch of transformers.Trainer, which derives its steps from the loader and the accumulation."""
 
 from contextlib import ExitStack, nullcontext
+from functools import partial
 from typing import Any
 
-from holdfast.proto.errors import ConfigError
 from holdfast.proto.global_batch import GlobalBatch, cannot_keep
 
 from ....base.objects.replacement import replace_until
 from ...data.accelerate_loaders import is_prepared
 from ...data.redealing import redeal_prepared
-from ...global_batch import of_next_training
-from ...refusal import refuse
+from ...global_batch import Keeping, adapted, of_next_training
 from ...state.param_names import is_a
 from .initial_weights import uses_fsdp2
 from .trl_rollouts import has_rollouts
@@ -22,29 +21,27 @@ class KeptBatch:
     def __init__(self, trainer: Any, undo: ExitStack) -> None:
         self._trainer = trainer
         self._undo = undo
-        self.batch = of_next_training(trainer.args.gradient_accumulation_steps, trainer.args.world_size)
-        """None without the option."""
-        if self.batch is not None:
+        found = of_next_training(trainer.args.gradient_accumulation_steps, trainer.args.world_size)
+        self.keeping = found if isinstance(found, Keeping) else Keeping(found)
+        if self.keeping.batch is not None:
             self._original_loader = replace_until(undo, trainer, "get_train_dataloader", self._create_loader)
 
     def _create_loader(self) -> Any:
-        assert self.batch is not None
-        args = self._trainer.args
         loader = self._original_loader()
-        try:
-            self._check(loader)
-            self.batch = redeal_prepared(
-                loader.base_dataloader, self.batch, args.process_index, args.world_size, self._undo
-            )
-        except ConfigError as error:
-            refuse(str(error))
-        self._accumulate(self.batch)
+        self.keeping = adapted(self.keeping.batch or self.keeping, partial(self._redeal, loader))
+        if self.keeping.batch is not None:
+            self._accumulate(self.keeping.batch)
         return loader
+
+    def _redeal(self, loader: Any, batch: GlobalBatch) -> GlobalBatch:
+        args = self._trainer.args
+        self._check(loader)
+        return redeal_prepared(loader.base_dataloader, batch, args.process_index, args.world_size, self._undo)
 
     def _check(self, loader: Any) -> None:
         trainer = self._trainer
         if has_rollouts(trainer):
-            raise cannot_keep(f"{type(trainer).__name__} generates its samples on each rank: remove the option")
+            raise cannot_keep(f"{type(trainer).__name__} generates its samples on each rank")
         mesh = getattr(trainer.accelerator, "parallelism_config", None)
         if mesh is not None and mesh.non_data_parallel_size > 1:
             raise cannot_keep("several ranks share each sample: use data parallelism only")
@@ -82,12 +79,13 @@ class KeptBatch:
     def warning(self) -> str:
         """Why the steps would weigh their samples differently on other ranks, or ""."""
         trainer = self._trainer
+        batch = self.keeping.batch
         counts_tokens = trainer.model_accepts_loss_kwargs or trainer.compute_loss_func is not None
-        if self.batch is None or not counts_tokens or trainer.args.average_tokens_across_devices:
+        if batch is None or not counts_tokens or trainer.args.average_tokens_across_devices:
             return ""
-        if self.batch.ranks == trainer.args.world_size or trainer.args.world_size == 1:  # One rank may turn it off.
+        if batch.ranks == trainer.args.world_size or trainer.args.world_size == 1:  # One rank may turn it off.
             return ""
         return (
             "warning: each rank divides its loss by its own number of tokens, so the loss differs from that on "
-            f"{self.batch.ranks} ranks: set average_tokens_across_devices=True"
+            f"{batch.ranks} ranks: set average_tokens_across_devices=True"
         )

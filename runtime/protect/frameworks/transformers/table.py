@@ -64,7 +64,7 @@ PATCHES: Final = (
     Patch(
         "runtime/protect/frameworks/transformers/global_batch.py",
         "Trainer.get_train_dataloader Accelerator.no_sync GradientState.plugin_kwargs",
-        "With --keep-global-batch, adapt the loader and the accumulation, and keep FSDP2's gradients sharded.",
+        "To keep the global batch, adapt the loader and the accumulation, and keep FSDP2's gradients sharded.",
         "interop/test_global_batch.py",
     ),
     Patch(

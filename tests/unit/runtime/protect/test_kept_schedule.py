@@ -1,4 +1,4 @@
-"""--keep-global-batch notices a schedule that differs from its checkpoint's."""
+"""A job that keeps its global batch notices a schedule that differs from its checkpoint's."""
 
 import pytest
 import torch
