@@ -112,7 +112,7 @@ def test_the_last_stage_may_be_extended_but_a_finished_job_gives_no_state_to_ano
 
 
 COUNTER = """
-import os, pathlib, sys, time, torch, holdfast
+import datetime, os, pathlib, sys, time, torch, holdfast
 from torch.utils.tensorboard import SummaryWriter
 
 writer = SummaryWriter(flush_secs=3600, max_queue=1000) if "tracked" in sys.argv and os.environ["RANK"] == "0" else None
@@ -168,6 +168,23 @@ def test_a_launch_that_would_halve_the_batch_is_refused_and_loses_nothing(tmp_pa
     assert [path.name for path in tmp_path.glob("saved/step-*")] == ["step-00000002"]
     allowed = launch(1, 4, "--no-keep-global-batch")
     assert (allowed.code, "resuming from step 2" in allowed.err) == (0, True), allowed.err
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("name", "steps"), [("{0:%Y%m%d-%H%M%S}", [[0, 1, 2, 3]]), ("run{1}", [[0, 1], [2, 3]])])
+def test_a_resume_continues_a_tensorboard_folder_that_is_named_after_the_clock(name, steps, tmp_path, script):
+    from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+
+    folder = f'"runs/{name}".format(datetime.datetime.now(), sys.argv[1])'
+    text = COUNTER.replace("SummaryWriter(", f"SummaryWriter({folder}, ")
+    script.write_text(text.replace("step, step)", "step, step); writer.flush()"))
+    options = ("--checkpoint-dir", "saved", "--resume", "latest")
+    for until, faults in (("2", None), ("4", ["rank=0,step=4"])):
+        ended = jobs.job(tmp_path, 1, script, until, "tracked", options=options, faults=faults)
+        assert ended.code == 0, ended.err
+    folders = {path.parent.resolve() for path in tmp_path.glob("runs/*/events.*")}
+    runs = [EventAccumulator(str(path), purge_orphaned_data=False).Reload() for path in folders]
+    assert sorted(sorted({point.step for point in run.Scalars("step")}) for run in runs) == steps
 
 
 def test_a_job_has_one_curve_without_gaps_and_a_copy_of_its_folder_starts_another(tmp_path, script):

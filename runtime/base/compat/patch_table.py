@@ -145,7 +145,7 @@ _REPEATED_SETUP: Final = (
         "runtime/heuristics/trackers/frameworks.py",
         "transformers.Trainer.__init__ Accelerator.__init__ lightning.Trainer.__init__ CSVLogger.__init__ "
         "TensorBoardLogger.__init__ CSVLogger._get_next_version TensorBoardLogger._get_next_version "
-        "ModelCheckpoint.__init__ integration_utils.default_logdir",
+        "ModelCheckpoint.__init__ integration_utils.default_logdir training_args.default_logdir",
         "Keep the job's outputs in one folder.",
         "interop/test_trackers.py",
     ),

@@ -32,7 +32,8 @@ def folder_hooks(folders: OutputFolders, first_value: FirstValue) -> dict[str, H
     found: dict[str, Hook] = {
         module: functools.partial(_keep_folders, folders, *names) for module, names in OUTPUT_FOLDERS.items()
     }
-    return found | {"transformers.integrations.integration_utils": functools.partial(_repeat_logdir, first_value)}
+    modules = ("transformers.integrations.integration_utils", "transformers.training_args")  # The second up to 4.57.
+    return found | dict.fromkeys(modules, functools.partial(_repeat_logdir, first_value))
 
 
 def _repeat_logdir(first_value: FirstValue, module: ModuleType) -> None:

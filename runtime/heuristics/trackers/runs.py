@@ -1,6 +1,6 @@
 """Makes wandb, MLflow and TensorBoard continue in a restarted rank the runs that its first process has started.
 
-So does a launch that continues an earlier one (launch.py), unless the script names a run.
+So does a launch that continues an earlier one (launch.py), unless the script names a run other than by the clock.
 A first process calls them as the script does, and only records the result. Frameworks call the same functions.
 
 wandb gets the first id with resume="allow"; offline, each process writes its own folder with that id. In a warm
@@ -11,9 +11,10 @@ value.
 import functools
 import inspect
 import os
+import re
 import weakref
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Final
 
 from holdfast.proto.log import terminal
 
@@ -22,6 +23,8 @@ from ...base.compat.own_code import module_variables
 from ...base.repeat import launch
 from ...base.repeat.choices import Choices
 from .output_folders import OutputFolders
+
+_CLOCK: Final = re.compile(r"(?:[A-Z][a-z]{2})?\d[\d_:.T-]{6,}\d")
 
 
 class Trackers:
@@ -187,6 +190,9 @@ class Trackers:
                 self._record(key, lasting, getattr(writer, parameter, None))
                 return
             earlier = self._folders.named("TensorBoard", folder)
+            if "://" not in str(folder):
+                earlier = _if_named_by_clock(_inherited(lasting), os.path.abspath(folder)) or earlier
+                self._record("", lasting, earlier or os.path.abspath(folder))
             create(writer, **named | {parameter: earlier or folder})
             if earlier:
                 os.makedirs(folder, exist_ok=True)  # The script may rely on the writer for that.
@@ -197,6 +203,13 @@ class Trackers:
 
 def _inherited(lasting: launch.Run | None) -> Any:
     return None if lasting is None else lasting.inherited()
+
+
+def _if_named_by_clock(inherited: str | None, folder: str) -> str | None:
+    """The folder of the earlier launch, if the script's name for it differs only in a date or a time."""
+    if inherited is None or inherited == folder or _CLOCK.sub("", inherited) != _CLOCK.sub("", folder):
+        return None
+    return _if_writable(inherited)
 
 
 def _if_writable(folder: str | None) -> str | None:
