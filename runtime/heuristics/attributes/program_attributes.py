@@ -56,7 +56,7 @@ class _Initial:
         self.arrays = [weakref.ref(array) for array in value.arrays]
         self.copies = [tensor.clone() for tensor in value.tensors()] if value.nbytes <= STEP_BYTES else None
         self._is_buffer = is_of(holder.thing, torch.nn.Module) and key in holder.thing._buffers
-        self._is_on_host = all(type(array) is np.ndarray or array.is_cpu for array in value.arrays)
+        self._is_on_host = all(type(array) is np.ndarray or array.device.type == "cpu" for array in value.arrays)
         self._is_sampled = self._is_on_host or not holder.in_model
         self._write_counts = list(map(write_count, value.arrays))
         self._sampled = sampled(value.arrays) if value.arrays else 0
