@@ -186,9 +186,9 @@ class Trainer:
             state "fp32", and ZeRO-1 shards them. The next update overwrites any other change to such a weight.
         validation: Validation data, in any form that `data` accepts. It is evaluated inside `step.run()`.
         validate_every: Steps between validations; 0 disables validation.
-        validation_microbatches: "all" scores each sample of `validation` once. A number scores at most that many
-            microbatches. By default, data with a length is scored completely, and any other stream for as many
-            microbatches as a training step has. The job warns once if a limit leaves samples out.
+        validation_microbatches: A number scores at most that many microbatches, and the job warns once if that leaves
+            samples out. An endless stream needs one. By default, each sample of `validation` is scored once. "all"
+            also refuses a sampler that repeats samples, and ranks with different data.
         stages: Number of pipeline stages. By default, all ranks form one pipeline.
         replicas: Number of data-parallel replicas. Ranks are numbered `replica * stages + stage`.
         split: Number of layers in each stage. By default, the stages are balanced automatically.

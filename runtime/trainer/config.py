@@ -235,11 +235,9 @@ class TrainerConfig:
             return None
         if self.validation_microbatches is not None:
             return self.validation_microbatches
-        if length_of(self.validation) is None:  # It may be endless.
-            return self.step_microbatches
-        if has_random_access(self.validation):
+        if has_random_access(self.validation) and length_of(self.validation) is not None:
             return sys.maxsize  # Unlike "all", this passes over the samples that a sampler repeats.
-        return self.step_microbatches if self.validation is self.data else None
+        return None
 
     @property
     def validation_round(self) -> int:

@@ -44,12 +44,12 @@ class Validation:
             own = wanted(layout.validation(config.validation_round), self._rank) if layout is not None else {0: 1}
             self.data = ValidationDataset(config, own)
         else:
-            self.data = ValidationStream(config, is_first_process=not identity.incarnation)
+            self.data = ValidationStream(config, is_first_process=not identity.incarnation, notifies=not identity.rank)
         self._warns = not (identity.rank or identity.incarnation)
         if self.data.is_partial and config.validate_every and self._warns:
             terminal.warning(
-                f"validation scores only the first {config.validation_limit} of its data's microbatches: pass "
-                'validation_microbatches="all" to score every sample'
+                f"validation scores only the first {config.validation_limit} of its data's microbatches: omit "
+                "validation_microbatches to score every sample"
             )
         self.loss = CountedLoss(config.loss) if config.loss is not None else None
         """The function that must be called in place of the user's loss."""

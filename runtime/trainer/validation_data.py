@@ -15,23 +15,23 @@ from typing import Any, Final, NamedTuple
 from torch.utils.data import DataLoader
 
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.log import terminal
 
 from ..base.data.dataset import DatasetSource
 from ..base.data.generators import CPU
 from ..base.data.hugging_face import forget_loaded_state
 from ..base.data.loaders import has_state, length_of
 from ..base.data.microbatch import Batch, copied, pair
-from ..base.data.single_pass import single_pass
+from ..base.data.single_pass import ENDLESS_FROM, endless, single_pass
 from ..base.data.stream import Stream
 from ..base.device import rng
 from ..base.state.digest import digest
 from .config import TrainerConfig
 from .data_source import needs_anchors, reader_of, stream_of
 
-STREAM_MAX: Final = 100_000
-"""A stream without a length is taken to be endless if it has more microbatches."""
+NOTICE_FROM: Final = 1000
+"""The job says why it has not begun if it has read so many microbatches in search of a stream's end."""
 _ROUND: Final = 0x7A11D
-_ALL: Final = 'validation_microbatches="all"'
 _EMPTY: Final = "the validation stream yields no items"
 
 
@@ -85,10 +85,11 @@ class ValidationDataset:
 class ValidationStream:
     """Validation data that can only be read forward. Every rank reads all of it."""
 
-    def __init__(self, config: TrainerConfig, *, is_first_process: bool) -> None:
+    def __init__(self, config: TrainerConfig, *, is_first_process: bool, notifies: bool) -> None:
         """Read and retain a limited number of microbatches. Without a limit, each pass rewinds the stream instead."""
         self._stream = _rewindable(config.validation)
         self._seed = config.seed
+        self._items_max = ENDLESS_FROM + (length_of(config.validation) or 0)
         self._width = config.validation_round
         self._names: tuple[str, ...] | None = ()
         self._retained: list[Any] | None = None
@@ -106,16 +107,21 @@ class ValidationStream:
             self._retained = items[:limit]
             self.is_partial = len(items) > limit
         elif config.validation is config.data:
-            raise ConfigError(f"{_ALL} rewinds its stream, which must not be the same object as data: create another")
-        elif is_first_process and length_of(config.validation) is None:
-            self._check_end()
-
-    def _check_end(self) -> None:
-        if any(read > STREAM_MAX for read in accumulate(map(len, self._read()))):
             raise ConfigError(
-                f"{_ALL} needs data that ends, but the stream has over {STREAM_MAX:,} microbatches: pass a number of "
-                "microbatches, or define __len__() if it does end"
+                "validation rewinds its stream, which must not be the same object as data: create another, or pass a "
+                "number as validation_microbatches"
             )
+        elif is_first_process and length_of(config.validation) is None:
+            self._check_end(notifies=notifies)
+
+    def _check_end(self, *, notifies: bool) -> None:
+        """Refuse an endless stream before the first step."""
+        for read in accumulate(map(len, self._read())):
+            if notifies and read - self._width < NOTICE_FROM <= read:
+                terminal.warning(
+                    "still reading the validation stream to find its end: define __len__() to skip this, or pass a "
+                    "number as validation_microbatches if it is endless"
+                )
 
     def _read(self) -> Iterator[list[Any]]:
         """Yield the items of each round, from the position at which the script has passed the stream."""
@@ -129,14 +135,16 @@ class ValidationStream:
         forget_loaded_state(self._stream)
         if self._first_digest not in (None, first_digest := digest(items)):
             raise ConfigError(
-                f"{_ALL} reads its stream again for each validation, but the stream does not start with the same "
-                "microbatches: make it repeatable, or pass a map-style dataset or a number of microbatches"
+                "each validation reads its stream again, but the stream does not start with the same microbatches: "
+                "make it repeatable, or pass a map-style dataset, or a number as validation_microbatches"
             )
         if not items:
             raise ConfigError(_EMPTY)
         self._first_digest = first_digest
         for number in count(2):
             yield items
+            if (number - 1) * self._width > self._items_max:
+                raise endless(self._items_max)
             with rng.seeded(CPU, rng.key(self._seed, _ROUND, number)):
                 if not (items := [*islice(iterator, self._width)]):
                     return

@@ -2,7 +2,7 @@
 
 from collections.abc import Hashable, Iterable, Iterator
 from itertools import islice
-from typing import Any
+from typing import Any, Final
 
 from torch.utils.data import BatchSampler, DataLoader
 
@@ -11,6 +11,17 @@ from holdfast.proto.errors import ConfigError
 from ..state.digest import digest
 from .loaders import END, items_of, length_of
 from .sampler import Counted, Drawn, samples_of, shuffles
+
+ENDLESS_FROM: Final = 100_000
+"""Data is taken to be endless if it has this many microbatches more than its length, or than none."""
+
+
+def endless(microbatches: int) -> ConfigError:
+    """The error for validation data that has not ended after so many."""
+    return ConfigError(
+        f"validation needs data that ends, but this has over {microbatches:,} microbatches: pass a number as "
+        "validation_microbatches, or define __len__() if it does end"
+    )
 
 
 class SinglePass(Counted):
@@ -60,7 +71,7 @@ def single_pass(data: Any, *, size: int, count: int, limit: int | None, seed: in
         seed: The job's seed.
 
     Raises:
-        ConfigError: There is no sample, or there is no limit and the sampler repeats one.
+        ConfigError: There is no sample, or the sampler does not end, or there is no limit and it repeats one.
     """
     if not isinstance(data, DataLoader):
         return SinglePass(len(data), size=size, count=count, limit=limit, seed=seed, shuffle=False)
@@ -73,11 +84,18 @@ def single_pass(data: Any, *, size: int, count: int, limit: int | None, seed: in
             return SinglePass(samples_of(sampler), size=size, count=count, limit=limit, seed=seed, shuffle=shuffle)
     items = Drawn(sampler, None, seed).epoch(0)
     drawn = iter(lambda: [*islice(items, size)], []) if is_regrouped else items
+    drawn = _ending(drawn, ENDLESS_FROM + max(length_of(data.dataset) or 0, length_of(data) or 0))
     seen: set[Hashable] = set()
     is_listed = is_regrouped or data.batch_sampler is not None
     batches = [*_without_repeats(islice(drawn, limit), seen, is_listed=is_listed, refuses=limit is None)]
     is_partial = next(drawn, END) is not END and len(seen) != length_of(data.dataset)
     return _Listed(batches, count=count, is_partial=is_partial)
+
+
+def _ending(batches: Iterator[Any], count_max: int) -> Iterator[Any]:
+    yield from islice(batches, count_max)
+    if next(batches, END) is not END:
+        raise endless(count_max)
 
 
 def _without_repeats(batches: Iterable[Any], seen: set[Hashable], *, is_listed: bool, refuses: bool) -> Iterator[Any]:
@@ -91,8 +109,8 @@ def _without_repeats(batches: Iterable[Any], seen: set[Hashable], *, is_listed: 
                 new.append(index)
             elif refuses:
                 raise ConfigError(
-                    f'validation_microbatches="all" scores each sample once, but the sampler repeats sample {key}: '
-                    "use a sampler without replacement or padding"
+                    f"validation scores each sample once, but the sampler repeats sample {key}: "
+                    "use a sampler without replacement or padding, or pass a number as validation_microbatches"
                 )
         if new:
             yield new if has_indices else batch

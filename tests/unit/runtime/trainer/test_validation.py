@@ -12,6 +12,7 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Itera
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.messages.rank import Form, Participant, Source
 from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition, Stage
+from holdfast.runtime.base.data import single_pass
 from holdfast.runtime.trainer import validation_data
 
 from support.threaded_job import ThreadedJob
@@ -249,7 +250,7 @@ def test_workers_read_every_round_and_stop_at_the_end():
         (DATA, 5, DATA[:10], True),
         (DATA[:3], None, DATA[:3], False),
         (DATA[:8], None, DATA[:8], False),
-        (Stream(DATA), None, DATA[:12], True),
+        (Stream(DATA), None, DATA, False),
         (Stream(DATA), 7, DATA[:21], True),
         (Stream(DATA), 8, DATA, False),
         (Stream(DATA[:4]), None, DATA[:4], False),
@@ -296,9 +297,39 @@ class Sharded(list):
     ],
 )
 def test_data_that_cannot_be_scored_once_is_refused(data, message, monkeypatch):
-    monkeypatch.setattr(validation_data, "STREAM_MAX", 20)
+    monkeypatch.setattr(validation_data, "ENDLESS_FROM", 20)
     with pytest.raises(ConfigError, match=message):
         validate(job_of(2, data))
+
+
+class MeasuredStream(Stream):
+    def __len__(self):
+        return 8
+
+
+class Cycle:
+    def __len__(self):
+        return 8
+
+    def __iter__(self):
+        return itertools.cycle(range(8))
+
+
+@pytest.mark.parametrize(
+    ("data", "notices"),
+    [
+        (Stream(DATA, is_endless=True), 1),
+        (MeasuredStream(DATA, is_endless=True), 0),
+        (DataLoader(DATA, sampler=Cycle()), 0),
+    ],
+)
+def test_endless_data_is_refused_by_default_whatever_length_it_claims(data, notices, monkeypatch, capsys):
+    monkeypatch.setattr(validation_data, "ENDLESS_FROM", 20)
+    monkeypatch.setattr(single_pass, "ENDLESS_FROM", 20)
+    monkeypatch.setattr(validation_data, "NOTICE_FROM", 10)
+    with pytest.raises(ConfigError, match=r"needs data that ends.*pass a number as validation_microbatches"):
+        validate(job_of(1, data, validation_microbatches=None))
+    assert capsys.readouterr().err.count("still reading the validation stream") == notices
 
 
 def test_another_word_than_all_is_refused():
