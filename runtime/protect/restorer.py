@@ -301,12 +301,13 @@ class Restorer:
         session.guarded(lambda: batches.load_state_dict(position))
         self._checkpoints.report.add(batches.report)
         batches.on_doubt = lambda reason: session.doubt(step, f"the data may differ after step {step}: {reason}")
+        batches.on_loss = lambda reason: session.inexact(step, f"the data differs after step {step}: {reason}")
         doubt = batches.doubt
         if doubt.lost:
             self.report_lost(list(doubt.lost))
         elif doubt.reason and "foreign" not in position:
             why = f"the data may differ after step {step}: {doubt.reason}"
-            report = partial(session.doubt if doubt.verifiable else session.inexact, step, why)
+            report = partial(session.doubt, step, why)
             if doubt.watch is None:
                 report()
             else:

@@ -229,7 +229,7 @@ class SharedLevel:
 class Declared:
     """Declares whatever the other habits need, and keeps its own state where no attribute shows it."""
 
-    NAMES = ("cursor", "visits", "words", "noise", "is_hard", "seen")
+    NAMES = ("cursor", "visits", "words", "noise", "is_hard", "seen", "generator")
 
     def prepare(self, inputs):
         hidden = [0]

@@ -16,10 +16,10 @@ from torch import nn
 from ...base.state.digest import MIN_SAMPLES, sample
 from ...base.state.inspection import CONTAINERS, attributes_of, few_items
 from ...base.state.plain_data import SCALARS
+from ...protect.data.declared_state import is_in_position
 from ...protect.frameworks.held_objects import HeldModule, HeldObjects
 from ...protect.frameworks.views import Owners, Training
 from ...protect.state.values import declares_own_state
-from .datasets.attributes import is_in_position
 from .program_attributes import ProgramAttributes
 from .program_objects import ProgramObjects, is_stateful, is_stateful_type
 

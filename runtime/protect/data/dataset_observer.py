@@ -7,6 +7,7 @@ from typing import Any, Final
 import torch
 
 from ...base.data.generators import States
+from .declared_state import DeclaredStates
 from .introspection import DatasetObjects
 
 Fetch = Callable[[Any], Any]
@@ -20,10 +21,11 @@ class DatasetObserver(ABC):
 
     def __init__(self, objects: DatasetObjects) -> None:
         self.objects = objects
-        self.now: States = {}
-        """The states as they were last seen."""
+        self.declared = DeclaredStates(objects.holders, lambda reason: self.on_loss(reason))
         self.on_doubt: Callable[[str], None] = lambda reason: None
         """Called with the reason if the objects turn out to differ from the loaded position."""
+        self.on_loss: Callable[[str], None] = lambda reason: None
+        """The same, if that is known to change later samples."""
 
     @abstractmethod
     def get(self, *, thoroughly: bool = False) -> States:
@@ -58,7 +60,9 @@ class DatasetObserver(ABC):
 
     def read(self, fetch: Fetch, indices: Any, *, has_looked: bool = False) -> Any:
         """Return fetch(indices). `has_looked` is true directly after get() or go_to()."""
-        return fetch(indices)
+        batch = fetch(indices)
+        self.declared.note_read(of_samplers=False)
+        return batch
 
     def for_workers(self, now: States, record: States) -> States:
         """The states that take a worker's copy from `now` back to `record`."""
@@ -86,7 +90,7 @@ class DatasetObserver(ABC):
 
     def notes(self) -> dict[str, Any]:
         """The further fields of a stored position."""
-        return {"busy": [], "lost": {}, "unrestored": [], "asked": []}
+        return {"busy": [], "lost": {}, "unrestored": self.objects.titles(self.declared.failed), "asked": []}
 
     def follow(self, earlier: DatasetObserver) -> None:  # noqa: B027
         """Continue after the observer of another loader."""

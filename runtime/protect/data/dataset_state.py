@@ -15,11 +15,13 @@ import numpy as np
 import torch
 
 from ... import registry
-from ...base.data.generators import CPU, States, changed
+from ...base.data.generators import CPU, Generators, States, changed, of_process
+from ...base.state.inspection import attributes_of
 from ...base.state.sealing import Sealer
 from .dataset_observer import ONLY_DECLARED, DatasetObserver, Fetch, unpacked
 from .declared_observer import DeclaredObserver
 from .declared_state import DECLARED, EPOCH
+from .encoded_values import encode, has_value
 from .introspection import SAMPLERS, DatasetObjects
 from .rng_log import OPENING
 from .sealed_states import sealed_states, with_workers
@@ -40,9 +42,14 @@ def observer_of(
 class DatasetState:
     """Restores the objects that make a loader's batches."""
 
-    def __init__(self, objects: DatasetObjects, fetch: Fetch, device: torch.device = CPU) -> None:
-        """See observer_of()."""
+    def __init__(
+        self, objects: DatasetObjects, fetch: Fetch, device: torch.device = CPU, logged: Generators | None = None
+    ) -> None:
+        """`logged` are the generators of the loader and its samplers. See observer_of() for the rest."""
         self.observer = observer_of(objects, fetch, device)
+        self._generators = Generators(of_process(device) | (logged.named if logged else {}))
+        self._has_opened = True  # Whether the samplers have begun an epoch since a position was loaded.
+        self._expected: States = {}  # Stored attributes of objects that now declare their state.
         self._records: dict[int, States] = {}
         self._pending: States | None = None  # What restore() will set.
         self._sources: States | None = None  # Set while the last two are still in their stored form.
@@ -78,13 +85,40 @@ class DatasetState:
         pending = self._pending
         self._pending = None
         if pending is not None:
-            self.observer.look(thoroughly=True)
-            self.observer.go_to(pending)
+            self._return_to(pending, thoroughly=True)
+            self._compare_attributes()
+
+    def _return_to(self, states: States, *, thoroughly: bool) -> None:
+        self.observer.declared.note_read(of_samplers=True)
+        self.observer.look(thoroughly=thoroughly)
+        self.observer.go_to(states)
+
+    def _compare_attributes(self) -> None:
+        """A position may be from before a class had its two methods, or from a release that has relied on both."""
+        objects = self.observer.objects
+        differing = [
+            name
+            for name, state in self._expected.items()
+            if encode(attributes_of(objects.holder_of(name)).get(name.rpartition(".")[2])) != state[:-1]
+        ]
+        self._expected = {}
+        if differing:
+            self.observer.on_doubt(f"load_state_dict() has not restored {', '.join(objects.titles(differing))}")
+
+    def _prepare_samplers(self) -> None:
+        """Make a sampler whose declared state has been loaded begin a new epoch when it is next read."""
+        self._has_opened = True
+        if any(name.startswith(SAMPLERS) for name in self.observer.declared.holders):
+            states = self._get()
+            with self._generators.preserved():
+                if self.observer.declared.end_samplers_pass(states):
+                    self._return_to(states, thoroughly=True)
 
     def rewind(self) -> None:
         """Go back to the opening of the epoch, until restore()."""
         self._convert()
         now = self._go_back(self._records[OPENING], thoroughly=True)
+        self._prepare_samplers()
         if self._pending is None:
             self._pending = now
 
@@ -100,8 +134,7 @@ class DatasetState:
         try:
             yield
         finally:
-            self.observer.look(thoroughly=thoroughly)
-            self.observer.go_to(now)
+            self._return_to(now, thoroughly=thoroughly)
 
     @contextmanager
     def reading(self, number: int) -> Iterator[None]:
@@ -109,8 +142,12 @@ class DatasetState:
         self._convert()
         if number in self._records:
             with self._as_of(self._records[number], thoroughly=number == OPENING):
+                if number == OPENING:
+                    self._prepare_samplers()
                 yield
         else:
+            if number == OPENING and not self._has_opened:
+                self._prepare_samplers()
             self._records[number] = self._get(thoroughly=number == OPENING)
             yield
 
@@ -199,6 +236,7 @@ class DatasetState:
             has_shard: Whether this rank still reads the same shard, so that what its dataset declares does apply.
         """
         self._is_loaded = state is not None and fits
+        self._has_opened = not self._is_loaded
         self._records = {}
         self._pending = None
         self._sources = None
@@ -213,6 +251,8 @@ class DatasetState:
             others = {name: now[name] for name in now.keys() - declared}
             return self._leave_out(others) + self.observer.load(state, now, None)
         self._pending = now
+        covered = [name for name in now if self.observer.declared.covers(name) and not name.endswith(DECLARED)]
+        self._expected = {name: now[name] for name in covered if has_value(now[name]) and not name.startswith(SAMPLERS)}
         self._records = {number: unpacked(record) for number, record in state["records"].items()}
         self._sources = unpacked(state.get("sources", {}))
         return self.observer.load(state, now, self._records)
@@ -220,7 +260,7 @@ class DatasetState:
     def _leave_out(self, states: States) -> list[str]:
         """Return the titles of those that differ from this process's. The loop sets the epoch."""
         states = {name: state for name, state in states.items() if state != self.observer.initial(name)}
-        names = [name for name in changed(self.observer.now, states) if not name.endswith(EPOCH)]
+        names = [name for name in changed(self.observer.get(), states) if not name.endswith(EPOCH)]
         self._left_samplers = any(name.startswith(SAMPLERS) for name in names)
         return self.observer.objects.titles(names)
 

@@ -1,82 +1,154 @@
 """The state that a dataset, a sampler or a collator declares with state_dict() and load_state_dict().
 
-The position in the epoch belongs to the loop, but load_state_dict() may note that the object is to skip that far
-itself. A stored state therefore begins with a summary of each attribute, which shows the attributes that the object did
-not have when it was saved.
+Invariant: these two methods alone restore such an object and its parts. None of their attributes is assigned.
 """
 
 import copy
-import json
-import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import Any, Final
+from weakref import WeakSet
 
 import numpy as np
 import torch
 from torch import nn
 
+from ...base.data.generators import States
+from ...base.data.loaders import END, length_of, name_of
 from ...base.objects.contained import Contained
-from ..state.values import has_state
-from .encoded_values import STEP_COST_MAX, cost_of, decode, encode
+from ...base.objects.parts import has_method
+from ...base.state.value_bytes import from_bytes, to_bytes
+from ..state.values import Unpacker, has_state
+from .encoded_values import SortingPacker
+from .introspection import SAMPLERS
 
 DECLARED: Final = ".state_dict()"
 """Follows an object's label in the name of its declared state."""
 EPOCH: Final = ".epoch"
-SMALL_BYTES: Final = 1 << 15
-"""The heuristics store a larger state less often, and rely on the attributes in between."""
-_SUMMARIES: Final = b"+"
+_LENGTH: Final = b"+"
+"""Begins the first line of a stored state, which has a dataset's length. Version 0.8.0 has other text there."""
+_LONG_ITEMS: Final = 256
+_FOLLOWED: Final[WeakSet[DeclaredStates]] = WeakSet()
 
 
-def declared_by(holder: Any) -> bytes | None:
-    """The encoded state_dict(). None if it fails, which it would not under torchrun, or if it is not plain data."""
+class DeclaredStates:
+    """The outermost objects that declare a state. One may apply a loaded state only when it is next read."""
+
+    def __init__(self, holders: Mapping[str, object], on_loss: Callable[[str], None]) -> None:
+        """`on_loss` gets the reason if loading a state is known to change later samples."""
+        self._on_loss = on_loss
+        self.holders: dict[str, Any] = {}
+        """The objects, by the names of their states."""
+        self.first: States = {}
+        self.failed: set[str] = set()
+        """The states that could not be read or loaded completely."""
+        self._loaded: dict[str, tuple[bytes, bytes | None]] = {}  # Each with what state_dict() returned afterwards.
+        for label, holder in holders.items():
+            name = label + DECLARED
+            if _declares(holder) and not self.covers(name) and (state := _state_of(name, holder)) is not None:
+                self.holders[name] = holder
+                self.first[name] = state
+        _FOLLOWED.add(self)
+
+    def covers(self, name: str) -> bool:
+        """Whether it names the state, an attribute or a part of one of these objects."""
+        return any(name.startswith(own.removesuffix(DECLARED) + ".") for own in self.holders)
+
+    def get(self) -> States:
+        """The current states."""
+        return {name: state for name in self.holders if (state := self._current(name)) is not None}
+
+    def _current(self, name: str) -> bytes | None:
+        state = _state_of(name, self.holders[name])
+        if name in self._loaded and self._loaded[name][1] == state:
+            return self._loaded[name][0]
+        self._loaded.pop(name, None)
+        if state is None:
+            self.failed.add(name)
+        return state
+
+    def put(self, states: States) -> None:
+        """Load each of these states that its object does not have."""
+        for name in self.holders:
+            if name in states and states[name] != self._current(name):
+                self._load(name, states[name])
+
+    def _load(self, name: str, state: bytes) -> None:
+        holder = self.holders[name]
+        template = None  # A stored state names no classes.
+        with Contained():
+            template = copy.deepcopy(holder.state_dict())
+        before = _length_line(name, holder)
+        saved, _, data = state.partition(b"\n") if state.startswith(_LENGTH) else (b"", b"", state)
+        unpacker = _Unpacker()
+        holder.load_state_dict(unpacker.unpack(from_bytes(data), template))
+        if unpacker.missing:
+            self.failed.add(name)
+        if before == saved != _length_line(name, holder):
+            self._on_loss(
+                f"load_state_dict() has changed the length of {name_of(holder)}, but the loader skips the used "
+                "samples itself: keep them in the dataset"
+            )
+        self._loaded[name] = state, _state_of(name, holder)
+
+    def note_read(self, *, of_samplers: bool) -> None:
+        """The samplers, or else the other objects, have been read. They have applied their loaded states by now."""
+        self._loaded = {name: pair for name, pair in self._loaded.items() if name.startswith(SAMPLERS) != of_samplers}
+
+    def end_samplers_pass(self, states: States) -> bool:
+        """Load the outermost sampler's state from before an epoch, and return whether it must be loaded again.
+
+        A state that includes the position is still at the end of the previous epoch, so the sampler's next pass is
+        empty. This takes that pass. Any other sampler has begun its epoch instead.
+        """
+        for name, holder in self.holders.items():
+            if name.startswith(SAMPLERS) and name in states and has_method(holder, "__iter__"):
+                self._load(name, states[name])
+                self.note_read(of_samplers=True)
+                return next(iter(holder), END) is not END
+        return False
+
+
+def is_in_position(thing: object) -> bool:
+    """Whether a loader's position includes this object's state_dict(), so that nothing else may load it.
+
+    A collator's is no position, and must also come back where the position does not, as with another batch size.
+    """
+    named = (item for states in _FOLLOWED for item in states.holders.items())
+    return any(holder is thing and not name.startswith("collator.") for name, holder in named)
+
+
+def _declares(holder: object) -> bool:
+    """A transform that is a module has only inherited the two methods."""
+    kind: Any = type(holder)
+    return has_state(holder) and not (
+        kind.state_dict is nn.Module.state_dict and kind.get_extra_state is nn.Module.get_extra_state
+    )
+
+
+def _length_line(name: str, holder: object) -> bytes:
+    return b"%s%d" % (_LENGTH, length_of(holder) or 0 if name.startswith("dataset") else 0)
+
+
+def _state_of(name: str, holder: Any) -> bytes | None:
+    """The encoded state_dict(). None if that fails, which it would not under torchrun."""
     with Contained():
-        return encode(holder.state_dict())
+        return _length_line(name, holder) + b"\n" + to_bytes(_Packer().pack(holder.state_dict()), torch.is_tensor)
     return None
 
 
-def summary_of(value: Any, digest: int | None) -> int | None:
-    """The digest of a small value, or the length of a large one. None for an object."""
-    if digest is not None and cost_of(value) <= STEP_COST_MAX:
-        return digest
-    if type(value) in (np.ndarray, torch.Tensor):
-        return int(math.prod(value.shape))
-    if type(value) is range:
-        return hash(value)
-    return len(value) if type(value) in (dict, list, tuple) else None
+class _Packer(SortingPacker):
+    """Packs a long list of numbers at once, because a state may have an epoch's order and is read for each snapshot."""
+
+    def pack(self, value: Any, depth: int = 0) -> Any:
+        if type(value) is list and len(value) >= _LONG_ITEMS and set(map(type, value)) in ({int}, {float}):
+            with suppress(OverflowError):
+                return "numbers", torch.from_numpy(np.array(value, type(value[0])))
+        return super().pack(value, depth)
 
 
-def with_summaries(summaries: Mapping[str, int | None], declared: bytes) -> bytes:
-    """The stored form of a result of declared_by()."""
-    return b"%s%s\n%s" % (_SUMMARIES, json.dumps(summaries, sort_keys=True).encode(), declared)
-
-
-def split_summaries(state: bytes) -> tuple[dict[str, int | None] | None, bytes]:
-    """The inverse of with_summaries(). A state of version 0.7.0 has none."""
-    if not state.startswith(_SUMMARIES):
-        return None, state
-    summaries, _, declared = state.removeprefix(_SUMMARIES).partition(b"\n")
-    return json.loads(summaries), declared
-
-
-def load_declared(holder: Any, state: bytes) -> None:
-    """Pass a result of declared_by() to load_state_dict(), with dictionaries of the classes that the object uses."""
-    holder.load_state_dict(decode(state, copy.deepcopy(holder.state_dict()), in_place=False))
-
-
-def is_within(name: str, label: str) -> bool:
-    """Whether it names a part of the object with that label."""
-    return name.startswith(f"{label}.")
-
-
-def declared_states(holders: Mapping[str, object]) -> dict[str, bytes]:
-    """The states of the outermost objects that declare one, by label."""
-    states: dict[str, bytes] = {}
-    for label, holder in holders.items():
-        kind: Any = type(holder)
-        if not has_state(holder) or any(is_within(label, outer) for outer in states):
-            continue
-        if kind.state_dict is nn.Module.state_dict and kind.get_extra_state is nn.Module.get_extra_state:
-            continue  # A transform has only inherited it.
-        if (state := declared_by(holder)) is not None:
-            states[label] = state
-    return states
+class _Unpacker(Unpacker):
+    def unpack(self, packed: Any, there: Any = None, path: str = "") -> Any:
+        if type(packed) is tuple and packed[0] == "numbers":
+            return packed[1].tolist()
+        return super().unpack(packed, there, path)

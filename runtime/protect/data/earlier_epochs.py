@@ -120,7 +120,8 @@ class EarlierEpochs:
             self._epochs = None
             terminal.warning(
                 f"a {name_of(self._loader)} continues one iterator over its epochs, which a recovery can no longer "
-                "repeat, so its data would start again: give it state_dict() and load_state_dict()"
+                "repeat, so a failure will stop the job if the batches differ: give it state_dict() and "
+                "load_state_dict()"
             )
 
     def catch_up(self) -> None:

@@ -95,7 +95,7 @@ def cost_of(value: object, depth: int = 0) -> float:
     return 2 * _SCALAR_COST + total * length / max(len(items), 1)
 
 
-class _SortingPacker(Packer):
+class SortingPacker(Packer):
     """The order of a set depends on its history and on the process."""
 
     def pack(self, value: Any, depth: int = 0) -> Any:
@@ -111,10 +111,15 @@ def encode(value: object) -> bytes | None:
         kind = next(number for number, kind in enumerate(GENERATORS) if is_of(value, kind))
         return b"%d\n" % kind + Generators({"": value}).get()[""]
     try:
-        data = to_bytes(_SortingPacker().pack(value), torch.is_tensor)
+        data = to_bytes(SortingPacker().pack(value), torch.is_tensor)
     except Exception:  # It contains itself or an object of any kind, or another thread is changing it.
         return None
     return None if _OBJECT_TAGS.search(data, endpos=data.index(b"\n")) else data
+
+
+def has_value(state: bytes) -> bool:
+    """Whether decode() can read an attribute's state. For what a read has loaded, only a reference is stored."""
+    return not state.startswith((b"#", b"*"))
 
 
 def is_generator_state(data: bytes) -> bool:

@@ -7,7 +7,7 @@ that they had the first time (rng_log.py). The framework calls set_epoch() itsel
 """
 
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, Self
 
 import torch
 
@@ -27,6 +27,13 @@ class Epochs(Batches):
         self._resumes = False
         self.loader = _Loader(self, loader)
         """The object that the framework iterates over in place of `loader`."""
+
+    def _of(self, loader: Any) -> Self:
+        return type(self)(loader, self._restore_rng, self._device)
+
+    def reads(self, loader: Any) -> bool:
+        """Whether these are the batches of that very object."""
+        return loader is self._original
 
     @property
     def used(self) -> int:

@@ -7,6 +7,7 @@ import io
 import random
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import takewhile
 from typing import Any, Final
 
 import numpy as np
@@ -51,8 +52,8 @@ class DataDoubt:
     reason: str = ""
     """Empty if they cannot differ."""
     verifiable: bool = False
-    """Whether an identical recomputed batch settles the doubt. It does not for a lost generator, which may change only
-    one sample in a thousand."""
+    """Whether an identical recomputed batch rules a difference out. A lost generator may change only one sample in a
+    thousand, so the job warns of it at the start. In either case, only a comparison can stop the job."""
     watch: Callable[[Callable[[], None]], None] | None = None
     """Set if the loader checks its batches itself. It takes a function to call if the doubt turns out to apply."""
     lost: tuple[str, ...] = ()
@@ -132,6 +133,7 @@ def has_history(loader: DataLoader[Any]) -> bool:
     """
     samplers = nested(items_of(loader))
     samplers = wrapped_samplers(samplers[-1]) or samplers  # The wrapper has set_epoch(), whatever it wraps.
+    samplers = list(takewhile(lambda sampler: not has_state(sampler), samplers))  # A declared state is the history.
     if any(is_hidden_position(part) for sampler in samplers for part in attributes_of(sampler).values()):
         return not all(map(of_torch, samplers))
     return not all(map(of_torch, samplers)) and not any(has_set_epoch(one) for one in samplers)
@@ -167,6 +169,12 @@ class DatasetObjects:
     """The random generators that are not attributes of a holder."""
     elsewhere: frozenset[int]
     """The id() of each generator that rng_log.py restores."""
+
+    def without(self, is_left_out: Callable[[str], bool]) -> DatasetObjects:
+        """The objects that are left. The function gets a name within each one."""
+        holders = {label: holder for label, holder in self.holders.items() if not is_left_out(f"{label}.")}
+        generators = {label: generator for label, generator in self.generators.items() if not is_left_out(label)}
+        return DatasetObjects(holders, generators, self.elsewhere)
 
     def holder_of(self, name: str) -> object:
         """The holder of the attribute or the declared state with that name, or None."""

@@ -11,7 +11,7 @@ translates the position for another batch size or number of ranks.
 
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import asdict, dataclass, fields, replace
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, Self
 from weakref import WeakSet
 
 import torch
@@ -21,7 +21,7 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.global_batch import cannot_keep
 
 from ...base.data.generators import CPU, Generators
-from ...base.data.loaders import is_map_style, layers, name_of, nested, offered
+from ...base.data.loaders import is_map_style, layers, name_of, nested, of_torch, offered
 from ...base.data.rebatching import RestOfEpoch
 from ...base.data.stream import END
 from ...base.data.workers import unchanged
@@ -71,7 +71,12 @@ def _dataset_state_of(loader: Any, logged: Generators, device: torch.device) -> 
     if not is_map_style(inner) or keeper_of(loader) is not None:
         return DatasetState(dataset_objects(None, None), unchanged)
     objects = dataset_objects(inner.dataset, inner.collate_fn, samplers_of(inner), list(logged.named.values()))
-    return DatasetState(objects, TaskReader.of(inner).read, device)
+    return DatasetState(objects, TaskReader.of(inner).read, device, logged)
+
+
+def _goes_on(loader: DataLoader[Any]) -> bool:
+    """Whether its next epoch depends on its earlier ones, through its workers, generators or samplers."""
+    return loader.persistent_workers or bool(own_generators(loader)) or not all(map(of_torch, samplers_of(loader)))
 
 
 class BatchSource(Protocol):
@@ -121,6 +126,7 @@ class Batches:
         self._generators = Generators(own_generators(loader))
         self._dataset_state = _dataset_state_of(loader, self._generators, device)
         self._dataset_state.observer.on_doubt = lambda reason: self.on_doubt(reason)
+        self._dataset_state.observer.on_loss = lambda reason: self.on_loss(reason)
         self._unrestored: list[str] = []  # Attributes that had changed before the loaded position, which lacks them.
         self._source: BatchSource
         if has_indices(loader):
@@ -130,6 +136,8 @@ class Batches:
             self._source = Streamed(loader, self._dataset_state, device, ahead=ahead)
         self.on_doubt: Callable[[str], None] = lambda reason: None
         """Called with the reason if resuming the epoch shows that the next batches may differ."""
+        self.on_loss: Callable[[str], None] = lambda reason: self.on_doubt(reason)
+        """The same, if later batches are known to differ."""
         self.on_batch: Callable[[BatchRead], None] = lambda read: None
         """Called for a batch when it is next to be used, perhaps twice, for the comparison after a recovery."""
         self.timed: Callable[[Iterator[Any], bool], Iterator[Any]] = lambda batches, has_workers: batches
@@ -199,16 +207,16 @@ class Batches:
         inner = layers(self._original)[-1]
         if keeper_of(self._original) is None and is_endless(inner):
             return (
-                f"{name_of(inner)} cuts its epochs from one endless iterator, whose state cannot be saved, so the "
-                "batches may differ after a recovery in a later epoch: use torch's DataLoader, with "
+                f"{name_of(inner)} cuts its epochs from one endless iterator, whose state cannot be saved, so a "
+                "failure in a later epoch will stop the job if the batches differ: use torch's DataLoader, with "
                 "persistent_workers=True to keep its workers"
             )
         doubt = self.doubt
         if not doubt.reason or doubt.verifiable:
             return ""
         return (
-            f"the batches of {name_of(inner)} may differ after a recovery, because {doubt.reason} "
-            "(see docs/guides/protect.md#data-loading)"
+            f"the batches of {name_of(inner)} may differ after a recovery, because {doubt.reason}. A failure "
+            "will stop the job if they do (see docs/guides/protect.md#data-loading)"
         )
 
     def _noted(self, batches: Iterator[Any], first: int) -> Iterator[Any]:
@@ -316,20 +324,21 @@ class Batches:
             self._dataset_state.new_epoch(keeps_workers=keeps_workers)
             self._begin_at(0)
 
-    def continued_by(self, loader: Any, epoch: int) -> Batches:
-        """The batches of a script that has another loader from `epoch` on. Raises ConfigError."""
+    def continued_by(self, loader: Any, epoch: int) -> Self:
+        """The batches of a loop that has another loader from `epoch` on. Raises ConfigError."""
         old = layers(self._original)[-1]
         new = layers(loader)[-1]
-        if isinstance(new, DataLoader) and (new.persistent_workers if new is old else new in self._earlier):
+        is_earlier = isinstance(new, DataLoader) and new is not old and new in self._earlier
+        if isinstance(new, DataLoader) and (new.persistent_workers if new is old else is_earlier and _goes_on(new)):
             raise ConfigError(
                 f"epoch {epoch} returns to an earlier DataLoader, whose workers and generators are no longer "
                 "protected: pass the same object to run.batches() in every epoch, or create a new DataLoader"
             )
         self._continue()
         self.close()
-        batches = Batches(loader, self._device)
-        batches.place(self._rank, self._ranks)
-        batches.counted_by_script = True
+        batches = self._of(loader)
+        batches.place(self._rank, self._ranks, self._per_step)
+        batches.counted_by_script = self.counted_by_script
         batches.on_batch = self.on_batch
         batches.timed = self.timed
         batches._dataset_state.observer.follow(self._dataset_state.observer)
@@ -338,6 +347,9 @@ class Batches:
         if isinstance(batches._source, Indexed):
             batches._source.follow(self._source, epoch)
         return batches
+
+    def _of(self, loader: Any) -> Self:
+        return type(self)(loader, self._device)
 
     def _continue(self) -> None:
         """Restore the loader's own generators, discarding the draws of a restarted script's setup code."""

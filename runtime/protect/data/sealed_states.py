@@ -52,7 +52,8 @@ def with_workers(position: dict[str, Any], convert: Callable[[Any], States]) -> 
     return position | {"workers": (seed, {number: convert(states) for number, states in by_number.items()})}
 
 
-def _converted(position: dict[str, Any], convert: Callable[[Any], States]) -> dict[str, Any]:
+def with_states(position: dict[str, Any], convert: Callable[[Any], States]) -> dict[str, Any]:
+    """Return the position with all its states converted."""
     if (path := position.get("path")) is not None:
         parts = {key: convert(path[key]) for key in ("now", "sources") if key in path}
         records = {number: convert(record) for number, record in path["records"].items()}
@@ -84,5 +85,5 @@ def unsealed_position(position: dict[str, Any]) -> tuple[dict[str, Any], set[str
         left_out.update(names)
         return {name: state for name, state in states.items() if name not in names}
 
-    position = _converted(position, opened)
-    return _converted(position, usable), left_out
+    position = with_states(position, opened)
+    return with_states(position, usable), left_out

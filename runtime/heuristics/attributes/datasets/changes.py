@@ -62,7 +62,8 @@ def changes_in(first: Any, before: Any, after: Any) -> set[Change]:
         if before.keys() - after.keys():
             return {Change.OVERWRITTEN}
         firsts = first if isinstance(first, dict) else {}
-        return set().union(*(changes_in(firsts.get(key), before.get(key), item) for key, item in after.items()))
+        changes = set().union(*(changes_in(firsts.get(key), before.get(key), item) for key, item in after.items()))
+        return {Change.DATA} if changes == {Change.MARK} and _is_table_of_labels(after) else changes
     if is_equal(before, after):
         return set()
     if isinstance(before, set) and isinstance(after, set):
@@ -100,11 +101,23 @@ def _change_in_array(first: Any, before: Any, after: Any) -> Change:
     return Change.DATA if "float" in str(after.dtype) else Change.MARK
 
 
-def has_switched(first: Any, now: Any) -> bool:
-    """Whether the value, or an item of this dictionary, has become another boolean or string, or None."""
-    if isinstance(first, dict) and isinstance(now, dict):
-        return any(has_switched(first.get(key), item) for key, item in now.items())
-    return (now is None or isinstance(now, (bool, str))) and not is_equal(first, now)
+def _is_table_of_labels(value: dict[Any, Any]) -> bool:
+    """Whether it maps indices to various integers. A vocabulary has other keys, and counts begin alike."""
+    items = sampled_items(value)[1]
+    has_indices = type(value) is dict and all(isinstance(key, Integral) for key in value)
+    return has_indices and all(isinstance(item, Integral) for item in items) and len(set(items)) > 1
+
+
+def gains_data(value: object, earlier_stamp: Any) -> bool:
+    """Whether it looks like a cache of samples: a dictionary of data, or a list of data and vacant places."""
+    if not is_of(value, (dict, list)):
+        return False
+    length, items = sampled_items(value)
+    if length < earlier_stamp[0]:
+        return False
+    filled = [item for item in items if item is not None]
+    has_places = is_of(value, dict) or len(filled) < len(items)
+    return has_places and all(filled_with(item) is Change.DATA for item in filled)
 
 
 def merged(first: Any, saved: Any, own: Any, *, in_place: bool) -> Any:

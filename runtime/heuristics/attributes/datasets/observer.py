@@ -36,30 +36,32 @@ class AttributeObserver(DatasetObserver):
     def __init__(self, objects: DatasetObjects, fetch: Fetch, device: torch.device, *, in_worker: bool) -> None:
         """`fetch` reads a batch as the loader does, and may draw from the generator of `device`."""
         super().__init__(objects)
-        self._attributes = DatasetAttributes(objects, in_worker=in_worker)
-        self.now = self._attributes.now
+        self._attributes = DatasetAttributes(objects.without(self.declared.covers), in_worker=in_worker)
+        self._fetch = fetch
         self._reads = RepeatedReads(self._attributes, fetch, device)
         self._in_worker = in_worker
         self._lost_in_workers: set[str] = set()
         self._asked: set[str] = set()  # The titles that a warning has named.
         self._has_differed = False
+        self._losses: list[str] = []  # Those that a worker has found, or that the workers have reported.
+        if in_worker:
+            self.on_loss = self._losses.append
+        self._returned: set[str] = set()  # The names of the states that this worker has ever returned.
 
     def get(self, *, thoroughly: bool = False) -> States:
         """See DatasetObserver."""
         self._attributes.look(thoroughly=thoroughly)
-        self._attributes.ask_for_states(thoroughly=thoroughly)
-        return dict(self._attributes.now)
+        return self._attributes.now | self.declared.get()
 
     def initial(self, name: str) -> bytes | None:
         """See DatasetObserver."""
-        return self._attributes.initial(name)
+        return self.declared.first.get(name) if name.endswith(DECLARED) else self._attributes.initial(name)
 
     def go_to(self, states: States) -> None:
         """See DatasetObserver."""
-        if ONLY_DECLARED in states:
-            self._attributes.put({name: state for name, state in states.items() if name != ONLY_DECLARED})
-        else:
-            self._attributes.go_to(states)
+        set_attributes = self._attributes.put if ONLY_DECLARED in states else self._attributes.go_to
+        set_attributes(_undeclared(states))
+        self.declared.put(states)
 
     def look(self, *, thoroughly: bool) -> None:
         """See DatasetObserver."""
@@ -70,6 +72,7 @@ class AttributeObserver(DatasetObserver):
         if not has_looked:
             self._attributes.look()
         batch = self._reads.read(fetch, indices)
+        self.declared.note_read(of_samplers=False)
         if not self._in_worker:
             self._ask(self._attributes.unrestored(to_ask=True))
         return batch
@@ -81,16 +84,15 @@ class AttributeObserver(DatasetObserver):
         self._asked.update(new)
         if new and os.environ.get("RANK", "0") == "0":
             terminal.warning(
-                f"a restart will not restore {listed(new)}: Holdfast cannot store that, or tell it from a cache. Give "
-                "the class a state_dict() and a load_state_dict() for what the samples depend on; a mere cache "
-                "needs no entry"
+                f"a restart will not restore {listed(new)}, so a failure will stop the job if its samples depend on "
+                "that. Give the class a state_dict() and a load_state_dict(); a mere cache needs no entry"
             )
 
     def for_workers(self, now: States, record: States) -> States:
         """See DatasetObserver."""
         if ONLY_DECLARED in record:
             return record
-        initial = {name: self._attributes.initial(name) for name in now if not name.endswith(DECLARED)}
+        initial = {name: self._attributes.initial(name) for name in _undeclared(now)}
         states = {name: state for name, state in initial.items() if state is not None} | record
         withheld = self._attributes.withheld()
         return {name: state for name, state in states.items() if name not in withheld}
@@ -98,14 +100,15 @@ class AttributeObserver(DatasetObserver):
     def of_worker(self) -> States:
         """See DatasetObserver."""
         attributes = self._attributes
-        attributes.ask_for_states()
+        states = self._reads.stored(attributes.now) | self._reads.sources() | self.declared.get()
+        self._returned |= states.keys()
         notes = {
-            "withheld": sorted(attributes.withheld()),
-            "unrestored": attributes.unrestored(),
+            "withheld": sorted(attributes.withheld() | self._returned - states.keys()),
+            "unrestored": self._unrestored(),
             "ask": attributes.unrestored(to_ask=True),
             "differing": self.objects.titles(self._reads.differing),
+            "losses": self._losses,
         }
-        states = self._reads.stored(attributes.now) | self._reads.sources()
         if attributes.now or any(notes.values()):
             states[_NOTES] = json.dumps(notes).encode()
         return states
@@ -118,24 +121,30 @@ class AttributeObserver(DatasetObserver):
         self._lost_in_workers.update(notes["unrestored"])
         self._ask(notes["ask"])
         self._doubt(notes["differing"])
+        if notes.get("losses") and not self._losses:
+            self._losses = notes["losses"]
+            self.on_loss(self._losses[0])
         return {name: state for name, state in states.items() if name not in (_NOTES, *notes["withheld"])}
 
     def put(self, states: States) -> None:
         """See DatasetObserver."""
         if _LOST in states:
             states = {name: state for name, state in states.items() if self._attributes.is_generator(name, state)}
-        states = {name: state for name, state in states.items() if name != ONLY_DECLARED}
-        self._attributes.put(*self._reads.loaded([states], states))
+        self._attributes.put(*self.loaded([_undeclared(states)], states))
+        self.declared.put(states)
 
     def _doubt(self, titles: list[str]) -> None:
         """Report the attributes that repeated reads have filled differently. A later launch may have other data."""
-        if not titles or self._has_differed:
+        if not titles or self._has_differed or self._in_worker:
             return
         self._has_differed = True
         if not launch.is_new():
             self.on_doubt(f"reading has filled {listed(titles)} with other values than before")
         elif os.environ.get("RANK", "0") == "0":
             terminal.info(f"changed since the checkpoint: the data in {listed(titles)}")
+
+    def _unrestored(self) -> list[str]:
+        return self._attributes.unrestored() + self.objects.titles(self.declared.failed)
 
     def stored(self, states: States) -> States:
         """See DatasetObserver."""
@@ -150,6 +159,8 @@ class AttributeObserver(DatasetObserver):
         self._attributes.look(thoroughly=True)
         states = self._reads.loaded(stored, sources)
         self._doubt(self.objects.titles(self._reads.differing))
+        if titles := self.objects.titles(self._reads.drawn):
+            self.on_loss(f"{listed(titles)} holds random numbers, and cannot be rebuilt: put it into a state_dict()")
         return states
 
     def notes(self) -> dict[str, Any]:
@@ -159,14 +170,14 @@ class AttributeObserver(DatasetObserver):
         return {
             "busy": sorted(attributes.busy),
             "lost": dict(attributes.lost),
-            "unrestored": [*attributes.unrestored(), *sorted(self._lost_in_workers)],
+            "unrestored": [*self._unrestored(), *sorted(self._lost_in_workers)],
             "asked": sorted(self._asked),
         }
 
     def load(self, stored: Mapping[str, Any], now: States, records: Mapping[int, States] | None) -> list[str]:
         """See DatasetObserver."""
         attributes = self._attributes
-        attributes.lost |= {name: title for name, title in stored["lost"].items() if not attributes.is_declared(name)}
+        attributes.lost |= {name: title for name, title in stored["lost"].items() if attributes.has(name)}
         self._asked.update(stored.get("asked", ()))
         if records is None:
             return []
@@ -179,15 +190,21 @@ class AttributeObserver(DatasetObserver):
 
     def loses_samplers(self) -> bool:
         """See DatasetObserver."""
-        lost = [name for name in self._attributes.lost if not self._attributes.is_declared(name)]
-        return any(name.startswith(SAMPLERS) for name in lost)
+        return any(name.startswith(SAMPLERS) for name in self._attributes.lost)
 
     def follow(self, earlier: DatasetObserver) -> None:
         """See DatasetObserver."""
         assert isinstance(earlier, AttributeObserver)
         self._attributes.follow(earlier._attributes)
+        if self._attributes.caches is earlier._attributes.caches:
+            self._reads = earlier._reads
+            self._reads.follow(self._attributes, self._fetch)
         self._asked = earlier._asked
 
     def new_epoch(self) -> None:
         """See DatasetObserver."""
         self._attributes.new_epoch()
+
+
+def _undeclared(states: States) -> States:
+    return {name: state for name, state in states.items() if not name.endswith(DECLARED)}

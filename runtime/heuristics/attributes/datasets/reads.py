@@ -1,11 +1,14 @@
 """Carries the states of a loader's attributes into another process, without the data and settings among them.
 
 What a few reads have filled, such as lazily loaded data, is stored as a reference to those reads. The next process
-repeats them, with the indices, random numbers and attributes that they had, and so loads its own files. A container
-is stored with its first value, so that a later launch takes over only the leaves that have changed. A cache is
-stored with a reference to its first read, so that a later launch with other data fills it again instead.
+repeats them, with the indices, random numbers and attributes that they had, and so loads its own files. For a cache,
+it then reads the other samples again, by their indices alone. A container is stored with its first value, so that a
+later launch takes over only the leaves that have changed.
 """
 
+import json
+import time
+from numbers import Integral
 from typing import Any, Final
 
 import torch
@@ -13,20 +16,19 @@ import torch
 from ....base.data.generators import CPU, Generators, States, changed, of_process
 from ....base.objects.contained import Contained
 from ....base.repeat import launch
-from ....base.state.digest import hash_of
 from ....protect.data.dataset_observer import Fetch
-from ....protect.data.declared_state import DECLARED
 from ....protect.data.encoded_values import IN_PLACE, STEP_COST_MAX, decode, encode
 from ....protect.data.introspection import SAMPLERS
+from ...limits import FILLS_MAX, REBUILD_BYTES_MAX, REBUILD_MAX_S
 from .attributes import DatasetAttributes
-from .caches import Read
+from .caches import REFERENCE, reference
 from .changes import is_container_state, merged, value_of
 
 _READ: Final = "read "
 _FIRST: Final = "first "
 _CHECK: Final = "check "
-_REFILL: Final = b"#"
-"""Begins a stored state that consists of the number of a read, and the digest of the value after it."""
+_LOG: Final = "read indices"
+"""The name of a source with lines of JSON: the digests that check a cache, and the indices of each further read."""
 
 
 class RepeatedReads:
@@ -38,74 +40,93 @@ class RepeatedReads:
         self._generators = Generators(of_process(CPU))
         self._all_generators = Generators(of_process(device))
         self._has_read = False
-        self._digests: dict[bytes, int] = {}
+        self._log = bytearray()
+        self._logged: set[int] = set()
+        self._log_s = 0.0
+        self._log_length = 0
+        self._probes: dict[str, list[tuple[int, int | None]]] = {}  # A cache's digests, by the length of the log.
         self.differing: set[str] = set()
         """The attributes that repeated reads have not filled as they did the first time."""
+        self.drawn: set[str] = set()
+        """The caches that differ only where the reads have had other random numbers."""
 
     def read(self, fetch: Fetch, indices: Any) -> Any:
         """Return the batch. The caller has just looked at the attributes."""
         attributes = self._attributes
+        caches = attributes.caches
         before = dict(attributes.now)
         generators = self._generators.get()
+        described = len(caches.reads)
+        began = time.perf_counter()
         batch = fetch(indices)
+        seconds = time.perf_counter() - began
         updates = attributes.updates(is_due=not self._has_read, in_read=True)
         self._has_read = True
-        if updates:
-            drawn = changed(self._generators.get(), generators)
-            own_drawn = any(attributes.is_generator(*item) for item in changed(before, attributes.now).items())
-            read = Read(bool(drawn) or own_drawn, lambda: self._describe(indices, drawn, before))
-            attributes.note(updates, read)
+        drawn = changed(self._generators.get(), generators) if updates else {}
+        caches.note(updates, lambda: self._describe(indices, drawn, before))
+        if attributes.can_rebuild and (len(caches.reads) == described or caches.left):
+            self._log_read(indices, seconds)
+        if drawn or any(attributes.is_generator(*item) for item in changed(before, attributes.now).items()):
+            for name in updates.keys() & caches.left.keys():
+                if len(probes := self._probes.setdefault(name, [])) < FILLS_MAX:
+                    probes.append((self._log_length, attributes.digest_of(name)))
         return batch
 
+    def follow(self, attributes: DatasetAttributes, fetch: Fetch) -> None:
+        """Continue the log with the attributes of another loader over the same dataset."""
+        self._attributes = attributes
+        self._fetch = fetch
+
+    def _log_read(self, indices: Any, seconds: float) -> None:
+        """Log every read of a new sample, because a large cache does not show each of its changes."""
+        numbers = indices if type(indices) is list else [indices]
+        if not all(isinstance(number, Integral) for number in numbers):
+            self._attributes.can_rebuild = False
+        elif not self._logged.issuperset(numbers):
+            self._logged.update(numbers)
+            self._log += json.dumps(indices, separators=(",", ":"), default=int).encode() + b"\n"
+            self._log_length += 1
+            self._log_s += seconds
+            self._attributes.can_rebuild = len(self._log) <= REBUILD_BYTES_MAX and self._log_s <= REBUILD_MAX_S
+
     def _describe(self, indices: Any, generators: States, before: States) -> bytes | None:
-        names = [name for name in before if not name.startswith(SAMPLERS) and not name.endswith(DECLARED)]
-        states = self.stored({name: before[name] for name in names})
+        states = self.stored({name: state for name, state in before.items() if not name.startswith(SAMPLERS)})
         if sum(map(len, states.values())) > STEP_COST_MAX:
             return None
         return encode([indices, generators, states])
 
-    def _reference(self, state: bytes, number: int) -> bytes:
-        if state not in self._digests:
-            known = {state for states in self._attributes.caches.refills.values() for state in states}
-            known |= {state for state, _ in self._attributes.caches.first_fills.values()}
-            self._digests = {old: digest for old, digest in self._digests.items() if old in known}
-            self._digests[state] = hash_of([state[:-1]])
-        return b"%s%d %d" % (_REFILL, number, self._digests[state])
-
     def stored(self, states: States) -> States:
         """The states that come back, in their stored form."""
         refills = self._attributes.caches.refills
-        stored = {}
-        for name in sorted(states.keys() - self._attributes.withheld()):
-            number = refills.get(name, {}).get(states[name])
-            stored[name] = states[name] if number is None else self._reference(states[name], number)
-        return stored
+        names = sorted(states.keys() - self._attributes.withheld())
+        return {name: refills.get(name, {}).get(states[name], states[name]) for name in names}
 
     def sources(self) -> States:
-        """The reads and the first values that stored states depend on."""
+        """The reads and the first values that stored states and caches depend on."""
         attributes = self._attributes
         caches = attributes.caches
-        checks = {
-            name: caches.first_fills[name] for name in sorted(attributes.stored_caches() & caches.first_fills.keys())
-        }
-        numbers = [number for fills in (*caches.refills.values(), dict(checks.values())) for number in fills.values()]
-        sources = {f"{_READ}{number}": read for number, read in enumerate(caches.reads[: max(numbers, default=-1) + 1])}
-        sources |= {_CHECK + name: self._reference(*fill) for name, fill in checks.items()}
+        reads = caches.reads if caches.refills or caches.left else []
+        sources = {f"{_READ}{number}": read for number, read in enumerate(reads)}
+        sources |= {_CHECK + name: check for name, check in caches.left.items() if check}
+        if caches.left and attributes.can_rebuild:
+            sources[_LOG] = (
+                json.dumps({name: own[-1] for name, own in self._probes.items()}).encode() + b"\n" + self._log
+            )
         for name in sorted(attributes.now.keys() - caches.refills.keys() - attributes.withheld()):
             first = attributes.initial(name)
-            if first and is_container_state(first) and not name.endswith(DECLARED):
+            if first and is_container_state(first):
                 sources[_FIRST + name] = first
         return sources
 
     def loaded(self, stored: list[States], sources: States) -> list[States]:
         """Convert the results of stored() back. That repeats the reads that this process has not made."""
-        filled = {
-            (name, self._reference(state, number)): state
-            for name, numbers in self._attributes.caches.refills.items()
-            for state, number in numbers.items()
-        }
+        attributes = self._attributes
         checks = {key.removeprefix(_CHECK): state for key, state in sources.items() if key.startswith(_CHECK)}
-        checks = {name: state for name, state in checks.items() if name not in self._attributes.caches.left}
+        checks = {name: state for name, state in checks.items() if name not in attributes.caches.left}
+        is_unread = not attributes.caches.reads
+        filled = {
+            (name, own): state for name, states in attributes.caches.refills.items() for state, own in states.items()
+        }
         wanted = {item for states in (*stored, checks) for item in states.items() if self._is_reference(*item)}
         wanted -= filled.keys()
         after: list[States] = []
@@ -119,40 +140,41 @@ class RepeatedReads:
                     result[name] = refilled
             return result
 
-        for number in range(max((_number_in(reference) + 1 for _, reference in wanted), default=0)):
-            description: Any = decode(sources[f"{_READ}{number}"], None, in_place=False)
+        while (wanted or _LOG in sources) and (read := sources.get(f"{_READ}{len(after)}")):
+            description: Any = decode(read, None, in_place=False)
             indices, generators, states = description
-            self._attributes.go_to(converted(states))
-            # A read that fails now is in the past, and leaves its attributes among the differing ones.
-            with self._all_generators.preserved(), Contained():
+            if not after:
+                attributes.go_to({})
+            attributes.put(converted(states))
+            with self._all_generators.preserved():
                 self._generators.put(generators)
-                self.read(self._fetch, indices)
-            after.append(dict(self._attributes.now))
-        for name, reference in wanted:
-            if self._reference(after[_number_in(reference)].get(name, b""), _number_in(reference)) != reference:
+                self._repeat(indices)
+            after.append(dict(attributes.now))
+        for name, own in wanted:
+            if reference(_number_in(own), after[_number_in(own)].get(name, b"")) != own:
                 self.differing.add(name)
-        if is_recovery():
-            self.differing -= checks.keys()
         for name in checks:
-            self._attributes.caches.note_cache(name)
-        results = [converted(states) for states in stored]
-        if outdated := checks.keys() & self.differing:
-            self._read_all()
-        refilled = {name: self._attributes.current(name) for name in outdated}
-        return [states | refilled for states in results]
+            attributes.caches.note_cache(name)
+        if _LOG in sources:
+            self._rebuild(sources[_LOG], compares=is_unread)
+        return [converted(states) for states in stored]
 
-    def _read_all(self) -> None:
-        """Fill the caches from this launch's data, because a restored attribute may say that they are full."""
-        with self._all_generators.preserved(), Contained():
-            for index in range(len(self._attributes.objects.holders["dataset"])):  # type: ignore[arg-type]
-                self.read(self._fetch, [index])
+    def _repeat(self, indices: Any) -> None:
+        with Contained():  # A read that fails now is in the past, and leaves its attributes among the differing ones.
+            self.read(self._fetch, indices)
+
+    def _rebuild(self, log: bytes, *, compares: bool) -> None:
+        probes, *reads = map(json.loads, log.splitlines())
+        with self._all_generators.preserved():
+            for count, indices in enumerate(reads, 1):
+                self._repeat(indices)
+                for name, (length, digest) in probes.items() if compares else ():
+                    if length == count and name not in self.differing and self._attributes.digest_of(name) != digest:
+                        self.drawn.add(name)
 
     def _is_reference(self, name: str, state: bytes) -> bool:
-        return (
-            state.startswith(_REFILL)
-            and name.rpartition(".")[0] in self._attributes.objects.holders
-            and (not self._attributes.is_generator(name, state))
-        )
+        attributes = self._attributes
+        return state.startswith(REFERENCE) and attributes.has(name) and not attributes.is_generator(name, state)
 
     def _merged(self, name: str, state: bytes, first: bytes | None) -> bytes:
         """A recovery continues the process that the user has started, whereas a later launch has its own inputs."""
@@ -168,5 +190,5 @@ def is_recovery() -> bool:
     return bool(launch.origin()) and not launch.is_new()
 
 
-def _number_in(reference: bytes) -> int:
-    return int(reference.removeprefix(_REFILL).split()[0])
+def _number_in(stored: bytes) -> int:
+    return int(stored.removeprefix(REFERENCE).split()[0])

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
-from torch.utils.data import ConcatDataset, DataLoader, DistributedSampler, IterableDataset, RandomSampler, Subset
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, RandomSampler
 from torch.utils.data._utils import fetch
 
 from holdfast.ckpt.memory import metadata
@@ -20,14 +20,14 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.messages.fingerprint import INDICES, SAMPLES, likely_cause
 from holdfast.runtime.base.device.backend import device_of
 from holdfast.runtime.base.snapshot.fingerprints import sample_batch
-from holdfast.runtime.heuristics.attributes.datasets.attributes import FIRST_ASKS
+from holdfast.runtime.heuristics.attributes.datasets import reads
 from holdfast.runtime.protect.data.epoch_loader import Epochs
 from holdfast.runtime.protect.data.loader import END, Batches
 from holdfast.runtime.protect.frameworks.framework_state import held_by
 
 from support import dataset_habits as habits
 from support.data_loops import Process, unprotected
-from support.loader_recipes import Cursor, Graph, Recipe, Reshuffling, Resuming, ResumingAtOnce, Rows
+from support.loader_recipes import Cursor, Graph, Noise, Recipe, Reshuffling, Resuming, ResumingAtOnce, Rows
 from support.variants import long_except
 
 
@@ -154,15 +154,15 @@ def test_a_generator_among_the_arguments_of_a_collator_is_restored():
 
 def test_the_batch_that_is_used_next_is_reported_although_later_ones_are_read():
     epochs = Epochs(DataLoader(Cursor(), sampler=Reshuffling()), lambda: None)
-    reads = []
-    epochs.on_batch = reads.append
+    noted = []
+    epochs.on_batch = noted.append
     given = iter(epochs.loader)
     batches = [next(given) for _ in range(3)]
     epochs.used = 1
     epochs.report_next_batch()
-    assert reads[-1].batch is batches[1]
-    assert (reads[-1].dataset, list(reads[-1].indices)) == ("Cursor", ["Reshuffling"])
-    assert reads[-1].indices != reads[0].indices
+    assert noted[-1].batch is batches[1]
+    assert (noted[-1].dataset, list(noted[-1].indices)) == ("Cursor", ["Reshuffling"])
+    assert noted[-1].indices != noted[0].indices
 
 
 def test_a_batch_that_is_an_object_is_compared_by_its_tensors():
@@ -212,7 +212,7 @@ def test_lazily_loaded_data_is_loaded_again_and_the_cursor_beside_it_is_restored
     assert (list(map(int, next(again))), again.exact, capfd.readouterr().err) == ([403, 2], "", "")
 
 
-def test_a_cache_of_objects_is_neither_stored_nor_warned_of(capfd):
+def test_a_cache_of_objects_is_rebuilt_without_a_warning(capfd):
     class Caching(Rows):
         def __init__(self):
             self.graphs = {}
@@ -221,7 +221,7 @@ def test_a_cache_of_objects_is_neither_stored_nor_warned_of(capfd):
             return self.graphs.setdefault(index, Graph(index)).nodes
 
     dataset, doubt = restarted(Caching, lambda dataset: None)
-    assert (list(dataset.graphs), doubt, capfd.readouterr().err) == ([2], "", "")
+    assert (list(dataset.graphs), doubt, capfd.readouterr().err) == ([0, 1, 2], "", "")
 
 
 def test_a_repeated_read_that_fills_an_attribute_differently_is_reported():
@@ -252,43 +252,79 @@ def test_a_new_loader_in_each_epoch_keeps_caches_and_settings_apart_from_progres
     assert next(again) == [expected[1]]
 
 
-def test_an_object_with_a_state_dict_gets_back_its_other_attributes_too():
-    make = partial(habits.dataset_with, [habits.Declared], 1)
-    dataset, doubt = restarted(make, lambda dataset: setattr(dataset, "augments", True))
-    assert (dataset.hidden(), dataset.augments, doubt) == ([3], True, "")
-
-
-class Skipping(Rows):
-    """load_state_dict() makes it begin after the samples that it has served. `way` is how it skips them."""
-
-    def __init__(self, way, *, hides=False, opens=False):
-        self.way = way
-        self.opens = opens
-        self.rows = list(range(20_000 if way == "slice" else 40))
-        self.start = self.served = 0
-        self.file = None
-        total = [0]
-        self.total = lambda: total if hides else [0]
-
-    def __getitem__(self, index):
-        if self.opens and self.file is None:
-            self.file = io.BytesIO()
-        self.served += 1
-        self.total()[0] += index
-        return self.rows[self.start + getattr(self, "skipped", 0) + index], self.served, self.total()[0]
-
+class Counting(Cursor):
     def state_dict(self):
-        return {"served": self.served, "total": self.total()[0]}
+        return {"reads": self.reads}
 
     def load_state_dict(self, state):
-        self.served = state["served"]
-        self.total()[0] = state["total"]
-        if self.way == "slice":
-            self.rows = self.rows[self.served :]
-        elif self.way == "delete":
-            del self.rows[: self.served]
-        else:
-            setattr(self, self.way, self.served)
+        self.reads = state["reads"]
+
+
+@pytest.mark.parametrize("heuristics", ["on", "off"])
+@pytest.mark.parametrize("size", [1, 100_000])
+def test_an_object_with_a_state_dict_is_restored_by_it_alone(size, heuristics, monkeypatch):
+    class Declaring(Counting):
+        def __init__(self):
+            super().__init__()
+            self.epoch = self.level = 0
+            self.transform = Noise()
+
+        def set_epoch(self, epoch):
+            pass
+
+        def state_dict(self):
+            return {"reads": self.reads, "order": list(range(size))}
+
+        def load_state_dict(self, state):
+            assert state["order"] == list(range(size))
+            self.reads = state["reads"]
+
+    def change(dataset):
+        dataset.epoch = dataset.level = 5
+        dataset.transform(0)
+
+    monkeypatch.setenv(env.HEURISTICS, heuristics)
+    dataset, doubt = restarted(Declaring, change)
+    assert (dataset.reads, dataset.epoch, dataset.level, doubt) == (3, 0, 0, "")
+    assert dataset.transform(0) == Noise()(0)
+
+
+def test_a_dataset_that_seeks_its_file_continues_with_the_next_row():
+    class Lines(Rows):
+        def __init__(self):
+            self.file = io.StringIO("\n".join(map(str, range(100))))
+            self.offset = 0
+
+        def __getitem__(self, index):
+            row = int(self.file.readline())
+            self.offset = self.file.tell()
+            return row
+
+        def state_dict(self):
+            return {"offset": self.offset}
+
+        def load_state_dict(self, state):
+            self.offset = self.file.seek(state["offset"])
+
+    assert_resumes(lambda: DataLoader(Lines(), collate_fn=list))
+
+
+def test_a_declared_state_may_hold_objects():
+    class Noisy(Rows):
+        def __init__(self):
+            self.noise = Noise()
+
+        def __getitem__(self, index):
+            return self.noise(index)
+
+        def state_dict(self):
+            return {"noise": self.noise, "rates": [0.5] * 300, "keys": [1 << 70] * 300}
+
+        def load_state_dict(self, state):
+            assert (state["rates"], state["keys"]) == ([0.5] * 300, [1 << 70] * 300)
+            self.noise = state["noise"]
+
+    assert_resumes(lambda: DataLoader(Noisy(), collate_fn=list))
 
 
 def assert_resumes(make, steps=15, change=lambda dataset: None):
@@ -314,20 +350,96 @@ def assert_resumes(make, steps=15, change=lambda dataset: None):
         batches.close()
 
 
-@pytest.mark.parametrize("way", ["start", "skipped", "slice", "delete"])
-@pytest.mark.parametrize("options", [{}, {"hides": True}, {"opens": True}])
-@pytest.mark.parametrize("workers", long_except([0, 2], 0))
-def test_a_dataset_that_resumes_by_itself_is_not_moved_on_twice(way, options, workers):
-    def make():
-        dataset = ConcatDataset([Subset(Skipping(way, **options), range(9))])
-        return DataLoader(dataset, shuffle=True, collate_fn=list, num_workers=workers)
+def losses_of(make, steps):
+    """What a process that resumes after so many batches knows to be lost."""
+    batches = Batches(make())
+    for _ in range(steps):
+        next(batches)
+    again = Batches(make())
+    losses = []
+    again.on_loss = losses.append
+    again.load_state_dict(batches.state_dict())
+    next(again)
+    batches.close()
+    again.close()
+    return losses
 
-    assert_resumes(make)
+
+@pytest.mark.parametrize("workers", [0, pytest.param(1, marks=pytest.mark.job)])
+def test_a_dataset_that_drops_its_used_samples_is_known_to_have_lost_its_position(workers):
+    class Skipping(Counting):
+        start = 0
+
+        def __len__(self):
+            return 12 - self.start
+
+        def load_state_dict(self, state):
+            self.start = self.reads = state["reads"]
+
+    losses = losses_of(lambda: DataLoader(Skipping(), num_workers=workers), 3)
+    assert "load_state_dict() has changed the length of" in losses[0]
+
+
+def labelled(labels, *, draws=False):
+    """A loader whose dataset caches its labels, counts its reads, and relies on the cache from the second epoch on."""
+
+    class Labelled(Cursor):
+        def __init__(self):
+            super().__init__()
+            self.labels = {}
+
+        def __len__(self):
+            return 40
+
+        def __getitem__(self, index):
+            self.reads += 1
+            if self.reads <= len(self):
+                self.labels[index] = labels(index)
+            return self.labels[index], self.reads, draws and random.random() < 2
+
+    return DataLoader(Labelled(), collate_fn=list)
+
+
+@pytest.mark.parametrize("kind", [float, int, str])
+@pytest.mark.parametrize("draws", [False, True])
+@pytest.mark.parametrize("steps", [5, 30, 50])
+def test_a_cache_is_rebuilt_from_the_corrected_labels_and_the_cursor_beside_it_is_restored(kind, draws, steps):
+    def corrected(index):
+        return kind(-1 if index in (2, 25) else index)
+
+    batches = Batches(labelled(kind, draws=draws))
+    for _ in range(steps):
+        next(batches)
+    again = Batches(labelled(corrected, draws=draws))
+    again.on_loss = pytest.fail
+    again.load_state_dict(batches.state_dict())
+    expected = [[(corrected(step % 40), step + 1, draws)] for step in range(steps, steps + 40)]
+    assert [next(again) for _ in range(40)] == expected
+
+
+def test_a_cache_of_random_numbers_is_known_to_be_lost():
+    make = partial(labelled, lambda index: random.random())
+    assert losses_of(make, 5) == []
+    assert "Labelled.labels holds random numbers" in losses_of(make, 30)[0]
+
+
+def test_a_cursor_but_no_switch_comes_back_beside_a_cache_that_takes_too_long_to_rebuild(monkeypatch, capfd):
+    monkeypatch.setattr(reads, "REBUILD_BYTES_MAX", 20)
+    batches = Batches(loader := labelled(float))
+    loader.dataset.use_cache = True
+    for _ in range(30):
+        next(batches)
+    assert "Labelled.use_cache, so a failure will stop the job if" in capfd.readouterr().err
+    again = Batches(loader := labelled(float))
+    again.load_state_dict(batches.state_dict())
+    assert [title.rpartition(".")[2] for title in again.doubt.lost] == ["use_cache"]
+    assert next(again) == [(30.0, 31, False)]
+    assert not hasattr(loader.dataset, "use_cache")
 
 
 def test_a_framework_does_not_store_the_state_of_a_dataset_that_the_position_has():
-    trainer = Graph(Skipping("start"))
-    trainer.replayed = Skipping("start")
+    trainer = Graph(Counting())
+    trainer.replayed = Counting()
     batches = Batches(DataLoader(trainer.nodes))
     next(batches)
     assert list(held_by(lambda: {"trainer": trainer}, ())["held"].state_dict()) == ["trainer replayed"]
@@ -344,22 +456,15 @@ def test_a_state_dict_restores_an_order_that_each_process_draws_for_itself(lengt
             return super().__getitem__(index), self.order[index]
 
         def state_dict(self):
-            calls.append(self)
             return {"order": self.order, "reads": self.reads}
 
         def load_state_dict(self, state):
             vars(self).update(state)
 
-    calls = []
     batches = Batches(DataLoader(Unseeded(), collate_fn=list))
-    for _ in range(FIRST_ASKS):
-        next(batches)
-        batches.state_dict()
-    calls.clear()
-    for _ in range(5):
+    for _ in range(7):
         next(batches)
         state = batches.state_dict()
-    assert bool(calls) == (length == 20), "a large state is not read in a step"
     again = Batches(DataLoader(Unseeded(), collate_fn=list))
     again.load_state_dict(state)
     assert next(again) == next(batches)
@@ -383,12 +488,12 @@ def test_a_large_state_whose_changes_no_attribute_shows_is_read_for_each_snapsho
             self.served()[:] = state["served"]
 
     batches = Batches(DataLoader(Hiding(), collate_fn=list))
-    for _ in range(2 * FIRST_ASKS):
+    for _ in range(4):
         next(batches)
         state = batches.state_dict()
     again = Batches(DataLoader(Hiding(), collate_fn=list))
     again.load_state_dict(state)
-    assert next(again) == next(batches) == [2 * FIRST_ASKS + 1]
+    assert next(again) == next(batches) == [5]
 
 
 class Curriculum(Rows):
@@ -447,10 +552,10 @@ def test_a_large_state_with_the_statistics_of_a_module_is_read_for_each_snapshot
 
 
 def test_a_state_dict_is_not_called_in_a_step_without_a_snapshot(monkeypatch):
-    batches = Batches(DataLoader(Skipping("start")))
+    batches = Batches(DataLoader(Counting()))
     next(batches)
     calls = []
-    monkeypatch.setattr(Skipping, "state_dict", lambda dataset: calls.append(dataset) or {})
+    monkeypatch.setattr(Counting, "state_dict", lambda dataset: calls.append(dataset) or {})
     for _ in range(5):
         next(batches)
     assert calls == []
@@ -472,7 +577,7 @@ def test_a_switch_comes_back_beside_a_small_cache():
 
 
 @pytest.mark.parametrize("decode", [Graph, partial(np.full, 400_000)], ids=["objects", "large"])
-def test_a_switch_and_a_count_do_not_come_back_without_a_cache_that_cannot_be_stored(decode, capfd):
+def test_a_switch_and_a_count_come_back_with_their_rebuilt_cache(decode, capfd):
     class Images(Rows):
         def __init__(self):
             self.decoded = {}
@@ -492,7 +597,7 @@ def test_a_switch_and_a_count_do_not_come_back_without_a_cache_that_cannot_be_st
         dataset.use_cache = True
 
     assert_resumes(lambda: DataLoader(Images(), collate_fn=list), change=use_cache)
-    assert "Images.count" in capfd.readouterr().err
+    assert capfd.readouterr().err == ""
 
 
 def test_a_collators_state_is_kept_by_its_trainer_because_another_batch_size_drops_the_position():
@@ -512,7 +617,7 @@ def test_a_collators_state_is_kept_by_its_trainer_because_another_batch_size_dro
     assert list(held_by(lambda: {"trainer": trainer}, ())["held"].state_dict()) == ["trainer collator"]
 
 
-def test_the_index_of_a_cache_that_is_too_large_to_store_does_not_come_back_without_it():
+def test_the_index_of_a_large_cache_comes_back_with_it():
     class Slots(Rows):
         def __init__(self):
             self.decoded = [None] * len(self)
@@ -591,15 +696,7 @@ def test_a_fetcher_that_a_library_has_replaced_reads_the_batches(workers, monkey
 SWITCHES = pytest.mark.parametrize("switches", [("off", "off"), ("on", "off"), ("off", "on")], ids="-".join)
 
 
-class Counting(Cursor):
-    def state_dict(self):
-        return {"reads": self.reads}
-
-    def load_state_dict(self, state):
-        self.reads = state["reads"]
-
-
-class Epochal(Counting):
+class Epochal(Rows):
     epoch = 0
 
     def set_epoch(self, epoch):
@@ -688,12 +785,6 @@ def test_a_state_that_is_applied_only_in_the_next_read_comes_back_without_heuris
     assert_switches(Recipe(distributed, Deferring, epochs=3), ("off", "off"), monkeypatch)
 
 
-@pytest.mark.parametrize("way", ["start", "skipped", pytest.param("slice", marks=pytest.mark.long), "delete"])
-def test_a_dataset_that_resumes_by_itself_is_not_moved_on_twice_without_heuristics(way, monkeypatch):
-    monkeypatch.setenv(env.HEURISTICS, "off")
-    assert_resumes(lambda: DataLoader(Subset(Skipping(way, hides=True), range(9)), shuffle=True, collate_fn=list))
-
-
 @pytest.mark.parametrize("steps", [4, 6])
 @pytest.mark.parametrize("workers", long_except([0, 2], 0))
 def test_a_stream_with_a_state_dict_resumes_without_heuristics(steps, workers, monkeypatch):
@@ -722,28 +813,16 @@ def test_inferred_attributes_are_refused_without_heuristics_unless_they_are_drop
     assert resumed("off", state)[0] == ()
 
 
-def test_a_stored_attribute_that_a_state_dict_omits_is_reported_without_heuristics(monkeypatch):
-    batches = Batches(DataLoader(dataset := Counting()))
-    dataset.level = 2
-    next(batches)
+@pytest.mark.parametrize("heuristics", ["on", "off"])
+def test_an_attribute_that_was_stored_before_its_class_had_a_state_dict_is_compared(heuristics, monkeypatch):
+    batches = Batches(DataLoader(Cursor()))
+    for _ in range(3):
+        next(batches)
     state = batches.state_dict()
-    monkeypatch.setenv(env.HEURISTICS, "off")
+    monkeypatch.setenv(env.HEURISTICS, heuristics)
     again = Batches(DataLoader(Counting()))
     doubts = []
     again.on_doubt = doubts.append
     again.load_state_dict(state)
     next(again)
-    assert doubts == ["load_state_dict() has not restored Counting.level"]
-
-
-def test_a_large_state_that_relies_on_its_attributes_is_refused_without_heuristics(monkeypatch):
-    class Large(Counting):
-        def state_dict(self):
-            return {"reads": self.reads, "order": list(range(20_000))}
-
-    batches = Batches(DataLoader(Large()))
-    next(batches)
-    state = batches.state_dict()
-    monkeypatch.setenv(env.HEURISTICS, "off")
-    with pytest.raises(ConfigError, match=r"Large\.reads"):
-        Batches(DataLoader(Large())).load_state_dict(state)
+    assert doubts == ["load_state_dict() has not restored Counting.reads"]

@@ -39,8 +39,13 @@ class Images(Dataset[Any]):
     """Sample i is i plus a draw from each generator. Counts how often each sample is loaded, also in workers."""
 
     def __init__(self, length: int = SAMPLES) -> None:
-        self.loaded = torch.zeros(length, dtype=torch.int64).share_memory_()
+        counts = torch.zeros(length, dtype=torch.int64).share_memory_()
+        self.counts = lambda: counts  # As an attribute, it would be a cache that a restart fills again.
         self.epoch = 0
+
+    @property
+    def loaded(self) -> torch.Tensor:
+        return self.counts()
 
     def __len__(self) -> int:
         return len(self.loaded)
