@@ -185,8 +185,7 @@ class ProtectedLoop:
         epoch = self._current_epoch()
         before = self.progress.batches
         if before is not None and self._loader is not loader and epoch > before.epoch:
-            self.progress.batches = self._session.guarded(lambda: before.continued_by(loader, epoch))
-            self._guard.omission.follow(self.progress.batches)
+            self.change_loader(before, loader, epoch)
         elif before is None or self._loader is not loader:
             self.track_position(lambda: Batches(loader, self._device.device)).counted_by_script = True
         self._loader = loader
@@ -250,6 +249,13 @@ class ProtectedLoop:
         batches.on_batch = self._reporter.note_read
         batches.timed = self.timed
         self.restorer.move(batches, batches_per_step)
+        self._guard.omission.follow(batches, self.keeps_batches_because)
+        return batches
+
+    def change_loader[AnyBatches: Batches](self, before: AnyBatches, loader: Any, epoch: int) -> AnyBatches:
+        """Snapshot the position in another loader from `epoch` on."""
+        batches = self._session.guarded(lambda: before.continued_by(loader, epoch))
+        self.progress.batches = batches
         self._guard.omission.follow(batches, self.keeps_batches_because)
         return batches
 

@@ -25,6 +25,7 @@ def stack_of(script: str, modules: tuple[str, ...], *arguments: str) -> Stack:
         pytest.param("lightning_metrics.py", LIGHTNING, ("--outputs",), (5, 9, 12, 16), id="metrics"),
         pytest.param("lightning_options.py", LIGHTNING, ("--averaging",), (7, 14, 21), id="averaging"),
         pytest.param("lightning_options.py", LIGHTNING, ("--manual",), (6, 9, 13), id="manual"),
+        pytest.param("lightning_options.py", LIGHTNING, ("--reload",), (8, 13, 20, 27), id="reload"),
         pytest.param("trainer_options.py", TRANSFORMERS, ("--steps", "24"), (4, 10, 14), id="transformers"),
         pytest.param("trl_rollouts.py", TRL, ("--steps", "18"), (4, 6, 13), id="grpo"),
         pytest.param("trl_rollouts.py", TRL, ("--rloo",), (8,), id="rloo"),

@@ -181,6 +181,13 @@ class Driver:
         if self._epochs is not None:
             self._epochs.report_next_batch()
 
+    def follow_loader(self, loader: Any, epoch: int) -> Epochs:
+        """Call before an epoch for which the framework has asked for its loader again. Returns the position in it."""
+        if not self.epochs.reads(loader):
+            self._epochs = self._run.change_loader(self.epochs, loader, epoch)
+        self.epochs.begin(epoch)
+        return self.epochs
+
     def batch_begins(self) -> None:
         """Call when the next batch has been read, before it is computed."""
         self._run.batch_begins()

@@ -50,6 +50,7 @@ from .global_batch import check_schedulers, keep_batch
 from .metrics import EpochMetrics
 from .packages import is_lightnings, package_of
 from .record import record_of
+from .reloading import Reloads
 from .stopping import Stopping
 from .table import LIGHTNING_PACKAGES
 
@@ -113,7 +114,7 @@ class _Integration(Integration):
     """Reports the Trainer's progress to the Driver, and moves the Trainer to the restored step."""
 
     FIELDS: ClassVar[Mapping[str, Scope]] = {
-        **dict.fromkeys(("epochs", "loops", "restart", "starts_twice", "metrics"), Scope.PROGRESS),
+        **dict.fromkeys(("epochs", "loops", "restart", "starts_twice", "metrics", "reload"), Scope.PROGRESS),
         **dict.fromkeys(("callbacks", "roster", "files", "averages", "average_names"), Scope.PROGRESS),
         **dict.fromkeys(("stops", "stopper", "has_ended", "generators"), Scope.LAUNCH),
     }
@@ -137,6 +138,7 @@ class _Integration(Integration):
         self._earlier_metrics: dict[str, Any] = {}
         self._validated: tuple[int, dict[str, float]] = (0, {})
         self._load_states = replace_until(undo, trainer.fit_loop, "_load_combined_loader_states", self._before_iter)
+        self._reloads = Reloads(trainer, undo, self._before_reload, self._after_reload)
         self._own = OwnCheckpoint()
         connector = trainer._checkpoint_connector
         self._original_read = replace_until(undo, connector, "resume_start", self._read_checkpoint)
@@ -170,7 +172,7 @@ class _Integration(Integration):
             optimizers=trainer.optimizers,
             roster=self._roster,
             loader=trainer.fit_loop._combined_loader.flattened[0],
-            follow=lambda: self._early or self._follow(),
+            follow=self._follow_restored,
             batches_per_step=trainer.accumulate_grad_batches,
             global_batch=self._keeping,
             keeps_batches_because="training_step() reads its own batches" if reads_itself else "",
@@ -242,6 +244,7 @@ class _Integration(Integration):
             "loops": loop.epoch_loop.state_dict(),
             "restart": {name: getattr(loop, name) for name in _RESTART_FLAGS if hasattr(loop, name)},
             "starts_twice": "yes" if self._starts_twice else "",  # A resume would report a number as a changed setting.
+            "reload": self._reloads.state_dict(),
             "callbacks": {callback.state_key: callback.state_dict() for callback in self._roster.known()},
             "roster": self._roster.state(),
             "files": {key: files.state_dict() | {"own": self._own.offered} for key, files in self._files.items()},
@@ -274,6 +277,7 @@ class _Integration(Integration):
         end_restart(trainer.fit_loop)  # A restarted script may have loaded a checkpoint that the first did not.
         vars(trainer.fit_loop).update(progress.get("restart", {}))
         self._starts_twice = bool(progress.get("starts_twice", self._starts_twice))
+        self._reloads.load_state_dict(progress.get("reload"))
         self._roster.restore(progress.get("roster"))
         self._restore_callbacks(progress)
         trainer._logger_connector._callback_metrics.update(progress.get("metrics", {}))
@@ -346,8 +350,6 @@ class _Integration(Integration):
             driver.epochs.open()  # As in the first run, this precedes the hooks of the first epoch.
         self._original_run_start = replace_until(self._undo, epoch_loop, "on_run_start", self._on_run_start)
         self._original_advance = replace_until(self._undo, epoch_loop, "advance", self._advance)
-        if driver.step and trainer.reload_dataloaders_every_n_epochs:
-            driver.inexact("the position in a loader created by reload_dataloaders_every_n_epochs is not saved")
         self._has_engine = isinstance(trainer.strategy, package_of(trainer).strategies.DeepSpeedStrategy)
         if pl_module.automatic_optimization and not self._has_engine:
             driver.updates_inside_step()
@@ -359,6 +361,11 @@ class _Integration(Integration):
 
     def on_train_epoch_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Start the epoch, before any of its batches is read."""
+        self._resume_between_epochs()
+        self.driver.epochs.begin(trainer.current_epoch)
+
+    def _resume_between_epochs(self) -> None:
+        trainer = self._trainer
         if self._waits and self._is_between_epochs:  # The hooks of this epoch have never run, so they count.
             self._waits = False
             counters = trainer.fit_loop.epoch_progress.state_dict()
@@ -366,7 +373,6 @@ class _Integration(Integration):
             trainer.fit_loop.epoch_progress.load_state_dict(self._restored["epochs"])  # Or resume() reports a change.
             self.driver.resume()
             trainer.fit_loop.epoch_progress.load_state_dict(counters)
-        self.driver.epochs.begin(trainer.current_epoch)
 
     def on_train_batch_start(self, trainer: Trainer, pl_module: LightningModule, *_: Any) -> None:
         """The batch has been read."""
@@ -454,13 +460,42 @@ class _Integration(Integration):
         if self._early is not None:
             self._early.open()
 
+    def _before_reload(self) -> None:
+        if not self.driver.has_begun:
+            return
+        self._resume_between_epochs()
+        if self._waits and self.driver.step:
+            self.driver.resume()
+            self.driver.inexact("the restored position is in another loader than this epoch's, which begins again")
+
+    def _after_reload(self) -> None:
+        loop = self._trainer.fit_loop
+        if not self.driver.has_begun:
+            self._early = None
+        elif loop.max_batches:  # Otherwise the fit ends.
+            try:
+                loader = self._only_loader()
+            except ConfigError as error:
+                refuse(str(error))
+            loop._combined_loader.flattened = [self.driver.follow_loader(loader, self._trainer.current_epoch).loader]
+
+    def _follow_restored(self) -> Epochs:
+        """Follow the loader that the restored position is in. Raises ConfigError."""
+        if self._restored is not None and self._reloads.repeat() and self._early:
+            self._early.close()
+            self._early = None
+        return self._early or self._follow()
+
+    def _only_loader(self) -> Any:
+        loaders = self._trainer.fit_loop._combined_loader.flattened
+        if len(loaders) != 1:
+            raise ConfigError(f"only one training loader is supported, got {len(loaders)}")
+        return loaders[0]
+
     def _follow(self) -> Epochs:
         """Replace the user's loader with one whose position is tracked. Raises ConfigError."""
-        loaders = self._trainer.fit_loop._combined_loader
-        if len(loaders.flattened) != 1:
-            raise ConfigError(f"only one training loader is supported, got {len(loaders.flattened)}")
-        epochs = Epochs(loaders.flattened[0], self.driver.restore_generators, self._trainer.strategy.root_device)
-        loaders.flattened = [epochs.loader]
+        epochs = Epochs(self._only_loader(), self.driver.restore_generators, self._trainer.strategy.root_device)
+        self._trainer.fit_loop._combined_loader.flattened = [epochs.loader]
         return epochs
 
     def _on_run_start(self, fetcher: Any) -> None:

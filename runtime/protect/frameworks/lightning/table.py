@@ -23,7 +23,8 @@ LIGHTNING: Final = Library(
             _TRAINER,
             f"{_PYTORCH}.loops.fit_loop:_FitLoop",
             "_load_combined_loader_states on_iteration_done>=2.5 self._combined_loader self._restarting "
-            "self._loaded_from_state_dict>=2.5 self._restart_stage>=2.5 self._resuming_from_checkpoint>=2.6",
+            "self._loaded_from_state_dict>=2.5 self._restart_stage>=2.5 self._resuming_from_checkpoint>=2.6 "
+            "setup_data _should_reload_train_dl self._data_source",
         ),
         Use(
             _TRAINER,
@@ -87,6 +88,12 @@ PATCHES: Final = (
         "_CheckpointConnector.restore_callbacks _CheckpointConnector.restore_training_state",
         "Commit between steps, continue at the restored batch, and load no checkpoint that the snapshot replaces.",
         "interop/test_recovery.py",
+    ),
+    Patch(
+        "runtime/protect/frameworks/lightning/reloading.py",
+        "_FitLoop.setup_data",
+        "Follow the loader that reload_dataloaders_every_n_epochs creates.",
+        "interop/test_trainer_options.py",
     ),
     Patch(
         "runtime/protect/frameworks/lightning/files.py",
