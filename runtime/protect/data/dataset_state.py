@@ -21,7 +21,7 @@ from ...base.state.sealing import Sealer
 from .dataset_observer import ONLY_DECLARED, DatasetObserver, Fetch, unpacked
 from .declared_observer import DeclaredObserver
 from .declared_state import DECLARED, EPOCH
-from .encoded_values import encode, has_value
+from .encoded_values import decode, encode, has_value
 from .introspection import SAMPLERS, DatasetObjects
 from .rng_log import OPENING
 from .sealed_states import sealed_states, with_workers
@@ -86,16 +86,18 @@ class DatasetState:
         self._pending = None
         if pending is not None:
             self._return_to(pending, thoroughly=True)
-            self._compare_attributes()
+            self._load_attributes()
 
     def _return_to(self, states: States, *, thoroughly: bool) -> None:
         self.observer.declared.note_read(of_samplers=True)
         self.observer.look(thoroughly=thoroughly)
         self.observer.go_to(states)
 
-    def _compare_attributes(self) -> None:
-        """A position may be from before a class had its two methods, or from a release that has relied on both."""
+    def _load_attributes(self) -> None:
+        """A position may be from before its object's state was stored. Pass on the attributes that it has instead."""
         objects = self.observer.objects
+        for name, state in self._expected.items():
+            self.observer.declared.load_entry(name, decode(state[:-1], None, in_place=False))
         differing = [
             name
             for name, state in self._expected.items()
@@ -252,7 +254,9 @@ class DatasetState:
             return self._leave_out(others) + self.observer.load(state, now, None)
         self._pending = now
         covered = [name for name in now if self.observer.declared.covers(name) and not name.endswith(DECLARED)]
-        self._expected = {name: now[name] for name in covered if has_value(now[name]) and not name.startswith(SAMPLERS)}
+        self._expected = {
+            name: now[name] for name in covered if now[name] and has_value(now[name]) and not name.startswith(SAMPLERS)
+        }
         self._records = {number: unpacked(record) for number, record in state["records"].items()}
         self._sources = unpacked(state.get("sources", {}))
         return self.observer.load(state, now, self._records)

@@ -17,6 +17,7 @@ from ...base.data.generators import States
 from ...base.data.loaders import END, length_of, name_of
 from ...base.objects.contained import Contained
 from ...base.objects.parts import has_method
+from ...base.state.plain_data import is_equal
 from ...base.state.value_bytes import from_bytes, to_bytes
 from ..state.values import Unpacker, has_state
 from .encoded_values import SortingPacker
@@ -90,6 +91,14 @@ class DeclaredStates:
                 "samples itself: keep them in the dataset"
             )
         self._loaded[name] = state, _state_of(name, holder)
+
+    def load_entry(self, name: str, value: object) -> None:
+        """Load the value of an attribute, if its object's state has an entry with the same key."""
+        label, _, key = name.rpartition(".")
+        if (holder := self.holders.get(label + DECLARED)) is not None:
+            state = holder.state_dict()
+            if isinstance(state, dict) and key in state and not is_equal(state[key], value):
+                holder.load_state_dict(state | {key: value})
 
     def note_read(self, *, of_samplers: bool) -> None:
         """The samplers, or else the other objects, have been read. They have applied their loaded states by now."""

@@ -93,7 +93,7 @@ PATCHES: Final = (
         "runtime/protect/frameworks/lightning/reloading.py",
         "_FitLoop.setup_data",
         "Follow the loader that reload_dataloaders_every_n_epochs creates.",
-        "interop/test_trainer_options.py",
+        "interop/test_recovery.py",
     ),
     Patch(
         "runtime/protect/frameworks/lightning/files.py",

@@ -814,8 +814,9 @@ def test_inferred_attributes_are_refused_without_heuristics_unless_they_are_drop
 
 
 @pytest.mark.parametrize("heuristics", ["on", "off"])
-def test_an_attribute_that_was_stored_before_its_class_had_a_state_dict_is_compared(heuristics, monkeypatch):
-    batches = Batches(DataLoader(Cursor()))
+def test_an_attribute_that_was_stored_before_its_class_had_a_state_dict_is_loaded_or_named(heuristics, monkeypatch):
+    batches = Batches(DataLoader(dataset := Cursor()))
+    dataset.level = 2
     for _ in range(3):
         next(batches)
     state = batches.state_dict()
@@ -824,5 +825,5 @@ def test_an_attribute_that_was_stored_before_its_class_had_a_state_dict_is_compa
     doubts = []
     again.on_doubt = doubts.append
     again.load_state_dict(state)
-    next(again)
-    assert doubts == ["load_state_dict() has not restored Counting.reads"]
+    assert next(again) == next(batches)
+    assert doubts == ["load_state_dict() has not restored Counting.level"]
