@@ -62,7 +62,11 @@ class Damping(lightning.Callback):
 module = Counting()
 average = Average()
 trainer = lightning.Trainer(
-    max_epochs=3, enable_checkpointing=False, callbacks=[average, Damping()], **trainer_arguments()
+    max_epochs=3,
+    reload_dataloaders_every_n_epochs=1,
+    enable_checkpointing=False,
+    callbacks=[average, Damping()],
+    **trainer_arguments(),
 )
 trainer.fit(module, *loaders)
 save(given, module, module.means, [weight.tolist() for weight in average.weights.values()])
