@@ -17,6 +17,7 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.inputs.limits import DURATION_S
 from holdfast.proto.inputs.values import argument_type, parse_duration
 from holdfast.proto.log import LEVELS
+from holdfast.proto.recovery.disputes import LOSSES
 from holdfast.proto.recovery.fallback import MODES
 from holdfast.proto.recovery.skips import parse_steps
 
@@ -251,6 +252,12 @@ GROUPS: Final = {
             "restored attributes, no file guard, no continued trackers, and no comparison of experiments. drop does "
             "the same, and also resumes from a checkpoint that has inferred state, without that state (default: "
             f"{env.HEURISTICS}, or on)",
+        ),
+        Option(
+            "--allow-inexact",
+            LOSSES,
+            "continue although a recovery or a resume has lost the position in the data, or any state (default: stop "
+            "with exit code 1 and the last good checkpoint)",
         ),
         Option(
             "--skip-bad-steps",

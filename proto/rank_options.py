@@ -37,6 +37,7 @@ class RankOptions:
     skip_bad_steps: int = 0
     skip_steps: str = ""
     audit_every: int = 0
+    allow_inexact: str = ""
     min_ranks: int = 0
     """The fewest ranks that the job continues with when lost ranks cannot be replaced; 0 means that it needs all."""
     max_ranks: int = 0

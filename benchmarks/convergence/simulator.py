@@ -109,7 +109,7 @@ class Simulator(Engine):
         self._layers = [[key for key in self.state.parameters if key[0] == layer] for layer in range(LAYERS)]
         self._initial = self._copy_blocks(range(STAGES))
         self._runner = StepRunner(self, session.lease, lambda redone: None)
-        self._runner.attach(Group(Endpoint(session.identity.address, 0), 1), Holdings())
+        self._runner.attach(Group(Endpoint(session.identity.address, 0), 1), session, Holdings())
 
     def train_step(self) -> None:
         """A step without snapshots."""

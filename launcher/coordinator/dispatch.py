@@ -86,7 +86,8 @@ def on_rank_message(  # noqa: C901
             job.recoveries.on_step_failed(now_ns, rank, message)
             return rank_events.redo_if_due(job, now_ns)
         case ReplayDiffers(generation, step) if job.membership.is_running(generation):
-            return start.replace_all(job, now_ns, f"step {step} differs when it is repeated without its loop's body")
+            job.recoveries.disputed_step = step
+            return start.replace_all(job, now_ns, f"step {step} differs when it is repeated, so it is computed again")
         case Ready():
             return elastic.on_ready(job, now_ns, rank)
         case Goodbye(_, step, ledger):

@@ -23,6 +23,7 @@ ISOLATED: Final = (
     "--standalone",
     "--local-addr=127.0.0.1",
     "--checkpoint-dir=none",
+    "--allow-inexact=all",  # The trial itself shows what differs.
     "--redirects=0",
     "--tee=0",
     *(f"--{name}=" for name in ("resume", "export-dir", "job-id", "metrics", "coordinator-bind", "rdzv-endpoint")),

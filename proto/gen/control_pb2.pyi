@@ -157,7 +157,7 @@ class Join(_message.Message):
     def __init__(self, rank: _Optional[int] = ..., live_step: _Optional[int] = ..., peers: _Optional[_Union[Ranks, _Mapping]] = ..., held: _Optional[_Union[Slots, _Mapping]] = ..., disk: _Optional[_Iterable[int]] = ..., generation: _Optional[int] = ..., incarnation: _Optional[int] = ..., plan: _Optional[str] = ..., compute: _Optional[str] = ..., until: _Optional[int] = ..., image_bytes: _Optional[int] = ..., parity: _Optional[_Union[Chunks, _Mapping]] = ..., trainer: _Optional[int] = ..., inexact_since: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[Partition, _Mapping]]] = ..., held_under: _Optional[int] = ..., before: _Optional[_Union[Earlier, _Mapping]] = ..., defers_steps: bool = ..., of_trainer: _Optional[_Union[TrainerJoin, _Mapping]] = ..., of_script: _Optional[_Union[ScriptJoin, _Mapping]] = ..., code: _Optional[str] = ..., is_outdated: bool = ..., libraries: _Optional[str] = ..., lacks_heuristics: bool = ...) -> None: ...
 
 class TrainerJoin(_message.Message):
-    __slots__ = ("ready_step", "partial_step", "reported_step", "layers", "all_layers", "recovery", "stages", "costs", "replicates", "sharded", "by_hand", "has_initial", "rejected", "tensor_parallel", "one_stage", "loop_step", "left_step", "passed_step", "can_start", "fewest_ranks", "address", "links", "address_since", "last_form", "replicas_differ", "is_audited")
+    __slots__ = ("ready_step", "partial_step", "reported_step", "layers", "all_layers", "recovery", "stages", "costs", "replicates", "sharded", "by_hand", "has_initial", "rejected", "tensor_parallel", "one_stage", "left_step", "passed_step", "can_start", "fewest_ranks", "address", "links", "address_since", "last_form", "replicas_differ", "is_audited")
     class LayersEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -194,7 +194,6 @@ class TrainerJoin(_message.Message):
     REJECTED_FIELD_NUMBER: _ClassVar[int]
     TENSOR_PARALLEL_FIELD_NUMBER: _ClassVar[int]
     ONE_STAGE_FIELD_NUMBER: _ClassVar[int]
-    LOOP_STEP_FIELD_NUMBER: _ClassVar[int]
     LEFT_STEP_FIELD_NUMBER: _ClassVar[int]
     PASSED_STEP_FIELD_NUMBER: _ClassVar[int]
     CAN_START_FIELD_NUMBER: _ClassVar[int]
@@ -220,7 +219,6 @@ class TrainerJoin(_message.Message):
     rejected: RebuildChoice
     tensor_parallel: int
     one_stage: bool
-    loop_step: int
     left_step: int
     passed_step: int
     can_start: bool
@@ -231,7 +229,7 @@ class TrainerJoin(_message.Message):
     last_form: int
     replicas_differ: bool
     is_audited: bool
-    def __init__(self, ready_step: _Optional[int] = ..., partial_step: _Optional[int] = ..., reported_step: _Optional[int] = ..., layers: _Optional[_Mapping[int, str]] = ..., all_layers: _Optional[_Mapping[int, str]] = ..., recovery: _Optional[str] = ..., stages: _Optional[_Iterable[_Union[Stage, _Mapping]]] = ..., costs: _Optional[_Mapping[int, LayerCost]] = ..., replicates: bool = ..., sharded: bool = ..., by_hand: _Optional[str] = ..., has_initial: bool = ..., rejected: _Optional[_Union[RebuildChoice, _Mapping]] = ..., tensor_parallel: _Optional[int] = ..., one_stage: bool = ..., loop_step: _Optional[int] = ..., left_step: _Optional[int] = ..., passed_step: _Optional[int] = ..., can_start: bool = ..., fewest_ranks: _Optional[int] = ..., address: _Optional[bytes] = ..., links: _Optional[_Iterable[int]] = ..., address_since: _Optional[int] = ..., last_form: _Optional[int] = ..., replicas_differ: bool = ..., is_audited: bool = ...) -> None: ...
+    def __init__(self, ready_step: _Optional[int] = ..., partial_step: _Optional[int] = ..., reported_step: _Optional[int] = ..., layers: _Optional[_Mapping[int, str]] = ..., all_layers: _Optional[_Mapping[int, str]] = ..., recovery: _Optional[str] = ..., stages: _Optional[_Iterable[_Union[Stage, _Mapping]]] = ..., costs: _Optional[_Mapping[int, LayerCost]] = ..., replicates: bool = ..., sharded: bool = ..., by_hand: _Optional[str] = ..., has_initial: bool = ..., rejected: _Optional[_Union[RebuildChoice, _Mapping]] = ..., tensor_parallel: _Optional[int] = ..., one_stage: bool = ..., left_step: _Optional[int] = ..., passed_step: _Optional[int] = ..., can_start: bool = ..., fewest_ranks: _Optional[int] = ..., address: _Optional[bytes] = ..., links: _Optional[_Iterable[int]] = ..., address_since: _Optional[int] = ..., last_form: _Optional[int] = ..., replicas_differ: bool = ..., is_audited: bool = ...) -> None: ...
 
 class ScriptJoin(_message.Message):
     __slots__ = ("snapshot_every", "layers", "sharded", "epoch_end", "possible_epoch_end", "own_step", "outdated_step", "prefers_checkpoint", "global_batch")
@@ -756,7 +754,7 @@ class Fence(_message.Message):
     def __init__(self, generation: _Optional[int] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class Form(_message.Message):
-    __slots__ = ("generation", "members", "resume_step", "fresh", "solo", "placement", "inexact", "inexact_since", "overtaken", "partition", "kept", "spans", "addresses", "by_hand", "fallback_step", "suspect_step", "skipped_steps", "skips", "faulty_ranks", "host_spans", "replays", "last_step", "handover_step", "in_burst", "replicas_differ")
+    __slots__ = ("generation", "members", "resume_step", "fresh", "solo", "placement", "inexact", "inexact_since", "overtaken", "partition", "kept", "spans", "addresses", "by_hand", "fallback_step", "suspect_step", "skipped_steps", "skips", "faulty_ranks", "host_spans", "last_step", "handover_step", "in_burst", "replicas_differ")
     class AddressesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -791,7 +789,6 @@ class Form(_message.Message):
     SKIPS_FIELD_NUMBER: _ClassVar[int]
     FAULTY_RANKS_FIELD_NUMBER: _ClassVar[int]
     HOST_SPANS_FIELD_NUMBER: _ClassVar[int]
-    REPLAYS_FIELD_NUMBER: _ClassVar[int]
     LAST_STEP_FIELD_NUMBER: _ClassVar[int]
     HANDOVER_STEP_FIELD_NUMBER: _ClassVar[int]
     IN_BURST_FIELD_NUMBER: _ClassVar[int]
@@ -816,12 +813,11 @@ class Form(_message.Message):
     skips: _containers.RepeatedCompositeFieldContainer[Skip]
     faulty_ranks: _containers.RepeatedScalarFieldContainer[int]
     host_spans: _containers.ScalarMap[int, int]
-    replays: bool
     last_step: int
     handover_step: int
     in_burst: bool
     replicas_differ: bool
-    def __init__(self, generation: _Optional[int] = ..., members: _Optional[_Iterable[_Union[Participant, _Mapping]]] = ..., resume_step: _Optional[int] = ..., fresh: bool = ..., solo: bool = ..., placement: _Optional[int] = ..., inexact: _Optional[str] = ..., inexact_since: _Optional[int] = ..., overtaken: bool = ..., partition: _Optional[_Union[Partition, _Mapping]] = ..., kept: _Optional[_Union[Partition, _Mapping]] = ..., spans: _Optional[_Iterable[int]] = ..., addresses: _Optional[_Mapping[int, bytes]] = ..., by_hand: _Optional[_Iterable[str]] = ..., fallback_step: _Optional[int] = ..., suspect_step: _Optional[int] = ..., skipped_steps: _Optional[_Iterable[int]] = ..., skips: _Optional[_Iterable[_Union[Skip, _Mapping]]] = ..., faulty_ranks: _Optional[_Iterable[int]] = ..., host_spans: _Optional[_Mapping[int, int]] = ..., replays: bool = ..., last_step: _Optional[int] = ..., handover_step: _Optional[int] = ..., in_burst: bool = ..., replicas_differ: bool = ...) -> None: ...
+    def __init__(self, generation: _Optional[int] = ..., members: _Optional[_Iterable[_Union[Participant, _Mapping]]] = ..., resume_step: _Optional[int] = ..., fresh: bool = ..., solo: bool = ..., placement: _Optional[int] = ..., inexact: _Optional[str] = ..., inexact_since: _Optional[int] = ..., overtaken: bool = ..., partition: _Optional[_Union[Partition, _Mapping]] = ..., kept: _Optional[_Union[Partition, _Mapping]] = ..., spans: _Optional[_Iterable[int]] = ..., addresses: _Optional[_Mapping[int, bytes]] = ..., by_hand: _Optional[_Iterable[str]] = ..., fallback_step: _Optional[int] = ..., suspect_step: _Optional[int] = ..., skipped_steps: _Optional[_Iterable[int]] = ..., skips: _Optional[_Iterable[_Union[Skip, _Mapping]]] = ..., faulty_ranks: _Optional[_Iterable[int]] = ..., host_spans: _Optional[_Mapping[int, int]] = ..., last_step: _Optional[int] = ..., handover_step: _Optional[int] = ..., in_burst: bool = ..., replicas_differ: bool = ...) -> None: ...
 
 class Participant(_message.Message):
     __slots__ = ("rank", "incarnation", "host", "source")

@@ -18,6 +18,14 @@ BUFFERS: Final = "buffers"
 OPTIMIZER_STATE: Final = "optimizer state"
 OPTIMIZER_SETTINGS: Final = "optimizer settings"
 GENERATORS: Final = "random generators"
+RATES: Final = "learning rates"
+GRADIENTS: Final = "gradients"
+GRADIENT_SUMS: Final = "sums of gradients"
+"""Only a rank's own notes have these three, which it takes before an update. The last stands in for GRADIENTS with
+nondeterministic kernels.
+"""
+UNREPEATABLE: Final = "the script is not repeatable"
+"""A fingerprint has this part once its rank has seen two new processes differ (proto/recovery/disputes.py)."""
 REPLICATED: Final = "sample for replicas"
 """Compared only within one generation, since another may sample other tensors."""
 DIVERGED: Final = "replicas have diverged"
@@ -29,6 +37,7 @@ _CAUSES: Final = {
     BATCH: "the loader returned different data, so its position or one of its random generators is not protected",
     INPUTS: "the loop passed other data to the model, so the position of its data or a variable is not protected",
     OPTIMIZER_SETTINGS: "a scheduler, or a counter that sets the learning rate, is not protected",
+    RATES: "a scheduler, or a counter that sets the learning rate, is not protected",
     GENERATORS: "the step drew different random numbers, for example to refill a buffer that is not protected",
 }
 """Ordered from the start of a step to its end, because an earlier difference explains the later ones."""
@@ -72,6 +81,6 @@ def likely_cause(parts: Collection[str]) -> str:
         if names := [part.removeprefix(prefix) for part in parts if part.startswith(prefix)]:
             return f"{names[0]} returned {what}, so it depends on state that is not protected"
     for part, cause in _CAUSES.items():
-        if part in parts:
+        if any(name.startswith(part) for name in parts):
             return cause
-    return "the step depends on state that is not protected, or on a nondeterministic operation"
+    return "the step depends on state that is not protected"

@@ -129,7 +129,6 @@ class TrainerJoin:
     rejected: RebuildChoice | None = None  # why it has tried those weights in vain
     tensor_parallel: int = 0  # so many consecutive ranks train only together; a stage lists all of them
     one_stage: bool = False  # whether every partition must have a single stage
-    loop_step: int = 0  # with automatic snapshots, the step that a Trainer's loop has reached in this process
     left_step: int = 0  # the step after which its script has left a Trainer's loop early
     passed_step: int = 0  # the newest step after whose body this process has continued that loop
     can_start: bool = False  # whether it can take part in a new exchange of the initial weights
@@ -414,7 +413,7 @@ class PlannedEnd:
 
 @dataclass(frozen=True, slots=True)
 class ReplayDiffers:
-    """A step that is repeated under `Form.replays` has another loss. The rank awaits its end before the update."""
+    """A repeated step differs from its first computation. The rank awaits its end, so that new processes compute it."""
 
     generation: int
     step: int
@@ -535,10 +534,8 @@ class Form:
     """The updates that --skip-bad-steps omits, under any API. The restored state may know of earlier ones."""
     host_spans: Mapping[int, int] = field(default_factory=dict)
     """If the ranks hold steps: the first rank of each run of members on one host -> that host."""
-    replays: bool = False
-    """Whether some rank of a Trainer will repeat several steps without running its loop's body for them."""
     last_step: int = 0  # the step after which some rank has left a Trainer's loop early
-    replicas_differ: bool = False  # whether any rank of a Trainer has reported that
+    replicas_differ: bool = False  # as a rank of a Trainer has reported, or as the steps that a script now redoes did
 
     @property
     def hosts(self) -> dict[int, int]:

@@ -279,6 +279,7 @@ class _Assembly:
             observers=self.observers,
         )
         session.on_fence(self.snapshotter.on_fence)
+        self.reporter.comparison.judge.abandon = self.snapshotter.abandon
         snapshots.arenas.reserve()
         self.left = LeftStep(state, snapshots, deferrer, self.notify)
         self.release.callback(deferrer.detach)

@@ -112,6 +112,7 @@ class ProtectedLoop:
         self._guard.omission.check_loop()
         for observer in self._observers:
             self.restorer.report_lost(observer.first_step_begins())
+        self.restorer.first_step_begins()
 
     @property
     def step(self) -> int:
@@ -280,9 +281,9 @@ class ProtectedLoop:
         self._guard.pause_audit()
         self._guard.omission.batch_ends()
 
-    def inexact(self, why: str) -> None:
-        """Report that the steps after the restored one may differ from an uninterrupted run."""
-        self._session.inexact(self.step, why)
+    def lacks(self, why: str) -> None:
+        """The restored state is known to lack something. See Session.lacks()."""
+        self._session.lacks(self.step, why)
 
     def restore_rng(self) -> None:
         """Undo the setup code's changes, and restore the RNG state to discard the random numbers that it drew."""

@@ -273,7 +273,7 @@ class Restorer:
             self._loop.inexact_since = self._loop.inexact_since or self.step + 1
         if formed.inexact:
             self._loop.inexact_since = formed.inexact_since
-        compares = self._comparison.resume(formed)
+        compares = self._comparison.resume(formed, is_resized=self._loop.ranks_before != ranks)
         since = self._loop.inexact_since
         return Restored(formed.generation, formed.resume_step, tuple(sources), note, since, compares=compares)
 
@@ -301,7 +301,7 @@ class Restorer:
         session.guarded(lambda: batches.load_state_dict(position))
         self._checkpoints.report.add(batches.report)
         batches.on_doubt = lambda reason: session.doubt(step, f"the data may differ after step {step}: {reason}")
-        batches.on_loss = lambda reason: session.inexact(step, f"the data differs after step {step}: {reason}")
+        batches.on_loss = lambda reason: self.lacks_data(f"the data differs after step {step}: {reason}")
         doubt = batches.doubt
         if doubt.lost:
             self.report_lost(list(doubt.lost))
@@ -312,6 +312,13 @@ class Restorer:
                 report()
             else:
                 doubt.watch(report)
+
+    def lacks_data(self, why: str) -> None:
+        """The position in the data is lost. Another layout or another job implies that; otherwise the job stops."""
+        if self._loop.ranks_before == self._session.identity.world_size and not launch.is_other_job():
+            self._session.require(self.step, why, "data")
+        self._session.inexact(self.step, why)
+        self._comparison.judge.excuse_data()
 
     def _data_shard(self) -> tuple[int, int]:
         """This rank's shard and their number, unless its loader shows them. The ranks of a replica read the same."""
@@ -345,7 +352,8 @@ class Restorer:
             self._session.lease.renew(Phase.SCRIPT)
         self._rebuild.forget()
         self._state.gather()
-        self.report_unprotected(self._state.objects.unrestored())
+        if names := self._state.objects.unrestored():
+            self._session.lacks(self.step, f"cannot restore {'; '.join(names)}")
         attributes = self._session.guarded(self._state.set_attributes)
         self.report_lost([*attributes, *self._state.objects.lost(), *self._rebuild.lost])
         for note in filter(None, (state.note for state in self._state.objects.implicit())):
@@ -360,6 +368,10 @@ class Restorer:
         if self.generators is not None:
             rng.restore(self.generators, self._device.devices)
         self.generators = None
+
+    def first_step_begins(self) -> None:
+        """Call once the script has created its variables. Stops the job if essential state is lost."""
+        self._comparison.first_step_begins()
 
     def end_setup(self) -> None:
         """Call at the first commit, after which nothing can be undone."""
@@ -392,7 +404,8 @@ class Restorer:
 
     def report_outside(self, attributes: list[str]) -> None:
         """Report the state that searches have found, and these attributes of modules."""
-        self.report_unprotected(self._state.outside.essential)
+        if names := self._state.outside.essential:
+            self._session.doubt_state(self.step, names)
         self._session.lost_values(self.step, [*self._state.outside.variables, *attributes])
         self._report_dropped(attributes)
 
@@ -404,8 +417,3 @@ class Restorer:
     def _report_dropped(self, names: Sequence[str]) -> None:
         if names and self.step and registry.mode() == "drop" and launch.is_new():
             self._session.inexact(self.step, f"--heuristics drop continues without {listed(names)}")
-
-    def report_unprotected(self, names: list[str]) -> None:
-        """Report state that was not restored, and without which the recovery is not exact."""
-        if names:
-            self._session.doubt_state(self.step, names)

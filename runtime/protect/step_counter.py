@@ -63,6 +63,7 @@ class StepCounter:
 
     def updating(self) -> None:
         """Call when an optimizer's step begins."""
+        self._comparison.updating()
         self._pace.enter(OPTIMIZER)
 
     def continuing(self) -> None:

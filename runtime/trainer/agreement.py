@@ -16,12 +16,13 @@ import torch
 
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.lease import Phase
+from holdfast.proto.messages.rank import ReplayDiffers
 from holdfast.proto.recovery.durability import Holdings
 from holdfast.proto.recovery.fallback import stage_numbers
 from holdfast.proto.recovery.neighbours import LayerLayout, start_warning
 
 from ..base.device.determinism import NOT_REPEATABLE, is_repeatable
-from ..base.rank.heartbeat import Lease
+from ..base.rank.session import Session
 from .comm.group import allgather_json
 from .engine import Engine
 from .layers.tied_weights import Tie, agree
@@ -31,7 +32,7 @@ log = logging.getLogger(__name__)
 
 
 def agree_on_start(
-    engine: Engine, lease: Lease, holdings: Holdings, left: Sequence[str]
+    engine: Engine, session: Session, holdings: Holdings, left: Sequence[str]
 ) -> tuple[tuple[Tie, ...], str, list[Holdings]]:
     """Compare the ranks' positions, parameters and snapshots. Collective. Raises ConfigError if they disagree.
 
@@ -39,6 +40,7 @@ def agree_on_start(
     the run is inexact from here on (empty if it is exact), and the holdings of all ranks.
     """
     group = engine.group
+    lease = session.lease
     lease.renew(Phase.USER)
     data = engine.prefetcher.report(engine.step)
     names = [f"{layer}.{name}" for layer, name in engine.worked]
@@ -72,15 +74,25 @@ def agree_on_start(
     forgotten = ", ".join(sorted({name for row in stages for name in row["outside"]}))
     engine.unrepeatable = max((found for *_, found in own.values() if found is not None), default=None)
     differs = engine.unrepeatable if is_repeatable(engine.device.device) else NOT_REPEATABLE
-    notes = (
-        other,
-        engine.adjustments.agree(engine.step, by_hand, groups),
-        forgotten and f"no snapshot includes {forgotten}",
-        "" if group.generation <= 1 and not engine.step else differs,
-    )
+    unknown = engine.adjustments.agree(engine.step, by_hand, groups)
+    forgotten = forgotten and f"no snapshot includes {forgotten}"
+    if not engine.lossy.allowed:
+        _require_state(session, engine.step, data=other, settings=unknown, forgotten=forgotten)
+    notes = (other, unknown, forgotten, "" if group.generation <= 1 and not engine.step else differs)
     if other := "; ".join(filter(None, notes)):
         engine.lossy.began(engine.step + 1)
     return ties, other, [Holdings(*held) for _, held, *_ in own.values()]
+
+
+def _require_state(session: Session, step: int, *, data: str, settings: str, forgotten: str) -> None:
+    """Return only if the job may continue with these losses. Each is a description, or empty."""
+    if forgotten and step:
+        session.require(step, forgotten)
+    if data:
+        session.require(step, data, "data")
+    if settings and session.managed and not session.allows("all"):  # New processes run the loop that has made them.
+        session.send(ReplayDiffers(session.generation, step + 1))
+        session.await_end()
 
 
 def _warn_of_edges(engine: Engine, hosted: Mapping[int, Sequence[int]]) -> None:

@@ -29,6 +29,7 @@ from ..base.data.microbatch import Batch
 from ..base.device import rng
 from ..base.rank.heartbeat import Lease
 from ..base.rank.phase_timer import PhaseTimer
+from ..base.rank.session import Session
 from . import replica_buffers
 from .agreement import agree_on_start
 from .comm.group import Group
@@ -102,12 +103,14 @@ class StepRunner:
         self._reducer.abort()
         self._before = None
 
-    def attach(self, group: Group, holdings: Holdings, left: Sequence[str] = ()) -> tuple[str, list[Holdings]]:
+    def attach(
+        self, group: Group, session: Session, holdings: Holdings, left: Sequence[str] = ()
+    ) -> tuple[str, list[Holdings]]:
         """Start training over `group`. For the other arguments, the result and the errors, see agree_on_start()."""
         self._tied = TiedGradients()
         self._executor.attach(group)
         self.engine.attach(group)
-        self._trained_ties, inexact, all_holdings = agree_on_start(self.engine, self._lease, holdings, left)
+        self._trained_ties, inexact, all_holdings = agree_on_start(self.engine, session, holdings, left)
         self._take_parts(tied={name for tie in self._trained_ties for name in tie.names})
         self._counted = _counted_here(self.engine.plan, self.engine.rank, self.engine.state, self._trained_ties)
         if self.engine.tensor_group.index:  # Member 0 counts the parameters that the group has in common.

@@ -121,7 +121,6 @@ class Worker:
         self._pace = PaceWindow()
         self._first = True
         """Whether the next step is the first of its generation."""
-        self._loop_step = 0
         self._suspect_step = 0
         self._began = 0
         """The first step of this generation."""
@@ -144,7 +143,6 @@ class Worker:
         Every rank must run the same collectives, whether it runs a step for the first time or repeats it. A validation
         that was due at the resume step therefore runs first.
         """
-        self._loop_step = number
         self.runner.phases.switch()
         self._validate()
         while self.step < number:
@@ -171,7 +169,7 @@ class Worker:
         self._began = step if first else self._began
         lease.committed(step, gathered.loss, seconds, gathered.tokens, session.trainer)
         self._record_values()
-        self._losses.committed(step, gathered.loss)
+        self._losses.committed(step)
         urgent = first or durability.protected_under() != before.protected_under()
         urgent = urgent or before.sealed < self._began <= durability.sealed  # a planned membership change may start
         session.committed(step, gathered.loss, durability, first=first, urgent=urgent)
@@ -374,7 +372,6 @@ class Worker:
                 rejected=self._candidates.rejected,
                 tensor_parallel=engine.config.tensor_parallel,
                 one_stage=engine.config.in_rounds,
-                loop_step=self._loop_step if self._is_exact and snapshots.schedule.auto else 0,
                 left_step=self.early_end.left_step,
                 passed_step=self.early_end.passed_step,
                 can_start=self._can_start(),
@@ -428,7 +425,7 @@ class Worker:
             if self.gatherer is not None and self.gatherer.asks:
                 fetch_other_parts(engine, self.memory, formed)
             return replace(restored, inexact_since=engine.lossy.since)
-        ahead, holdings = self.runner.attach(group, snapshots.holdings(), formed.by_hand)
+        ahead, holdings = self.runner.attach(group, session, snapshots.holdings(), formed.by_hand)
         if self._migration is not None:
             self._migration.start()
         restored, inexact = choose_weights(engine, self._candidates, formed, restored)
@@ -457,7 +454,7 @@ class Worker:
         note = "; ".join(filter(None, (restored.note, ahead)))
         starts_over = formed.fresh and not engine.deterministic_start
         is_undone = NOT_FINITE in session.reason or UNEQUAL in session.reason
-        compares = self._losses.resume(comparable=not starts_over and not is_undone, replays=formed.replays)
+        compares = self._losses.resume(comparable=not starts_over and not is_undone, is_exact=self._is_exact)
         values = [name for observer in self.observers for name in observer.first_step_begins()]
         lost = (*values, *engine.outside.variables)
         return replace(restored, note=note, inexact_since=engine.lossy.since, compares=compares, lost=lost)

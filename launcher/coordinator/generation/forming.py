@@ -49,8 +49,6 @@ from .trainer_sequence import left_behind
 
 REPORT_NS: Final = 2_000_000_000
 """How long reports that leave nothing to resume from are trusted. Parity may complete while ranks wait for others."""
-LAG_STEPS: Final = 2
-"""A Trainer may repeat this many steps although each has a snapshot. Those keep the values of the newest."""
 FOREVER_NS: Final = 1 << 62
 
 
@@ -311,8 +309,7 @@ def _form(job: Job, now_ns: int, division: Division, *, solo: bool) -> list[Acti
         skips=job.recoveries.redo.failed.skips,
         host_spans=host_spans(members) if any(joined.defers_steps for joined in joins.values()) else {},
         last_step=max(joined.of_trainer.left_step for joined in joins.values()),
-        replicas_differ=any(joined.of_trainer.replicas_differ for joined in joins.values()),
-        replays=any(joined.of_trainer.loop_step > decision.step + LAG_STEPS for joined in joins.values()),
+        replicas_differ=job.recoveries.redoes_replicas or any(one.of_trainer.replicas_differ for one in joins.values()),
     )
     return [*actions, *job.publisher.propose(form)]
 

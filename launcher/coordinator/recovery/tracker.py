@@ -61,6 +61,8 @@ class RecoveryTracker:
         """For each loop of a `protect()` script, the newest step that all ranks are known to have held."""
         self.has_never_held = False
         """Whether this coordinator has started the loop from step 0, and seen no snapshot on all ranks since."""
+        self.disputed_step = 0
+        """The step that the next generation must compute again, because it has differed when it was repeated."""
         self._recovery: Recovery | None = None
         self._resumed: Resumed | None = None  # committed, but not reported yet
         self._verifier = Verifier()
@@ -123,6 +125,11 @@ class RecoveryTracker:
         """The steps whose snapshots are shares of replicas that differ. They count as missing."""
         return frozenset(self._verifier.mixed)
 
+    @property
+    def redoes_replicas(self) -> bool:
+        """Whether a script goes back because its replicas have differed, so that the recorded steps are no reference."""
+        return self._replicas.suspect is not None and not self._membership.policy.owns_step
+
     def prepare_verification(self, division: Division, reachable: Callable[[int], Reachable]) -> Resume:
         """Choose the step that a `protect()` script resumes from, and expect the steps that it will recompute.
 
@@ -141,8 +148,9 @@ class RecoveryTracker:
             if earlier is not None and earlier.step not in avoided and (ends or verifier.accepts(earlier.step)):
                 chosen = earlier
         if division.kept == division.partition:
-            chosen = self._with_equal_replicas(chosen, division.kept.number, reachable)
+            chosen = self._before_suspects(chosen, division.kept.number, reachable)
         self._last_run = self._membership.generation
+        self.disputed_step = 0
         if any(source.kind in INEXACT for source in chosen.sources.values()):
             verifier.invalid_from(chosen.step + 1)  # The recorded steps are not those that will follow.
         verifier.formed(tuple(sorted(joins)), chosen.step, newest.step)
@@ -150,10 +158,10 @@ class RecoveryTracker:
         self.has_never_held = chosen.step == 0
         return chosen
 
-    def _with_equal_replicas(self, chosen: Resume, kept: int, reachable: Callable[[int], Reachable]) -> Resume:
-        """Avoid a step after which the replicas should not have differed."""
+    def _before_suspects(self, chosen: Resume, kept: int, reachable: Callable[[int], Reachable]) -> Resume:
+        """Avoid a step that is disputed, or after which the replicas should not have differed."""
         verifier = self._verifier
-        unequal = self._replicas.unequal_from(self._last_run)
+        unequal = self._replicas.unequal_from(self._last_run) or self.disputed_step
         if not 0 < unequal <= chosen.step:
             return chosen
         joins = list(self._membership.joins.values())

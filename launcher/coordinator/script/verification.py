@@ -27,6 +27,7 @@ from holdfast.proto.messages.fingerprint import (
     OPTIMIZER_STATE,
     REPLICATED,
     SAMPLES,
+    UNREPEATABLE,
     WEIGHTS,
     Fingerprint,
     likely_cause,
@@ -60,7 +61,7 @@ class Difference:
 
 @dataclass(frozen=True, slots=True)
 class Noise:
-    """A recomputed step whose result differs no more than nondeterministic kernels explain."""
+    """A recomputed step whose result differs no more than nondeterministic kernels or an unseeded script explain."""
 
     step: int
     parts: tuple[str, ...]
@@ -69,6 +70,8 @@ class Noise:
     """False if the size of the difference is unknown."""
 
     def __str__(self) -> str:
+        if UNREPEATABLE in self.parts:
+            return f"step {self.step} differs in each process, as the steps of an unseeded script do"
         if self.is_close:
             result = f"its update differs by less than {UPDATE_TOLERANCE:.0%}, as nondeterministic kernels explain"
         else:
@@ -90,6 +93,8 @@ def judge(rank: int, before: Fingerprint | None, old: Fingerprint, new: Fingerpr
     parts = tuple(sorted(_different_parts(old, new) - {REPLICATED}))
     if not parts:
         return None
+    if UNREPEATABLE in new.parts:
+        return Noise(new.step, (*parts, UNREPEATABLE), (), is_close=False)
     if not new.sums:
         return Difference(new.step, rank, parts, likely_cause(parts))
     if certain := tuple(part for part in parts if part in _REPEATABLE or part.startswith((INDICES, SAMPLES))):

@@ -9,6 +9,7 @@ from typing import Final
 from .protection import Protection
 
 VARIABLE: Final = "a variable: "
+DIGEST: Final = "digest: "
 OF_SEARCH: Final = ("cleared: ", "changed: ", "judged")
 """The prefixes of the stored entries that are not names. Only checkpoints of 0.8.0 have the first and the last."""
 
@@ -30,6 +31,8 @@ class Findings:
     def __init__(self) -> None:
         self.names: list[str] = []
         """Such as "layer 3: calls of gate (Gate)"."""
+        self.digests: dict[str, int] = {}
+        """What DoubtedState.digests() has returned at the end of the last step."""
         self._variables: set[str] = set()
 
     @property
@@ -44,7 +47,12 @@ class Findings:
 
     def stored(self) -> list[str]:
         """The findings, for a snapshot."""
-        return [VARIABLE + name if name in self._variables else name for name in self.names]
+        digests = [f"{DIGEST}{digest} {name}" for name, digest in self.digests.items()]
+        return [*(VARIABLE + name if name in self._variables else name for name in self.names), *digests]
+
+    def forget(self, names: Iterable[str]) -> None:
+        """The job continues without this state. A search finds it again if it is still in no snapshot."""
+        self.names = [name for name in self.names if name not in names]
 
     def load(self, stored: Iterable[str]) -> None:
         """Add the result of stored()."""
@@ -55,7 +63,10 @@ class Findings:
             self._add(text)
 
     def _add(self, text: str) -> None:
-        if not text.startswith(OF_SEARCH) and text not in self.names:
+        if text.startswith(DIGEST):
+            digest, _, name = text.removeprefix(DIGEST).partition(" ")
+            self.digests[name] = int(digest)
+        elif not text.startswith(OF_SEARCH) and text not in self.names:
             self.names.append(text)
 
     def locate(self, protection: Protection) -> DoubtedState:

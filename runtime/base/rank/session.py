@@ -15,6 +15,7 @@ import logging
 import math
 import mmap
 import os
+import signal
 import sys
 import time
 from collections.abc import Callable, Sequence
@@ -42,6 +43,7 @@ from holdfast.proto.messages.rank import (
 from holdfast.proto.messages.skips import StepFailed
 from holdfast.proto.phrases import listed
 from holdfast.proto.rank_options import options_in
+from holdfast.proto.recovery.disputes import Loss, refusal
 from holdfast.proto.recovery.durability import Durability
 from holdfast.proto.trace import users_names
 
@@ -73,6 +75,10 @@ MIXED = (
 NEW_RUNS = (
     "these trackers have started new runs, because protect() names the checkpoint folder only after their start: {}. "
     "To continue a run, pass --checkpoint-dir and --resume latest to `holdfast run`, or give the run a fixed id"
+)
+EDITED_CODE = (
+    "a recovery would run other code, because {} has changed during the job. Undo that change, or keep it, and launch "
+    "the job again"
 )
 NO_HEURISTICS = (
     "heuristics are off: only the state that the script has passed, or that its framework declares, is protected. "
@@ -376,8 +382,33 @@ class Session:
         self._member.send(replace(report, generation=self.generation))
         raise Fenced(self._member.await_fence(self.generation), self._member.reason) from None
 
+    def allows(self, loss: Loss) -> bool:
+        """Whether the job continues with this kind of loss."""
+        return self.identity.allow_inexact in (loss, "all")
+
+    def require(self, step: int, why: str, loss: Loss = "all") -> None:
+        """The restored state of `step` is known to lack something. Stop the job, unless the user allows that.
+
+        The process runs no more of the script, because a `finally` block or a signal handler could save that state.
+        """
+        if self.allows(loss):
+            return
+        reason = refusal(step, why, loss, launch.changes())
+        if self._member is None:
+            raise JobFailed(reason)
+        for name in self.identity.signals:
+            signal.signal(signal.Signals[name], signal.SIG_DFL)
+        sys.stdout.flush()
+        self.notify_agent(failed=reason)
+        self.await_end()
+
+    def lacks(self, step: int, why: str, loss: Loss = "all") -> None:
+        """Like require(), and report the run as inexact if it continues."""
+        self.require(step, why, loss)
+        self.inexact(step, why)
+
     def inexact(self, step: int, note: str) -> None:
-        """Report that the steps after the restored `step` may differ from an uninterrupted run."""
+        """Report that the steps after the restored `step` may differ, for a reason that does not stop a job."""
         log.warning("%s", note)
         if self._member is not None:
             self._member.restored(Restored(self.generation, step, (), note, step + 1))
@@ -389,7 +420,7 @@ class Session:
     def unprotected(self, line: str, *, resumed_from: int) -> None:
         """Warn about state that is in no snapshot. `resumed_from` is the step of a recovery that has lost it, or 0."""
         if resumed_from:
-            self.inexact(resumed_from, line)
+            self.lacks(resumed_from, line)
         elif not (self.identity.own_loop and self.identity.rank):
             log.warning("%s", line)
 
@@ -534,9 +565,11 @@ class Session:
                 setup.looping(True)
 
     def with_changed_code(self, restored: Restored) -> Restored:
-        """Name the code that differs from that of the restored state. Within one launch, the recovery is inexact."""
+        """Name the code that differs from that of the restored state. Within one launch, that stops the job."""
         changes = launch.changes() if restored.sources else ""
         if changes and not launch.is_new():
+            if not self.allows("all"):
+                self.fail(EDITED_CODE.format(changes))
             note = "; ".join(filter(None, (restored.note, f"the code has changed during the job: {changes}")))
             return replace(restored, note=note, inexact_since=restored.inexact_since or restored.step + 1)
         if launch.is_new() and restored.sources and not self.identity.rank:

@@ -2,7 +2,7 @@
 
 A launch is one start of a job by its user or scheduler, with all of its recoveries. Each snapshot has its record.
 
-    the state is of this launch       a recovery: everything is restored, and other code makes it inexact
+    the state is of this launch       a recovery: everything is restored, and other code stops the job
     of an earlier one in this folder  the job continues: progress is restored, and the trackers continue their runs
     of any other                      a branch: progress is restored, and the other job's outputs are left alone
 """
@@ -125,6 +125,11 @@ def restored(state_origin: Mapping[str, Any]) -> None:
 def is_new() -> bool:
     """Whether the state that was loaded last is from another launch."""
     return _process.restored is not None and _process.restored.id != _process.id
+
+
+def is_other_job() -> bool:
+    """Whether that state is from a launch with other code, arguments or settings."""
+    return is_new() and (json.loads(json.dumps(training())) != restored_training() or bool(changes()))
 
 
 def changed_files() -> list[str]:

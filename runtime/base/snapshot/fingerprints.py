@@ -20,10 +20,21 @@ from typing import Any, Final
 import numpy as np
 import torch
 
-from holdfast.proto.messages.fingerprint import BATCH, BUFFERS, GENERATORS, OPTIMIZER_SETTINGS, OPTIMIZER_STATE, WEIGHTS
+from holdfast.proto.messages.fingerprint import (
+    BATCH,
+    BUFFERS,
+    GENERATORS,
+    GRADIENT_SUMS,
+    GRADIENTS,
+    OPTIMIZER_SETTINGS,
+    OPTIMIZER_STATE,
+    WEIGHTS,
+)
+from holdfast.proto.recovery import disputes
 
 from ..device.backend import Device, host_memory
 from ..state.digest import MIN_SAMPLES, hash_of, sample, sample_by_index, windows
+from ..state.dtensor import local_of
 from ..state.inspection import Items, all_items, attributes_of, instances_in, is_of
 from ..state.owner import Entry
 from ..state.tensor_views import DTYPES, bytes_of
@@ -35,9 +46,16 @@ copies contiguous views with one kernel, but strided ones one by one.
 SMALL_BYTES: Final = 8192
 """Other tensors up to this size are read completely. The state of a random generator is smaller."""
 BATCH_TENSORS: Final = 8
+GRADED: Final = 4
 SUMS: Final = 16
 _TOPICS: Final = {"rng": GENERATORS, "extra": "extra state of modules", "gradients": "accumulated gradients"}
-_UNCOMPARED: Final = ("user.trainer.", "user.callback values.", "user.run.data", "user.run.turn")
+_UNCOMPARED: Final = (
+    "user.trainer.",
+    "user.callback values.",
+    "user.script variables.",
+    "user.run.data",
+    "user.run.turn",
+)
 """A framework's logged metrics may be timings, and a loader may describe the same position in several ways."""
 
 Samples = dict[str, list[torch.Tensor]]
@@ -174,6 +192,24 @@ def sample_data(part: str, data: Any, device: Device) -> Digests:
     """Sample a batch or a model's arguments as they are now. Data without tensors has no digest."""
     views = _data_views(data, BATCH_TENSORS)
     return _digests({part: _alike(views)}, device) if views else dict
+
+
+def sample_gradients(parameters: Sequence[torch.Tensor], device: Device, *, has_noise: bool) -> Digests:
+    """Sample the gradients of a few parameters. With noise, they are summed with signs that hide their mean."""
+    gradients = [local_of(one.grad) for one in parameters[:: len(parameters) // GRADED + 1] if one.grad is not None]
+    views = [view for view in _data_views(gradients, GRADED) if view.is_floating_point()]
+    if not views or not has_noise:
+        return _digests({GRADIENTS: _alike(views)}, device) if views else dict
+    samples = _gather(_alike(views))
+    mark = device.mark()
+
+    def sums() -> dict[str, int]:
+        values = np.concatenate([tensor.cpu().double().numpy() for tensor in _on_host(samples, device, mark)])
+        signs = np.random.default_rng(0).choice([-1.0, 1.0], (disputes.SUMS, len(values)))
+        with np.errstate(all="ignore"):
+            return {GRADIENT_SUMS: disputes.packed_sums((signs @ values).tolist())}
+
+    return sums
 
 
 def sample_batch(part: str, batch: Any, device: Device) -> Digests:

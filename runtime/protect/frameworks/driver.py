@@ -260,8 +260,8 @@ class Driver:
         return self._run.timed(batches, has_workers=True) if self.has_begun else batches
 
     def inexact(self, why: str) -> None:
-        """Report that the steps after the restored one may differ from an uninterrupted run."""
-        self._run.inexact(why)
+        """The restored state is known to lack something. See Session.lacks()."""
+        self._run.lacks(why)
 
     def notify(self, text: str) -> None:
         """Print a message for the user, on rank 0 only."""

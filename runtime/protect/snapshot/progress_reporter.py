@@ -8,12 +8,14 @@ import os
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future, wait
 from dataclasses import replace
+from functools import cache
 from typing import Any
 
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
-from holdfast.proto.messages.fingerprint import COMPARED_STEPS, INDICES, REPLICATED, SAMPLES, Fingerprint
+from holdfast.proto.messages.fingerprint import COMPARED_STEPS, INDICES, REPLICATED, SAMPLES, UNREPEATABLE, Fingerprint
 from holdfast.proto.messages.rank import SnapshotReport
+from holdfast.proto.recovery.disputes import Level
 
 from ...base.device.backend import Device
 from ...base.device.streams import polling_thread
@@ -87,13 +89,14 @@ class Reporter:
 
     def next_step(self, *, may_resume_here: bool) -> None:
         """After updated(): note the next step's data only if a recovery may compare it."""
+        self.comparison.follows_snapshot = self.fingerprints_next
         self.comparison.is_wanted = may_resume_here or self.fingerprints_next
 
     def forget(self) -> None:
         """Discard what was noted in steps that will be computed again."""
         self._updates = 0
         self._read_step = 0
-        self.comparison.is_wanted = True
+        self.comparison.is_wanted = self.comparison.follows_snapshot = True
         self._fingerprinter.skip()
 
     def send(self, report: SnapshotReport) -> None:
@@ -103,7 +106,7 @@ class Reporter:
     def snapshotted(self, report: SnapshotReport, entries: Iterable[Entry]) -> None:
         """Report the step that has just been committed, whose snapshot has these entries."""
         self._updates = 0
-        self.comparison.is_wanted = True
+        self.comparison.is_wanted = self.comparison.follows_snapshot = True
         if not self.verifies:
             self.send(report)
             return
@@ -133,13 +136,17 @@ class Reporter:
 
     def _take(self, step: int, entries: Iterable[Entry], sampled: Digests | None = None) -> Callable[[], Fingerprint]:
         state, generation = self._state, self._session.generation
-        parts, peers = self._fingerprinter.take(sampled or state.listed, entries, state.param_groups), state.peers()
+        parts = cache(self._fingerprinter.take(sampled or state.listed, entries, state.param_groups))
+        if sampled is None:
+            self.comparison.finished(step, parts)
+        marks = {UNREPEATABLE: 1} if self.comparison.judge.noise < Level.END else {}
+        peers = state.peers()
         place = peers.index(self._session.identity.rank)
         neighbours = (*peers[max(0, place - 1) : place], *peers[place + 1 : place + 2])
         sums: Callable[[], tuple[float, ...]] = tuple
         if sampled is None and self.comparison.has_noise:
             sums = self._fingerprinter.sums(state.listed)
-        return lambda: Fingerprint(generation, step, parts(), neighbours, self._passive, sums())
+        return lambda: Fingerprint(generation, step, parts() | marks, neighbours, self._passive, sums())
 
     def _in_order(self, send: Callable[[], None]) -> None:
         if self._thread is None:

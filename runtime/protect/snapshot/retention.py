@@ -187,14 +187,17 @@ class ScriptRetention:
                     self._decisions.wait(PAUSE_S)
         self._snapshots.saver.is_waived = False
 
+    def discard_superseded(self) -> None:
+        """If a recomputed step differs, some ranks must not hold its first version and others its second."""
+        if self._superseded:
+            self._snapshots.wait_for_copy()
+            self._snapshots.discard(NO_STEP, among=self._superseded)
+            self._superseded = []
+
     def await_copy(self, *, precedes_redo: bool) -> None:
         """Wait for the copy of the live state, or skip the snapshot if the copy does not start soon."""
         snapshots = self._snapshots
-        if self._superseded:
-            # If a recomputed step differs, some ranks must not hold its first version and others its second.
-            snapshots.wait_for_copy()
-            snapshots.discard(NO_STEP, among=self._superseded)
-            self._superseded = []
+        self.discard_superseded()
         # No decision can come before this rank's report, which follows the step on the device. The host may be ahead.
         while snapshots.waiting and not (self._late or self._reporter.has_sent(PAUSE_S)):
             pass

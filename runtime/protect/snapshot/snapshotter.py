@@ -274,6 +274,11 @@ class Snapshotter:
         else:  # Without the lost rank's shard, this one's would only delay the restart.
             self._just_in_time.give_up()
 
+    def abandon(self) -> None:
+        """Let no recovery and no checkpoint have the current step, which differs from its first computation."""
+        self._just_in_time.give_up()
+        self._retention.discard_superseded()
+
     def resumed(self, step: int, *, partition: int, suspect_step: int) -> None:
         """Prepare to resume after `step`, which was snapshotted under `partition`. Newer steps will be recomputed."""
         self._snapshots.resumed(step)

@@ -127,7 +127,7 @@ class ReplicaCheck:
         """Begin a generation at `step`. Other hosts' parity may have kept one that the job had to undo."""
         self._engine.replicas_differ |= replicas_differ
         if not self.trusted([step]):
-            self._session.inexact(step, f"{self._undoing}, and the job could not return to a step before that")
+            self._session.lacks(step, f"{self._undoing}, and the job could not return to a step before that")
         self._undoing = ""
 
     def _resolve(self, finding: str, checksums: Mapping[str, int]) -> None:
@@ -174,7 +174,7 @@ class ReplicaCheck:
     def _report_spread(self) -> None:
         engine = self._engine
         engine.lossy.began(engine.step + 1)
-        self._session.inexact(engine.step, f"the replicas differ, and rank {engine.rank} was restored from another one")
+        self._session.lacks(engine.step, f"the replicas differ, and rank {engine.rank} was restored from another one")
 
     def _stamped(self, job: CopyJob) -> CopyJob:
         """Add its checksums to a share, or none if its step has been compared (copy thread)."""
