@@ -9,6 +9,8 @@ checkpoint or from either writer, so readers must allow for that. No I/O.
 import json
 from typing import Any, Final, NotRequired, TypedDict
 
+SCRIPT_VARIABLES: Final = "script variables"
+"""The object under "user" that has the variables which a script has not declared."""
 MASTER: Final = "fp32"
 """The name of the state that holds a parameter's float32 master copy, as in the universal format."""
 BY_PATH: Final = ("devices", "dim_orders")

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import functools
 import os
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -19,12 +19,15 @@ if TYPE_CHECKING:
     import torch
 
     from .base.objects.findings import Findings
+    from .base.objects.protection import Protection
     from .base.observer import LoopObserver, ObservedLoop
+    from .base.rank.config import Identity
     from .base.repeat.hooks import AgentHook, Setup, SetupHook
     from .protect.data.dataset_observer import DatasetObserver, Fetch
     from .protect.data.introspection import DatasetObjects
     from .protect.frameworks.views import Owners, Training
     from .protect.state.adapters import Implicit
+    from .protect.state.variables import Variables
     from .recorder import Files
 
 _IS_INSTALLED: Final = Path(__file__).with_name("heuristics").joinpath("__init__.py").exists()
@@ -139,6 +142,15 @@ def program_state(
     from .heuristics.attributes.auxiliary_state import program_state
 
     return program_state(owners, protected, models, training, parts)
+
+
+def script_variables(protection: Callable[[], Protection], *, by_script: bool, identity: Identity) -> Variables | None:
+    """What restores a script's own variables."""
+    if not has_heuristics():
+        return None
+    from .heuristics.variables.script import ScriptVariables
+
+    return ScriptVariables(protection, by_script=by_script, rank=identity.rank, ranks=identity.world_size)
 
 
 def hook_variables(hooks: Sequence[object]) -> Mapping[str, object]:

@@ -17,6 +17,7 @@ from typing import Any, Final
 
 from ..formats.builder import CLIENT
 from ..formats.configs import ADAPTER_CONFIG, GENERATION_CONFIG, MODEL_CONFIG
+from ..snapshot_metadata import SCRIPT_VARIABLES
 from ..universal.accounting import (
     AVERAGE,
     CONFIGS,
@@ -80,7 +81,8 @@ def _saved_tensors(checkpoint: Checkpoint) -> Found:
     yield from _inside(checkpoint.topic("client"), (), checkpoint)
     if any(state == "extra" for _, state in checkpoint.states):
         for rank in reversed(_ranks(checkpoint)):  # An object may be on one rank only, and otherwise rank 0 decides.
-            yield from _inside(rank.get("user"), (), checkpoint)
+            declared = {name: state for name, state in rank.get("user", {}).items() if name != SCRIPT_VARIABLES}
+            yield from _inside(declared, (), checkpoint)
     for name, span in checkpoint.opaque.items():
         if (custom := re.fullmatch(_CUSTOM, name)) and isinstance(checkpoint.root, Path):
             from ..formats.torch_files.read import read_torch

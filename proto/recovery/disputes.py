@@ -106,8 +106,8 @@ def _is_among(part: str, digest: int, others: Collection[int], tolerance: float)
 def refusal(step: int, why: str, loss: Loss, changes: str) -> str:
     """The error with which a job stops instead of training on from the restored `step`."""
     changed = f" Changed since that step was saved: {changes}." if changes else ""
-    remedy = "Read the data with run.batches(), or give it" if loss == "data" else "Pass it to protect(), or give it"
+    remedy = "give the data a state_dict(), or read it with run.batches()" if loss == "data" else "protect that state"
     return (
-        f"stopped instead of continuing inexactly from step {step}: {why}.{changed} {remedy} a complete state_dict(); "
-        f"`holdfast check` names such state. To continue as it is, pass --allow-inexact {loss} to `holdfast run`"
+        f"stopped instead of continuing inexactly from step {step}: {why}.{changed} For an exact run, {remedy}; "
+        f"`holdfast check` names it. To continue as it is, pass --allow-inexact {loss} to `holdfast run`"
     )

@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.recovery.disputes import Loss
 from holdfast.proto.trace import TraceRequest
 
 from .objects.findings import Findings
@@ -36,6 +37,8 @@ class ObservedRank(Protocol):
     generation: int
     solo: bool
 
+    def allows(self, loss: Loss) -> bool: ...
+    def require(self, step: int, why: str) -> None: ...
     def refuse(self, error: ConfigError) -> NoReturn: ...
     def fail(self, reason: str) -> NoReturn: ...
     def at_success(self, call: Callable[[], None]) -> None: ...
@@ -115,6 +118,10 @@ class LoopObserver:
 
     def first_step_begins(self) -> Sequence[str]:
         """The script has created its variables. Return the names of the values that a restart has lost."""
+        return ()
+
+    def restarted_data(self) -> Sequence[str]:
+        """The first step after a restore has read its data. Return the names of the sources that have started over."""
         return ()
 
     def note_batch(self, batch: object) -> None:

@@ -38,7 +38,7 @@ class Protected:
     @property
     def step(self) -> int:
         """The number of steps committed so far: 0 at a fresh start."""
-        return self._implementation.step
+        return self._implementation.read_step()
 
     @property
     def safe_step(self) -> int:

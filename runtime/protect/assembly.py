@@ -15,6 +15,7 @@ from torch.nn.modules.module import register_module_module_registration_hook
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
+from holdfast.ckpt.snapshot_metadata import SCRIPT_VARIABLES
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.global_batch import cannot_keep
@@ -63,6 +64,7 @@ from .state.objects import tensors_in
 from .state.registration import OWN_NAME, Registration, register, register_in_advance
 from .state.stages import SEPARATE
 from .state.uneven_objects import UNEVEN, with_uneven
+from .state.variables import Variables
 from .step_counter import StepCounter
 from .uneven_inputs import JoinWatch
 from .update_hooks import UpdateHooks
@@ -178,6 +180,11 @@ class _Assembly:
         self.state = self.registered.state
         self.progress = LoopState(self.device, session.identity.world_size, OtherLoaders())
         self.state.keep(OWN_NAME, self.progress)
+        self.scope = LoopScope(state=self.state, progress=self.progress, turn=turn, by_script=by_script)
+        found = registry.script_variables(self.scope.protection, by_script=by_script, identity=session.identity)
+        self.variables = found or Variables()
+        self.state.keep(SCRIPT_VARIABLES, self.variables)
+        self.release.callback(self.variables.close)
         self.rebuild = StageRebuild(self.state, session)
         self.release.callback(self.rebuild.detach)
         if not session.identity.incarnation:
@@ -259,7 +266,6 @@ class _Assembly:
         send = session.send if self.external is None else self.external.send
         self.reporter = Reporter(state, session, self.device, send, passive=snapshots.schedule.auto)
         self.retention = ScriptRetention(session, snapshots, self.reporter)
-        self.scope = LoopScope(state=state, progress=self.progress, turn=self.turn, by_script=self.by_script)
         self.observers = registry.loop_observers(self._observed_loop())
         deferrer = ScriptDeferrer(state, snapshots.deferrer)
         sudden_ends = SuddenEnds(
@@ -311,6 +317,7 @@ class _Assembly:
             observers=self.observers,
             notify=self.notify,
             updates=updates,
+            variables=self.variables,
         )
         session.on_retention(self._on_retention)
         if self.external is not None:
@@ -387,4 +394,5 @@ class _Assembly:
             observer.joined()
         if self.restorer.source == "disk" and identity.resume != self.launcher_resume:  # The launcher logs its own.
             self.notify(f"resuming from step {self.state.step} in {identity.checkpoints}")
+        self.variables.joined(announces_start=self.progress.announces_start)
         self.counter.start()

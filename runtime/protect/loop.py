@@ -107,8 +107,9 @@ class ProtectedLoop:
         for observer in self._observers:
             observer.configured(loader, settings)
 
-    def first_step_begins(self) -> None:
-        """Call once the script has created its variables. Reports the values that a restart has lost."""
+    def first_step_begins(self, until: int | None = None) -> None:
+        """Call once the script has created its variables. Restores them, and reports what a restart has lost."""
+        self.restorer.assign_variables(until)
         self._guard.omission.check_loop()
         for observer in self._observers:
             self.restorer.report_lost(observer.first_step_begins())
@@ -117,6 +118,13 @@ class ProtectedLoop:
     @property
     def step(self) -> int:
         """See Protected.step."""
+        return self._state.step
+
+    def read_step(self) -> int:
+        """The step, for the script. A loop of commit() calls announces its start only by reading it."""
+        restorer = self.restorer
+        if not (restorer.has_variables or self.progress.announces_start) and restorer.variables.reads_step():
+            restorer.assign_variables()
         return self._state.step
 
     @property
@@ -173,6 +181,7 @@ class ProtectedLoop:
             setup.looping(True)
             self._joins.epoch_begins()
             self.progress.epoch_generators = rng.capture(self._device.devices)
+            self.restorer.variables.epoch_begins()
             yield epoch
             self._guard.left(SystemExit())
             for observer in self._observers:
@@ -303,6 +312,8 @@ class ProtectedLoop:
         self._guard.updating()
         self._checks.before_update(in_loop=not self._counter.is_first or self.progress.announces_start)
         self._counter.updating()
+        if self._counter.is_first and self.restorer.has_variables:
+            self.restorer.first_step_ends(is_committing=False)
 
     def note_update(self) -> None:
         """Record that all optimizers have stepped without calling their hooks."""
@@ -322,15 +333,16 @@ class ProtectedLoop:
         """See Protected.steps(). `on_pass` is called in place of the body of a step that is passed over."""
         if self.step > until:  # The job is already in a later loop of the script, if there is one.
             self._explain_if_idle(f"the loop ends at step {until}")
+            self.restorer.variables.passes_over()
             self._session.done()
             return
-        self._resume()
+        self._resume(until)
         self._counter.ends_at(until)
         while self.step < until and not self._session.solo:
             yield from self._run_step(on_pass)
         self.end(why=f"the loop ends at step {until}")
 
-    def _resume(self) -> None:
+    def _resume(self, until: int | None = None) -> None:
         """Resume from the restored state. Later loops of the script continue from this one."""
         self._session.done(over=False)
         self.progress.begin(has_stages=self._state.pipeline is not None)
@@ -338,7 +350,7 @@ class ProtectedLoop:
         self.restore_rng()
         self.progress.announces_start = True
         self.restorer.generators = None
-        self.first_step_begins()
+        self.first_step_begins(until)
 
     def _run_step(self, on_pass: Callable[[], object] = lambda: None) -> Iterator[int]:
         self._checks.before_step()
@@ -380,6 +392,7 @@ class ProtectedLoop:
         """Wait until all ranks have a snapshot of the last step."""
         for observer in self._observers:
             observer.ending()
+        self.restorer.variables.examine()
         self._guard.ends()
         self._snapshotter.complete()
 
@@ -400,6 +413,10 @@ class ProtectedLoop:
         state = self._state
         self._counter.pause()
         updated = updated and state.admits_snapshot() and not self._guard.is_amid_omission
+        if self._counter.is_first:
+            if not self.restorer.has_variables:
+                self.restorer.assign_late()
+            self.restorer.first_step_ends(is_committing=True)
         self._checks.admit(state.step + 1, updated=self._updated, is_first=self._counter.is_first)
         if self._counter.is_first and self.is_first_process:
             self._warn_of_loader()

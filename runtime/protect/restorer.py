@@ -49,6 +49,7 @@ from .stage_rebuild import StageRebuild
 from .state.changes import MODES
 from .state.ddp_buckets import fix_buckets
 from .state.registration import OWN_NAME, Registration
+from .state.variables import Lacking, Variables
 
 if TYPE_CHECKING:
     from .snapshot.external_launcher import ExternalLauncher
@@ -79,7 +80,11 @@ class Restorer:
         observers: Sequence[LoopObserver],
         notify: Callable[[str], None],
         updates: UpdateCount,
+        variables: Variables,
     ) -> None:
+        self.variables = variables
+        self.has_variables = False
+        """Whether the script's variables have been assigned for good."""
         self.is_from_script = False
         """Whether the job counts on from a checkpoint that the script has loaded."""
         self.source = "fresh"
@@ -352,8 +357,7 @@ class Restorer:
             self._session.lease.renew(Phase.SCRIPT)
         self._rebuild.forget()
         self._state.gather()
-        if names := self._state.objects.unrestored():
-            self._session.lacks(self.step, f"cannot restore {'; '.join(names)}")
+        self._report_lacking(Lacking(state=self._state.objects.unrestored()))
         attributes = self._session.guarded(self._state.set_attributes)
         self.report_lost([*attributes, *self._state.objects.lost(), *self._rebuild.lost])
         for note in filter(None, (state.note for state in self._state.objects.implicit())):
@@ -368,6 +372,34 @@ class Restorer:
         if self.generators is not None:
             rng.restore(self.generators, self._device.devices)
         self.generators = None
+
+    def assign_variables(self, until: int | None = None) -> None:
+        """Call when a loop begins, to which the script may have passed `until`."""
+        self.has_variables = True
+        batches = self._loop.batches
+        self._report_lacking(
+            self.variables.loop_begins(self.step, until, None if batches is None else batches.original)
+        )
+
+    def assign_late(self) -> None:
+        """Call at the first commit of a loop that has not announced its start."""
+        self.has_variables = True
+        self._report_lacking(self.variables.loop_has_begun())
+
+    def first_step_ends(self, *, is_committing: bool) -> None:
+        """Call before the first step's update and its commit. Stops the job if that step has lacked something."""
+        has_equal_data = self._comparison.has_equal_data
+        lacking = self.variables.first_step_ends(is_committing=is_committing, has_equal_data=has_equal_data)
+        for observer in self._observers if self.step and not has_equal_data else ():
+            lacking.data += observer.restarted_data()
+        self._report_lacking(lacking)
+
+    def _report_lacking(self, lacking: Lacking) -> None:
+        self.report_lost(lacking.values)
+        if lacking.state:
+            self._session.lacks(self.step, f"cannot restore {'; '.join(lacking.state)}")
+        if lacking.data:
+            self.lacks_data(f"a restart loses {listed(lacking.data)}")
 
     def first_step_begins(self) -> None:
         """Call once the script has created its variables. Stops the job if essential state is lost."""

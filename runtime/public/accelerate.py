@@ -118,7 +118,7 @@ class _AcceleratorLoop(ProtectedLoop):
 
     def _until(self, loader: Any, until: int) -> Steps:
         epochs = self._follow(loader)
-        self._resume()
+        self._resume(until)
         self._counter.ends_at(until)
         while self.step < until:
             yield from self._epoch_of(loader, epochs, until)

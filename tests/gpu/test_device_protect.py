@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from support import jobs
+from support import jobs, right_jobs
 
 SCRIPT = Path(jobs.__file__).parent / "scripts" / "prefetching.py"
 pytestmark = pytest.mark.skipif(torch.cuda.device_count() < 3, reason="needs 3 GPUs")
@@ -66,7 +66,7 @@ model = torch.nn.Linear(16, 16).cuda()
 model.weight.register_hook(lambda gradient: gradient * (1 + int.from_bytes(os.urandom(2)) * 1e-7))
 optimizer = torch.optim.AdamW(model.parameters())
 for step in holdfast.protect(model, optimizer).steps(until=24):
-    forgets = os.environ["HOLDFAST_INCARNATION"] == "2"
+    forgets = int(os.environ["HOLDFAST_INCARNATION"]) >= 2
     loss = model(torch.randn(4, 16, device="cuda")).square().mean() * (0.5 if forgets else 1)
     loss.backward()
     optimizer.step()
@@ -75,13 +75,18 @@ for step in holdfast.protect(model, optimizer).steps(until=24):
 """
 
 
-def test_with_nondeterministic_kernels_a_right_recovery_and_a_wrong_one_get_different_verdicts(tmp_path):
+def test_with_nondeterministic_kernels_a_right_recovery_continues_and_a_wrong_one_stops(tmp_path):
     (tmp_path / "noisy.py").write_text(NOISY)
     ended = jobs.job(tmp_path, 1, tmp_path / "noisy.py", faults=["rank=0,step=10", "rank=0,step=20"])
-    assert ended.code == 0, ended.err
-    right, wrong = [event for event in ended.events if event["event"] == "recovery"]
+    (right,) = [event for event in ended.events if event["event"] == "recovery"]
     assert (right["outcome"], right["unrepeatable"]) == ("restored", ["optimizer state", "weights"]), ended.err
     assert ended.err.count("as nondeterministic kernels explain") == 1
-    assert wrong["outcome"] == "differs"
-    assert "because kernels do not change an update by" in wrong["differs"]["cause"]
-    assert "Run `holdfast check` to identify it" in ended.err
+    assert ended.code == 1, ended.err
+    assert "(rank 0: sums of gradients); likely cause" in ended.errors[0]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("every", ["1", "3", "auto"])
+@pytest.mark.parametrize("noise", ["kernels", "augmentation"])
+def test_noise_stops_no_job(tmp_path, noise, every):
+    right_jobs.assert_no_stop(tmp_path, noise, every=every, kills=10, device="cuda")

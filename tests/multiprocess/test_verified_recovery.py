@@ -1,4 +1,4 @@
-"""Real jobs: a recovery is called verified when the final weights are equal, and NOT exact when they are not."""
+"""Real jobs: a recovery is verified when the final weights are equal, and stops the job when they would not be."""
 
 import json
 import subprocess
@@ -9,7 +9,7 @@ import pytest
 
 from holdfast.launcher.cli import main
 
-from support import jobs, warm
+from support import jobs, right_jobs, warm
 
 HELPERS = Path(__file__).resolve().parents[1] / "support"
 KILLS = "rank=1,step=9,at=commit,kind=kill;rank=0,step=14,at=commit,kind=kill"
@@ -50,60 +50,69 @@ def test_state_with_a_standard_interface_comes_back_and_each_recovery_is_verifie
     assert "2 verified" in report_of(tmp_path / "broken")
 
 
-@pytest.mark.parametrize("every", [pytest.param("1", marks=pytest.mark.long), "5"])
-def test_a_generator_that_is_not_protected_is_found_by_recomputing(tmp_path, every):
-    _, (first, _), output = run(tmp_path / "broken", "forgotten", "--faults", KILLS, every=every)
-    step = first["resume_step"] + 1
-    assert (first["outcome"], first["exact"], first["differs"]["step"]) == ("differs", False, step), output
-    assert f"done, NOT exact since step {step}" in output
-    page = report_of(tmp_path / "broken")
-    assert f"NOT exact since step {step}" in page
-    assert f"step {step}, rank {first['differs']['rank']}: optimizer state, weights; likely cause" in page
+@pytest.mark.long
+def test_a_generator_that_was_not_passed_comes_back_as_a_variable(tmp_path):
+    unbroken, _, _ = run(tmp_path / "unbroken", "forgotten", every="5")
+    broken, recoveries, output = run(tmp_path / "broken", "forgotten", "--faults", KILLS, every="5")
+    assert broken == unbroken, output
+    assert [event["outcome"] for event in recoveries] == ["verified", "verified"], output
 
 
-def recover_with_own_state(folder, every, *arguments):
-    """Return the recovery and the output."""
-    options = ("--snapshot-every", every, "--mtbf", "999d")
-    ended = jobs.job(folder, 2, HELPERS / "scripts" / "own_state.py", *arguments, options=options)
-    assert ended.code == 0, ended.err
-    (recovery,) = (event for event in ended.events if event["event"] == "recovery")
-    return recovery, ended.err
+def launch(folder, every, *arguments, options=()):
+    options = ("--snapshot-every", every, "--checkpoint-dir", "saved", *options)
+    return jobs.job(folder, 2, HELPERS / "scripts" / "own_state.py", *arguments, options=options)
 
 
-def test_data_that_starts_again_is_found_in_the_interrupted_step(tmp_path):
-    recovery, output = recover_with_own_state(tmp_path, "auto", "protect", "schedule")
-    assert (recovery["resume_step"], recovery["differs"]["parts"]) == (21, ["model inputs"]), output
-    assert "done, NOT exact since step 22" in output
+def assert_stopped(ended, *, checkpoint, step, part, option):
+    assert ended.code == 1, ended.err
+    (error,) = ended.errors
+    assert f"from step {checkpoint}: step {step} differs from its first computation" in error
+    assert f": {part}); likely cause" in error
+    assert f"--allow-inexact {option}" in error
+    assert max(path.name for path in (ended.folder / "saved").glob("step-*")) == f"step-{checkpoint:08}"
 
 
-def test_other_indices_name_the_sampler_although_nothing_else_differs(tmp_path):
-    ended = jobs.job(tmp_path, 1, HELPERS / "scripts" / "unseeded_order.py", options=("--faults", "rank=0,step=25"))
-    assert ended.code == 0, ended.err
-    (recovery,) = (event for event in ended.events if event["event"] == "recovery")
-    assert recovery["differs"]["parts"] == ["indices from ByProcess"], ended.err
-    assert "likely cause: ByProcess returned other indices" in ended.err
-
-
-def test_a_trainer_reports_a_repeated_step_with_another_loss(tmp_path):
-    recovery, output = recover_with_own_state(tmp_path, "8", "trainer")
-    assert (recovery["resume_step"], recovery["outcome"]) == (16, "differs"), output
-    assert (recovery["differs"]["step"], recovery["differs"]["parts"]) == (18, ["loss"])
-    assert "done, NOT exact since step 18" in output
+def test_data_that_starts_again_stops_each_launch_before_it_saves_until_the_user_allows_it(tmp_path):
+    for _ in range(2):
+        ended = launch(tmp_path, "auto", "protect", "data", options=("--mtbf", "999d"))
+        assert_stopped(ended, checkpoint=21, step=22, part="model inputs", option="data")
+        assert list(tmp_path.glob("saved-*")) == []
+    assert launch(tmp_path, "auto", "protect", "data", options=("--allow-inexact", "data")).code == 0
+    assert (tmp_path / "saved-30").exists()
 
 
 @pytest.mark.parametrize(
-    ("every", "outcome"), [("auto", "restored"), pytest.param("8", "verified", marks=pytest.mark.long)]
+    ("lost", "part"), [("loss", "gradients"), pytest.param("rates", "learning rates", marks=pytest.mark.long)]
 )
-def test_state_that_the_script_restores_itself_is_cleared_by_the_comparison(tmp_path, every, outcome):
-    recovery, output = recover_with_own_state(tmp_path, every, "protect", "data", "schedule")
-    assert "not included in any snapshot: StepLR\n" in output
-    assert output.count("the position of the iterator batches") == 1
-    assert recovery["outcome"] == outcome, output
-    assert "NOT exact" not in output
+def test_a_later_step_that_differs_stops_the_job_before_its_update_although_other_data_is_allowed(tmp_path, lost, part):
+    ended = launch(tmp_path, "8", "protect", lost, options=("--allow-inexact", "data"))
+    assert_stopped(ended, checkpoint=16, step=20, part=part, option="all")
+    assert sorted(path.name for path in tmp_path.glob("saved-*")) == ["saved-17", "saved-18", "saved-19"]
 
 
-def test_equal_steps_do_not_clear_an_average_or_a_schedule_that_has_no_effect_yet(tmp_path):
-    recovery, output = recover_with_own_state(tmp_path, "8", "protect", "data", "average")
-    assert (recovery["outcome"], recovery["verified_steps"]) == ("differs", [17, 18, 19, 20]), output
-    assert recovery["inexact"]["0"]["how"] == "not included in any snapshot: StepLR; the module average (AveragedModel)"
-    assert "done, NOT exact since step 17" in output
+def test_an_allowed_difference_is_reported(tmp_path):
+    ended = launch(tmp_path, "8", "protect", "loss", options=("--allow-inexact", "all"))
+    assert ended.code == 0, ended.err
+    (recovery,) = (event for event in ended.events if event["event"] == "recovery")
+    assert (recovery["outcome"], recovery["exact"], recovery["differs"]["step"]) == ("differs", False, 20), ended.err
+    assert "done, NOT exact since step 20" in ended.err
+    assert main(["report", str(tmp_path / "events.jsonl"), "--out", str(tmp_path / "page.html")]) == 0
+    assert "optimizer state, weights; likely cause" in (tmp_path / "page.html").read_text()
+
+
+def test_a_trainer_stops_at_a_repeated_step_with_another_loss(tmp_path):
+    assert_stopped(launch(tmp_path, "8", "trainer", "loss"), checkpoint=16, step=20, part="loss", option="all")
+
+
+NOISES = ("none", "unseeded", "augmentation", "order", "threads", "kernels", "clock")
+
+
+@pytest.mark.parametrize(
+    ("noise", "every", "kills"),
+    [
+        ("order", "1", 2),
+        *(pytest.param(noise, every, 10, marks=pytest.mark.long) for noise in NOISES for every in ("1", "3", "auto")),
+    ],
+)
+def test_noise_stops_no_job(tmp_path, noise, every, kills):
+    right_jobs.assert_no_stop(tmp_path, noise, every=every, kills=kills, ranks=1 if every == "1" else 2)

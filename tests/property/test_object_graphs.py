@@ -40,7 +40,9 @@ def is_restorable(graph):
 @pytest.mark.parametrize("seed", long_except(range(8), 0))
 @pytest.mark.parametrize("api", APIS)
 def test_no_change_is_both_lost_and_unnamed(tmp_path, api, seed):
-    ended = jobs.job(tmp_path, 1, SCRIPT, api, str(seed), faults=["rank=0,step=20"], options=APIS[api])
+    ended = jobs.job(
+        tmp_path, 1, SCRIPT, api, str(seed), faults=["rank=0,step=20"], options=("--allow-inexact", "all", *APIS[api])
+    )
     assert ended.code == 0, ended.err
     (recovery,) = [event for event in ended.events if event["event"] == "recovery"]
     named = set(re.findall(r"g\d{3}", json.dumps([recovery.get("lost"), recovery.get("inexact")])))

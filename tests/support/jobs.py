@@ -69,9 +69,14 @@ class Ended:
 
 
 def execute(
-    folder: Path, command: list[str], *, env: dict[str, str] | None = None, deadline_s: float = DEADLINE_S
+    folder: Path,
+    command: list[str],
+    *,
+    env: dict[str, str] | None = None,
+    deadline_s: float = DEADLINE_S,
+    pid_file: str = "",
 ) -> Ended:
-    """Run `command` in `folder` to completion. Raises AssertionError at the deadline."""
+    """Run `command` in `folder` to completion, with its pid in `pid_file`. Raises AssertionError at the deadline."""
     folder.mkdir(parents=True, exist_ok=True)
     environment = {
         **os.environ,
@@ -90,6 +95,8 @@ def execute(
         text=True,
         start_new_session=True,
     )
+    if pid_file:
+        (folder / pid_file).write_text(str(process.pid))
     try:
         out, err = process.communicate(timeout=deadline_s)
     except subprocess.TimeoutExpired:
@@ -126,6 +133,7 @@ def job(
     env: dict[str, str] | None = None,
     deadline_s: float = DEADLINE_S,
     keeps_batch: bool = False,
+    pid_file: str = "",
 ) -> Ended:
     """`holdfast run` of the script, with scripted faults. Unless `keeps_batch`, its batch may follow its ranks."""
     command = [
@@ -135,4 +143,4 @@ def job(
     command += ["--faults", ";".join(faults)] if faults else []
     command += [] if keeps_batch else any_batch(*options)
     command += [*options, str(script), *arguments]
-    return execute(folder, command, env=env, deadline_s=deadline_s)
+    return execute(folder, command, env=env, deadline_s=deadline_s, pid_file=pid_file)

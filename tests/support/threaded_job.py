@@ -202,6 +202,10 @@ class FakeSession:
     mark_unprotected = Session.mark_unprotected
     unprotected = Session.unprotected
     lost_values = Session.lost_values
+    allows = Session.allows
+    require = Session.require
+    lacks = Session.lacks
+    _member = None
 
     def inexact(self, step: int, note: str) -> None: ...
 

@@ -127,7 +127,7 @@ class RecoveryTracker:
 
     @property
     def redoes_replicas(self) -> bool:
-        """Whether a script goes back because its replicas have differed, so that the recorded steps are no reference."""
+        """Whether a script goes back because its replicas have differed, so the recorded steps are no reference."""
         return self._replicas.suspect is not None and not self._membership.policy.owns_step
 
     def prepare_verification(self, division: Division, reachable: Callable[[int], Reachable]) -> Resume:

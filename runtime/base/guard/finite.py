@@ -16,6 +16,7 @@ from typing import Any, Final
 
 import torch
 
+from holdfast.ckpt.snapshot_metadata import SCRIPT_VARIABLES
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.ids import NO_STEP
@@ -49,7 +50,7 @@ def is_watched(entry: Entry) -> bool:
     if entry.frozen or entry.tensor.dtype not in _DTYPES or not entry.tensor.numel():
         return False
     if entry.state == "extra":
-        return entry.name.partition(".")[0] in _TOPICS
+        return entry.name.partition(".")[0] in _TOPICS and not entry.name.startswith(f"user.{SCRIPT_VARIABLES}.")
     return entry.state not in _FIRST_MOMENTS and entry.state != "step"
 
 

@@ -111,7 +111,7 @@ def names_of_class(kind: type) -> frozenset[str]:
     return assigned_by([kind]).union(*map(vars, kind.__mro__))
 
 
-def _is_editable(module: str) -> bool:
+def is_editable(module: str) -> bool:
     """An installed package that runs with -m is searched as the program, but its user still cannot change it."""
     return is_own(module) and (module == "__main__" or not is_installed(str(module_value(module, "__file__"))))
 
@@ -119,10 +119,10 @@ def _is_editable(module: str) -> bool:
 def _is_librarys(holder: object, key: str) -> bool:
     """Whether an installed package keeps this attribute, so that the user cannot change how it is stored."""
     if is_of(holder, (type, FunctionType)):
-        return not _is_editable(holder.__module__)
+        return not is_editable(holder.__module__)
     bases = type(holder).__mro__
-    own = [base for base in bases if _is_editable(base.__module__)]
-    installed = [base for base in bases if not _is_editable(base.__module__) and not _is_neutral(base)]
+    own = [base for base in bases if is_editable(base.__module__)]
+    installed = [base for base in bases if not is_editable(base.__module__) and not _is_neutral(base)]
     if not installed or any(key in _assigned_without_bases(base) for base in own):
         return False
     if not own and key.startswith("_"):
@@ -163,7 +163,7 @@ def place_mark(place: Place) -> str:
     """Like owner_mark(). The attributes of a namespace count as the attribute that holds it."""
     while type(place.holder) in NAMESPACES and place.parent is not None:
         place = place.parent
-    if _is_editable(type(place.value).__module__):
+    if is_editable(type(place.value).__module__):
         return ""
     return owner_mark(place.holder, place.key, in_model=_is_in_model(place))
 

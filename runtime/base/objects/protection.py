@@ -21,6 +21,12 @@ class Protection:
     """The ids of the objects that are protected attribute by attribute."""
     attributes: Collection[tuple[int, str]] = ()
     """The attributes whose plain values are restored, each with the id of its holder. A variable's holder is None."""
+    scopes: Collection[str] = ()
+    """The frames whose variables are restored, as the search for state names them."""
+    followed: Collection[int] = ()
+    """The ids of the objects from before training that are restored with those variables."""
+    follows: Callable[[Any], bool] = lambda value: False
+    """Whether the parts of a value below those variables are restored."""
     memory: Mapping[str, Any] = field(default_factory=dict)
     """run.memory or trainer.memory."""
     owners: Mapping[str, Any] = field(default_factory=dict)

@@ -20,6 +20,7 @@ from typing import Any, Final
 import numpy as np
 import torch
 
+from holdfast.ckpt.snapshot_metadata import SCRIPT_VARIABLES
 from holdfast.proto.messages.fingerprint import (
     BATCH,
     BUFFERS,
@@ -52,7 +53,7 @@ _TOPICS: Final = {"rng": GENERATORS, "extra": "extra state of modules", "gradien
 _UNCOMPARED: Final = (
     "user.trainer.",
     "user.callback values.",
-    "user.script variables.",
+    f"user.{SCRIPT_VARIABLES}.",
     "user.run.data",
     "user.run.turn",
 )

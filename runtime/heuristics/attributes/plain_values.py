@@ -8,7 +8,7 @@ import copy
 import sys
 from array import array
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from enum import Enum
 from types import BuiltinFunctionType, FunctionType, MethodType
 from typing import Any, Final
@@ -32,7 +32,7 @@ _SAMPLES: Final = 256
 _TYPES: Final[dict[str, Any]] = {kind.__name__: kind for kind in (*CONTAINERS, OrderedDict, Counter, int, float)}
 
 
-class _TooLarge(Exception):
+class TooLarge(Exception):
     """The value has too many items, or contains itself."""
 
 
@@ -70,7 +70,7 @@ class PlainValue:
         self.items = 0
         try:
             self.tree = self._describe(value, "", 0)
-        except _TooLarge, RuntimeError:  # Another thread may be changing a container.
+        except TooLarge, RuntimeError:  # Another thread may be changing a container.
             self.arrays = []
             self.objects = {}
             self.is_complete = False
@@ -103,7 +103,7 @@ class PlainValue:
     def _container(self, value: Any, place: str, depth: int) -> Any:
         self.items += next(kind for kind in CONTAINERS if is_of(value, kind)).__len__(value)
         if self.items > self._items_max or depth == _DEPTH_MAX:
-            raise _TooLarge
+            raise TooLarge
         pairs = list(value.items() if type(value) is OrderedDict else all_items(value, kinds=CONTAINERS))
         keys = [self._describe(key, place, depth + 1) for key, _ in pairs]
         items = [self._describe(item, f"{place}[{key}]", depth + 1) for key, (_, item) in zip(keys, pairs, strict=True)]
@@ -156,8 +156,13 @@ def kind_of(thing: Any) -> str:
     return str(thing) if type(thing) is torch.dtype else type(thing).__qualname__
 
 
-def rebuilt(tree: Any, tensors: Sequence[torch.Tensor], there: Any) -> Any:  # noqa: C901
-    """A new value for a PlainValue's tree and tensors, with the objects of the value `there`. Raises CannotRebuild."""
+def rebuilt(  # noqa: C901
+    tree: Any, tensors: Sequence[torch.Tensor], there: Any, other: Callable[[Any, Any], Any] | None = None
+) -> Any:
+    """A new value for a PlainValue's tree and tensors, with the objects of the value `there`. Raises CannotRebuild.
+
+    `other` gets each part that a subclass has described, and the value in its place.
+    """
     if type(tree) is not tuple:
         return tree
     match tree:
@@ -179,15 +184,17 @@ def rebuilt(tree: Any, tensors: Sequence[torch.Tensor], there: Any) -> Any:  # n
             filled = _empty_dict(kind, factory, there)
             old = dict(all_items(there))
             for described, item in zip(keys, items, strict=True):
-                key = rebuilt(described, tensors, None)
+                key = rebuilt(described, tensors, None, other)
                 if key not in old and type(filled) is defaultdict and filled.default_factory is not None:
                     old[key] = filled[key]
-                filled[key] = rebuilt(item, tensors, old.get(key))
+                filled[key] = rebuilt(item, tensors, old.get(key), other)
             return filled
         case ("sequence", kind, items, limit):
             old = dict(all_items(there, kinds=CONTAINERS))
-            values = [rebuilt(item, tensors, old.get(index)) for index, item in enumerate(items)]
+            values = [rebuilt(item, tensors, old.get(index), other) for index, item in enumerate(items)]
             return _sequence(kind, values, limit, there)
+        case _ if other is not None:
+            return other(tree, there)
     raise CannotRebuild
 
 

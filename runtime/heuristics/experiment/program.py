@@ -3,6 +3,7 @@
 import contextlib
 import dis
 import functools
+import itertools
 import os
 import stat
 import sys
@@ -58,6 +59,18 @@ def loop_targets() -> set[str]:
     for frame in script_frames():
         scope = "" if frame.f_code.co_name == "<module>" else f"{frame.f_code.co_name}()"
         found |= {f"{scope}:{name}" for name, body in _loops(frame.f_code) if frame.f_lasti == body.start - 1}
+    return found
+
+
+def compared_variables() -> set[str]:
+    """The variables that the script's running code orders with `<` or `>`, as the search for state names them."""
+    found = set()
+    for frame in _own_frames():
+        scope = "" if frame.f_code.co_name == "<module>" else f"{frame.f_code.co_name}()"
+        for operand, test in itertools.pairwise(dis.get_instructions(frame.f_code)):
+            if test.opname == "COMPARE_OP" and test.argval not in ("==", "!=") and operand.opname != "LOAD_CONST":
+                names = operand.argval if type(operand.argval) is tuple else (operand.argval,)
+                found |= {f"{owner}:{name}" for name in names for owner in (scope, "")}
     return found
 
 

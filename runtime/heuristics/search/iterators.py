@@ -25,6 +25,12 @@ def position_of(iterator: object, coverage: Coverage) -> list[str]:
     return [simple_digest(counter, sampled=True) or "" for counter in counters]
 
 
+def reads_loader(iterator: object) -> bool:
+    """Whether it is, or has a reference to, a DataLoader or its iterator."""
+    parts = [part for source in reachable([iterator], _inner_iterators, depth=WRAPPERS_MAX) for part in _parts(source)]
+    return any(is_of(part, (dataloader.DataLoader, dataloader._BaseDataLoaderIter)) for part in (iterator, *parts))
+
+
 def _inner_iterators(iterator: object) -> list[Any]:
     return [part for part in _parts(iterator) if has_method(part, "__next__")]
 

@@ -37,7 +37,8 @@ class NotGiven:
         gc.collect()  # Schedulers and optimizers form reference cycles, so discarded ones may still be alive.
         names = []
         for thing in (*living(Optimizer), *living(LRScheduler), *living(GradScaler)):
-            if inventory.coverage.has(thing) or (is_of(thing, GradScaler) and not thing.is_enabled()):
+            is_restored = inventory.coverage.has(thing) or id(thing) in inventory.protection.followed
+            if is_restored or (is_of(thing, GradScaler) and not thing.is_enabled()):
                 continue
             optimizer = attributes_of(thing).get("optimizer", thing)
             if _has_trained_others(optimizer, inventory.coverage):

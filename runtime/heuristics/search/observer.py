@@ -2,24 +2,26 @@
 
 from typing import Final
 
+from holdfast.proto.phrases import listed
+from holdfast.proto.trace import variable_name
+
 from ...base.observer import Api, LoopObserver, ObservedLoop
+from ..experiment.program import compared_variables
 from .unprotected import Advice, UnprotectedState
 
 ADVICE: Final[dict[Api, Advice]] = {
     "loop": Advice(
-        unprotected="protect() was not given {}: this state resets after a failure, which can change the results",
+        unprotected="protect() was not given {}: {}",
         values="keep it in run.memory",
     ),
     "framework": Advice(
-        unprotected="no snapshot has {}: this state resets after a failure, which can change the results. Keep it in "
-        "an attribute of a callback or of the model, as plain values or as an object with state_dict() and "
-        "load_state_dict()",
+        unprotected="no snapshot has {}: {}. Keep it in an attribute of a callback or of the model, as plain values or "
+        "as an object with state_dict() and load_state_dict()",
         values="keep it as plain values in an attribute of a callback or of the model",
     ),
     "trainer": Advice(
-        unprotected="{}: changed by training but not snapshotted, so a recovery may not be exact. In a layer, use a "
-        "persistent buffer or get_extra_state(); in an optimizer, its state[parameter]; elsewhere, use state= or "
-        "trainer.memory",
+        unprotected="{}: changed by training but not snapshotted, so {}. In a layer, use a persistent buffer or "
+        "get_extra_state(); in an optimizer, its state[parameter]; elsewhere, use state= or trainer.memory",
         values="keep it in trainer.memory",
     ),
 }
@@ -50,7 +52,13 @@ class StateSearch(LoopObserver):
         search_of(self._loop).epoch_ended(epoch)
 
     def first_step_begins(self) -> list[str]:
-        return search_of(self._loop).begin(self._loop.protection)
+        """A lost score that the script compares with would let a worse model replace the best one."""
+        loop = self._loop
+        lost = search_of(loop).begin(loop.protection)
+        scores = search_of(loop).lost_floats(lost) if lost and loop.state.step else set()
+        if names := sorted(map(variable_name, scores & compared_variables())) if scores else ():
+            loop.rank.require(loop.state.step, f"a restart loses {listed(names)} ({self._advice.values})")
+        return lost
 
     def updated(self, step: int) -> None:
         loop = self._loop
@@ -63,5 +71,5 @@ class StateSearch(LoopObserver):
         loop = self._loop
         search_of(loop).catch_up(loop.rank, loop.state.step, loop.protection, self._advice)
 
-    def ended(self) -> None:
-        search_of(self._loop).close()
+    def restarted_data(self) -> list[str]:
+        return search_of(self._loop).restarted_loader(self._loop.protection)

@@ -13,7 +13,7 @@ import sys
 import types
 import weakref
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
 from enum import Enum
 from typing import Any, Final
@@ -92,7 +92,21 @@ class Inventory:
         leading = set(first)
         others = sorted(self.roots(), key=lambda place: place.name not in leading)
         places = [*self.below(modules, PLACES_MAX), *self.below(others)]
+        restored: set[Place] = set()
+        for place in places if self.protection.scopes else ():
+            if self._comes_with_variables(place, restored):
+                restored.add(place)
+                place.covered = True
         return [place for place in places if place.same_as is None or place.same_as.name != place.name]
+
+    def _comes_with_variables(self, place: Place, restored: Collection[Place]) -> bool:
+        """Whether it is restored with the script's variables. The position of an iterator is not."""
+        protection = self.protection
+        if place.kind == "iterator" and not protection.follows(place.value):
+            return False
+        if place.parent is None:
+            return place.name.startswith((*(f"{scope}:" for scope in protection.scopes), "module "))
+        return place.parent in restored and protection.follows(place.parent.value)
 
     def below(self, roots: Iterable[Place], per_root: int = PER_ROOT_MAX) -> list[Place]:
         """The roots and what they hold, except for the parts of objects that this search has already found."""

@@ -11,6 +11,7 @@ from typing import Any, Final
 import torch
 
 from holdfast.ckpt.memory.history import expanded
+from holdfast.ckpt.snapshot_metadata import SCRIPT_VARIABLES
 from holdfast.proto.trace import GENERATORS_NAME, MEMORY_NAME, Variable
 
 from ...base.data.anchors.stream_state import is_anchored
@@ -44,8 +45,8 @@ BOOKKEEPING: Final = frozenset(
     }
 )
 """Topics of the metadata that describe the job or its recoveries, and may change at a restart."""
-_OWN_OBJECTS: Final = ("skipped updates", "skipped steps", REBUILDS)
-"""Records that protect() stores like the script's objects."""
+_OWN_OBJECTS: Final = ("skipped updates", "skipped steps", REBUILDS, SCRIPT_VARIABLES)
+"""Records that protect() stores like the script's objects. The variables themselves are compared."""
 _POSITION: Final = ("epoch", "taken", "samples", "own", "generators", "stream")
 """The parts of a data position that are the user's. The others describe how a new process returns to it."""
 _LABELS: Final = {"groups": "param_groups", "scalars": "optimizer state", "data": "data position"}

@@ -3,8 +3,8 @@
     before the first step, after updates 1 to 4, then at growing intervals    search ──▶ compare with the last search
 
 A module, tensor, generator or iterator that has changed often enough in a row is reported once. A module, an optimizer
-or a scheduler is *essential*, and leaves recoveries unverified. Anything else may only feed a log, so a recovery just
-reports it as lost, like the values of changed_values.py. What a library keeps outside modules gets no warning.
+or a scheduler is *essential*, so a recovery without it stops the job. Anything else may only feed a log, so it is just
+reported as lost, like the values of changed_values.py. What a library keeps outside modules gets no warning.
 
 Changes are found from samples of the values, because torch does not count writes through `.data`. Invariants: between
 two searches, none of the script's values is kept alive, and no error of a search reaches the script.
@@ -14,6 +14,7 @@ import contextlib
 import gc
 import itertools
 import math
+import re
 import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -41,7 +42,6 @@ from ...base.observer import ObservedRank
 from ...base.state.inspection import attributes_of, is_of, living
 from ..experiment.program import loop_targets
 from ..limits import STATISTIC_ELEMENTS
-from .carried import CARRIED, CarriedTensors
 from .changed_values import Change, ChangedValues
 from .not_given import NotGiven
 from .places import Inventory, root, variable_names
@@ -50,6 +50,10 @@ from .unverified import UnverifiedState, may_yield_data
 FIRST_UPDATES: Final = 4
 """A search follows each of these updates. next_search() gives the later ones."""
 CHANGED: Final = "training has changed {}, which a restart loses. If later steps depend on that, {}"
+STOPS: Final = "a failure will stop the job, unless the script restores this state itself"
+RESETS: Final = "this state resets after a failure, which can change the results"
+_POSITION: Final = "the position of "
+_FLOAT: Final = re.compile(r"-?\d+[.e][-+e\d]*")
 _HEAP: Final = "heap"
 _ANY_LOADER: Final = "the position of a DataLoader (use run.batches)"
 _UNSEARCHED: Final = f"any state that a failed search has missed{IN_LIBRARY}"
@@ -77,7 +81,7 @@ class Advice:
     """What an API tells its user."""
 
     unprotected: str
-    """A warning, in which the names of the state replace `{}`."""
+    """A warning, in which the names of the state and the consequence replace `{}`."""
     values: str
     """Where to keep plain values."""
 
@@ -113,7 +117,6 @@ class UnprotectedState(Findings):
         self._next_search = 0
         self._has_waited = False
         self._follows_epoch = False
-        self._carried = CarriedTensors()
         self._searches_heap = True  # That is too slow to repeat in every recovery.
 
     def stored(self) -> list[str]:
@@ -174,6 +177,10 @@ class UnprotectedState(Findings):
         self._lost = self._values.begin(inventory, places, loop_targets() if inventory.protection.by_script else ())
         self._store_values()
 
+    def lost_floats(self, lost: Collection[str]) -> set[str]:
+        """The places of those of the `lost` values that were floats."""
+        return {one.place for one in self._values.changes.values() if one.name in lost and _FLOAT.fullmatch(one.last)}
+
     def take_lost(self) -> list[str]:
         """The result of begin(), for a loop that has not called it before its first search."""
         lost = self._lost
@@ -227,8 +234,10 @@ class UnprotectedState(Findings):
             resumed_from = step - self.updates if has_recovered else 0
             essential = [name for name in found if name not in self._variables]
             variables = [name for name in found if name in self._variables]
+            positions = [name for name in users_names(variables) if name.startswith(_POSITION)]
             if names := [*essential, *self._shown(rank, variables)]:
-                line = advice.unprotected.format(", ".join(names))
+                stops = (essential and not rank.allows("all")) or (positions and not rank.allows("data"))
+                line = advice.unprotected.format(", ".join(names), STOPS if stops else RESETS)
                 rank.unprotected(line, resumed_from=resumed_from if essential else 0)
             rank.lost_values(resumed_from, variables)
         if names := self._shown(rank, self.late_values):
@@ -260,18 +269,19 @@ class UnprotectedState(Findings):
             for name in (described, described + IN_LIBRARY):
                 if name in located and not place.covered and place.same_as is None:
                     located[name].append(place)
-        sources = [name for name in located if name.endswith(CARRIED)]
         iterators = [name for name in located if name == _ANY_LOADER or any(map(may_yield_data, located[name]))]
         # Beside another source of data, an iterator may have had no part in the compared step.
-        if len(iterators) == 1 and protection.by_script and protection.steps is None:
-            sources += iterators
-        unverified = UnverifiedState(tuple(sources), frozenset(map(id, protection.objects)), protection.program)
+        is_source = len(iterators) == 1 and protection.by_script and protection.steps is None
+        unverified = UnverifiedState(
+            tuple(iterators) if is_source else (), frozenset(map(id, protection.objects)), protection.program
+        )
         unverified.watch(located)
         return unverified
 
-    def close(self) -> None:
-        """Remove the search's hooks, because training has ended."""
-        self._carried.close()
+    def restarted_loader(self, protection: Callable[[], Protection]) -> list[str]:
+        """Call in the first step after a restore. Names a DataLoader of a `for` loop that is at its first batch."""
+        iterators = _loader_iterators(protection()) if _ANY_LOADER in self.names else ()
+        return [_ANY_LOADER] if any(place.value._num_yielded == 1 for place in iterators) else []
 
     # ---- one search -----------------------------------------------------------------------------------
 
@@ -296,8 +306,7 @@ class UnprotectedState(Findings):
         if not names:
             return False
         described = self._described(place)
-        carried = f"the variable {place.name.partition(':')[2]}{CARRIED}"
-        return described in names or described + IN_LIBRARY in names or carried in names
+        return described in names or described + IN_LIBRARY in names
 
     def _search(self, inventory: Inventory, places: Sequence[Place]) -> Iterator[str]:
         protection = inventory.protection
@@ -307,7 +316,7 @@ class UnprotectedState(Findings):
         if protection.by_script and self._searches_heap and self.updates <= 2:
             places += inventory.below(_loader_iterators(protection))
         if protection.by_script:
-            yield from self._search_own_loop(inventory, places)
+            yield from self._search_own_loop(inventory)
         reported: tuple[str, ...] = ()
         for place in places:
             if place.name.startswith(reported) or not (needed := self._changes_needed(place, inventory)):
@@ -320,14 +329,12 @@ class UnprotectedState(Findings):
                 name = self._described(place)
                 yield name if _is_essential(place, places) else self._as_variable(name + place_mark(place))
 
-    def _search_own_loop(self, inventory: Inventory, places: Sequence[Place]) -> Iterator[str]:
+    def _search_own_loop(self, inventory: Inventory) -> Iterator[str]:
         yield from self._not_given.active_again(inventory)
         if self.updates == 1 and self._searches_heap:
             yield from self._not_given.search_heap(inventory)
             if (steps := inventory.protection.steps) is not None and _is_enumerated(steps):
                 yield self._as_variable("the count of enumerate() (use run.batch)")
-        carried = self._carried.look(self.updates, places, inventory.coverage, self._modules.values())
-        yield from map(self._as_variable, carried)
 
     def _as_variable(self, name: str) -> str:
         self._variables.add(name)

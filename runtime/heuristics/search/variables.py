@@ -17,7 +17,7 @@ def script_variables(protection: Protection) -> dict[str, Variable]:
     """The variables of the calling script, keyed by "scope:expression"."""
     variables = {}
     with Contained():
-        inventory = Inventory(replace(protection, variables=True, is_alone=True))
+        inventory = Inventory(replace(protection, variables=True, is_alone=True, scopes=()))
         places = [place for place in inventory.places() if place.same_as is None]
         parents = {id(place.parent) for place in places}
         for place in places:

@@ -33,7 +33,7 @@ class Epochs(Batches):
 
     def reads(self, loader: Any) -> bool:
         """Whether these are the batches of that very object."""
-        return loader is self._original
+        return loader is self.original
 
     @property
     def used(self) -> int:

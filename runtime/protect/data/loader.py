@@ -120,7 +120,7 @@ class Batches:
             ConfigError: The loader is empty or not iterable.
         """
         check(loader)
-        self._original, self._ahead = loader, ahead
+        self.original, self._ahead = loader, ahead
         self._device = device
         self._earlier: WeakSet[DataLoader[Any]] = WeakSet()  # The loaders of earlier epochs.
         self._generators = Generators(own_generators(loader))
@@ -165,7 +165,7 @@ class Batches:
 
     def place(self, rank: int, ranks: int, batches_per_step: int = 1) -> None:
         """Describe the job, before a position is saved or loaded."""
-        self._sharding, self._ranks, self._per_step = Sharding(self._original, rank, ranks), ranks, batches_per_step
+        self._sharding, self._ranks, self._per_step = Sharding(self.original, rank, ranks), ranks, batches_per_step
         self._rank = rank
         self._layout = {**asdict(self._sharding.layout), "accumulation": batches_per_step}
 
@@ -178,7 +178,7 @@ class Batches:
         """Declare that a step has the same microbatches on any number of ranks. Raises ConfigError."""
         sharding = self._sharding
         shows_share = sharding.is_known and sharding.counts_samples and sharding.layout.shards == self._ranks
-        if not shows_share or not has_fixed_order(samplers_of(layers(self._original)[-1])[-1]):
+        if not shows_share or not has_fixed_order(samplers_of(layers(self.original)[-1])[-1]):
             raise cannot_keep(
                 "the loader does not show each rank's share of an epoch: use a DataLoader with a DistributedSampler"
             )
@@ -192,7 +192,7 @@ class Batches:
     @property
     def shares_order(self) -> bool:
         """Whether Accelerate deals out one order, which all ranks must draw alike."""
-        return any(is_accelerates(one, "BatchSamplerShard") for one in nested(layers(self._original)[-1]))
+        return any(is_accelerates(one, "BatchSamplerShard") for one in nested(layers(self.original)[-1]))
 
     @property
     def doubt(self) -> DataDoubt:
@@ -204,8 +204,8 @@ class Batches:
 
     def warning(self) -> str:
         """Why no recovery can be relied on to give the same batches; or "". Call after the first read."""
-        inner = layers(self._original)[-1]
-        if keeper_of(self._original) is None and is_endless(inner):
+        inner = layers(self.original)[-1]
+        if keeper_of(self.original) is None and is_endless(inner):
             return (
                 f"{name_of(inner)} cuts its epochs from one endless iterator, whose state cannot be saved, so a "
                 "failure in a later epoch will stop the job if the batches differ: use torch's DataLoader, with "
@@ -220,7 +220,7 @@ class Batches:
         )
 
     def _noted(self, batches: Iterator[Any], first: int) -> Iterator[Any]:
-        inner = layers(self._original)[-1]
+        inner = layers(self.original)[-1]
         dataset = name_of(inner.dataset if isinstance(inner, DataLoader) else inner)
         for number, batch in enumerate(
             self.timed(batches, isinstance(inner, DataLoader) and inner.num_workers > 0), first
@@ -268,7 +268,7 @@ class Batches:
 
     def may_read(self, dataset: Any) -> bool:
         """Whether a DataLoader over `dataset` may be the source of these batches."""
-        return isinstance(dataset, TaskReader) or not has_indices(self._original)
+        return isinstance(dataset, TaskReader) or not has_indices(self.original)
 
     def __next__(self) -> Any:
         """The next batch, from the next epoch if necessary. After an error, the next call retries the same batch."""
@@ -320,13 +320,13 @@ class Batches:
             self.epoch, self.taken, self._given, self._announced = epoch, 0, None, None
             self._reads = {}
             self._source.new_epoch()
-            keeps_workers = getattr(layers(self._original)[-1], "persistent_workers", False)
+            keeps_workers = getattr(layers(self.original)[-1], "persistent_workers", False)
             self._dataset_state.new_epoch(keeps_workers=keeps_workers)
             self._begin_at(0)
 
     def continued_by(self, loader: Any, epoch: int) -> Self:
         """The batches of a loop that has another loader from `epoch` on. Raises ConfigError."""
-        old = layers(self._original)[-1]
+        old = layers(self.original)[-1]
         new = layers(loader)[-1]
         is_earlier = isinstance(new, DataLoader) and new is not old and new in self._earlier
         if isinstance(new, DataLoader) and (new.persistent_workers if new is old else is_earlier and _goes_on(new)):
@@ -362,7 +362,7 @@ class Batches:
         """Call set_epoch(), except where the script has just done so itself, perhaps with another number."""
         if isinstance(self._source, Reseeded):
             return
-        receivers = epoch_receivers(self._original)
+        receivers = epoch_receivers(self.original)
         if self._announced is None:
             self._announced = [self._number_for(receiver) for receiver in receivers]
         for receiver, number in zip(receivers, self._announced, strict=False):
@@ -374,22 +374,22 @@ class Batches:
         by_script = type(number) is int and number != self._left_at.get(id(receiver), 0)
         if not self.counted_by_script or not isinstance(number, int):
             return self.epoch
-        if by_script or is_deepspeeds_own(self._original, receiver):
+        if by_script or is_deepspeeds_own(self.original, receiver):
             return number
-        is_plain = has_indices(self._original) and not self.is_unwrapped
+        is_plain = has_indices(self.original) and not self.is_unwrapped
         if is_plain and number != self.epoch and offered(receiver, "shuffle", True):
             differences.note(f"run.batches() calls set_epoch() of the {name_of(receiver)}, which the script does not")
         return self.epoch
 
     def _adopt_loaders_epoch(self) -> None:
         """A loader such as LitData's gives its dataset its own number, but not when it resumes from a state."""
-        number = offered(self._original, "current_epoch")
+        number = offered(self.original, "current_epoch")
         if type(number) is int and self._announced is not None:
-            pairs = zip(epoch_receivers(self._original), self._announced, strict=False)
+            pairs = zip(epoch_receivers(self.original), self._announced, strict=False)
             self._announced = [number if offered(part, "current_epoch") == number else ours for part, ours in pairs]
 
     def _see_epochs(self) -> None:
-        self._left_at = {id(one): offered(one, "epoch") for one in epoch_receivers(self._original)}
+        self._left_at = {id(one): offered(one, "epoch") for one in epoch_receivers(self.original)}
 
     def state_dict(self) -> dict[str, Any]:
         """The position after the last batch that was used."""
@@ -421,7 +421,7 @@ class Batches:
             return
         if is_legacy(state):
             self._source.close()
-            self._source = Reseeded(self._original, ahead=self._ahead)
+            self._source = Reseeded(self.original, ahead=self._ahead)
             differences.note("the job began in an earlier release, which seeded each read of data separately")
         elif not state.keys() >= self._source.state_dict().keys() - {
             "anchor",
@@ -496,7 +496,7 @@ class Batches:
         if per_step != per_batch * self._per_step and sharding.layout.length:
             length = sharding.layout.length
         self.epoch, steps = divmod(step, -(-length // per_step)) if length else (0, step)
-        if step and not sharding.can_rebatch and keeper_of(self._original) is not None:
+        if step and not sharding.can_rebatch and keeper_of(self.original) is not None:
             self.report.lost.append(
                 "the position of a loader that has a state_dict(), which the script may load itself"
             )

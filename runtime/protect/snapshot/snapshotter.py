@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
+from holdfast.ckpt.snapshot_metadata import SCRIPT_VARIABLES
 from holdfast.proto.lease import Word
 
 from ...base.device.backend import Device
@@ -174,6 +175,8 @@ class Snapshotter:
         began_s = time.perf_counter()
         for observer in self._observers:
             observer.capturing()
+        if self._schedule.auto or self._snapshots.is_ending:
+            self._state.others[SCRIPT_VARIABLES].examine()
         if not self._schedule.is_deferring:
             self._schedule.charge_search(time.perf_counter() - began_s)
         self._retention.submit(self._snapshots.describe(self._capture(step)))

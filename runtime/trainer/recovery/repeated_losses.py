@@ -23,7 +23,7 @@ class RepeatedLosses:
         self._judge = Judge(session, self._notes)
 
     def resume(self, *, comparable: bool, is_exact: bool) -> bool:
-        """Begin a generation. Returns whether its first steps will be compared. Only if it `is_exact` can they stop it."""
+        """Begin a generation. Returns whether its first steps will be compared. They are judged if it `is_exact`."""
         self._is_exact = is_exact
         step = self._engine.step
         self._notes.resume(step, comparable=comparable and not self._engine.lossy.since)

@@ -52,25 +52,20 @@ def is_predicate(code: CodeType) -> bool:
 
 
 @cache
-def block_after(code: CodeType, offset: int, names: frozenset[str]) -> Block | None:
-    """The block that depends on the value read at `offset` and uses one of the attributes `names`, if there is one."""
+def block_after(code: CodeType, offset: int, names: frozenset[str], *, of_variables: bool = False) -> Block | None:
+    """The block that depends on the value read at `offset`, and uses one of these attributes or variables."""
     instructions = list(dis.get_instructions(code))
-    ends = ("POP_JUMP", "POP_TOP", "STORE_", *_LEAVES)
-    test = next((item for item in instructions if item.offset > offset and item.opname.startswith(ends)), None)
-    if test is None or not test.opname.startswith("POP_JUMP"):
+    if (found := _outcomes(instructions, offset)) is None:
         return None
-    successors = {item.offset: [item.argval] if item.opcode in dis.hasjrel else [] for item in instructions}
-    for item, following in pairwise(instructions):
-        if not item.opname.startswith(_LEAVES):
-            successors[item.offset].append(following.offset)
-    first, second = (_reachable(start, successors, test.offset) for start in successors[test.offset])
+    test, first, second = found
+    uses = ("STORE_FAST", "STORE_NAME", "STORE_GLOBAL", "STORE_DEREF") if of_variables else ("STORE_ATTR", "LOAD_ATTR")
     for taken, other in ((first, second), (second, first)):
         inside = [item for item in instructions if item.offset in taken and item.offset not in other]
-        if names.isdisjoint(_operands(inside, "STORE_ATTR", "LOAD_ATTR")):
+        if names.isdisjoint(_operands(inside, *uses)):
             continue
         after = [item for item in instructions if item.offset in other]
         has_alternative = any(item.opname.startswith(_WORKS) for item in after if item.offset not in taken)
-        passed_on = _operands(inside, "STORE_FAST") & _operands(after, "LOAD_FAST")
+        passed_on = _operands(inside, "STORE_FAST") & _operands(after, "LOAD_FAST") - (names if of_variables else set())
         # While a call runs, its frame's offset may be in the cache that follows the instruction.
         spans = [range(item.offset, following.offset) for item, following in pairwise(instructions)]
         offsets = frozenset(at for span in spans if span.start in taken and span.start not in other for at in span)
@@ -83,6 +78,30 @@ def block_after(code: CodeType, offset: int, names: frozenset[str]) -> Block | N
             selects=has_alternative or bool(passed_on),
         )
     return None
+
+
+def leaves_loop(code: CodeType, offset: int) -> bool:
+    """Whether the value read at `offset` decides if a loop continues."""
+    if (found := _outcomes(list(dis.get_instructions(code)), offset)) is None:
+        return False
+    _, first, second = found
+    return (offset in first) != (offset in second)
+
+
+def _outcomes(
+    instructions: list[dis.Instruction], offset: int
+) -> tuple[dis.Instruction, frozenset[int], frozenset[int]] | None:
+    """The test of the value read at `offset`, and the offsets that each outcome reaches before the test comes again."""
+    ends = ("POP_JUMP", "POP_TOP", "STORE_", *_LEAVES)
+    test = next((item for item in instructions if item.offset > offset and item.opname.startswith(ends)), None)
+    if test is None or not test.opname.startswith("POP_JUMP"):
+        return None
+    successors = {item.offset: [item.argval] if item.opcode in dis.hasjrel else [] for item in instructions}
+    for item, following in pairwise(instructions):
+        if not item.opname.startswith(_LEAVES):
+            successors[item.offset].append(following.offset)
+    first, second = (_reachable(start, successors, test.offset) for start in successors[test.offset])
+    return test, first, second
 
 
 def _reachable(start: int, successors: Mapping[int, list[int]], stop: int) -> frozenset[int]:

@@ -5,7 +5,7 @@ A survey never waits for a device and keeps none of the program's tensors alive.
 
 import inspect
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
 from types import FunctionType
@@ -155,16 +155,19 @@ class Surroundings:
             survey.setup.update((id(module), key, type(part)) for key, part in module._modules.items())
         survey.setup -= {key for _, key in self._hooks.values()}
         things = (*self._objects.protected, *self._objects.stateful.values())
-        survey.protected = [
-            _state_of(thing, tensors)
-            for thing in things
-            if id(thing) not in self._holder_ids or is_of(thing, nn.Module)
-        ]
-        survey.samples = _samples_of(tensors)
-        devices = dict.fromkeys(samples.device for samples in survey.samples)
-        generators = pytree.tree_leaves(rng.capture(tuple(devices) or torch.device("cpu")))
-        survey.protected += [leaf.numpy().tobytes() if torch.is_tensor(leaf) else leaf for leaf in generators]
+        add_protected(
+            survey, [one for one in things if id(one) not in self._holder_ids or is_of(one, nn.Module)], tensors
+        )
         return survey
+
+
+def add_protected(survey: Survey, things: Iterable[Any], tensors: list[torch.Tensor]) -> None:
+    """Describe these protected objects, further tensors and the global generators."""
+    survey.protected = [_state_of(thing, tensors) for thing in things]
+    survey.samples = _samples_of(tensors)
+    devices = dict.fromkeys(samples.device for samples in survey.samples)
+    generators = pytree.tree_leaves(rng.capture(tuple(devices) or torch.device("cpu")))
+    survey.protected += [leaf.numpy().tobytes() if torch.is_tensor(leaf) else leaf for leaf in generators]
 
 
 def compare(before: Survey, after: Survey, flag: Place) -> Effects:

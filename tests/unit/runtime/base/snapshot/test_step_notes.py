@@ -2,7 +2,7 @@
 
 import pytest
 
-from holdfast.proto.lease import PAGE_BYTES, RING, LeasePage
+from holdfast.proto.lease import NOTE_RING, PAGE_BYTES, RING, LeasePage
 from holdfast.runtime.base.snapshot.step_notes import StepNotes
 
 
@@ -38,3 +38,19 @@ def test_two_restarts_from_one_step_do_not_confirm_each_other(page):
 def test_a_redo_is_not_compared_with_the_bad_step(page):
     compute(page, [1], origin=0)
     assert compute(page, [2], origin=7, comparable=False) == ""
+
+
+def test_the_notes_after_a_snapshot_outlast_those_of_many_later_steps(page):
+    notes = StepNotes(page, 1)
+    notes.note(8, {"batch": 1}, lasting=True)
+    for step in range(9, 3 * NOTE_RING):
+        notes.finish(1, step - 1)
+        notes.note(step, {"batch": step})
+    assert compute(page, [2], origin=7) == "different"
+
+
+def test_a_process_passes_on_no_earlier_note_beyond_the_steps_that_it_has_judged(page):
+    compute(page, [1], origin=0)
+    compute(page, [1], origin=0, scope="another loop")
+    StepNotes(page, 1).withhold_after(7)
+    assert (compute(page, [2], origin=7), compute(page, [2], origin=7, scope="another loop")) == ("", "different")

@@ -84,8 +84,6 @@ FORGOTTEN = [
     ("batches = itertools.cycle(zip(list(data), list(data)))", "next(batches)", POSITION),
     ("batches = (data[at] for at in itertools.count())", "next(batches)", POSITION),
     ("read = [iter(DataLoader(data))].__getitem__", "next(read(0))", "the position of a DataLoader (use run.batches)"),
-    ("hidden = None", RECURRENT, "the variable hidden (use run.memory)"),
-    ("x = [data[:1]]", "model(x[0]); x = [torch.ones(1, 2)]", "the variable x (use run.memory)"),
     ("steps = (n for n in ()); counted = enumerate(steps)", "pass", "the count of enumerate() (use run.batch)"),
     (
         "from holdfast.runtime.protect.data.numbered_batches import NumberedBatches\n"

@@ -1,0 +1,101 @@
+"""Finds the variables that code may read before it assigns them. The others are temporaries. No I/O."""
+
+import dis
+import functools
+import itertools
+from collections.abc import Iterable, Iterator
+from types import CodeType, FrameType
+from typing import Final
+
+_ENDS: Final = ("RETURN_VALUE", "RAISE_VARARGS", "RERAISE", "JUMP_FORWARD", "JUMP_BACKWARD")
+_KINDS: Final = ("FAST", "NAME", "GLOBAL", "DEREF")
+
+
+@functools.lru_cache(64)
+def live_at(code: CodeType, offset: int) -> frozenset[str]:
+    """Those at this instruction, with all that the inner functions use. Exception handlers do not count."""
+    instructions = list(dis.get_instructions(code))
+    live: dict[int | None, frozenset[str]] = {}
+    has_grown = True
+    while has_grown:
+        has_grown = False
+        following: frozenset[str] = frozenset()
+        for instruction in reversed(instructions):
+            after = frozenset() if instruction.opname.startswith(_ENDS) else following
+            reads, writes = _accesses(instruction)
+            following = ((after | live.get(instruction.jump_target, frozenset())) | reads) - writes
+            has_grown |= live.get(instruction.offset, frozenset()) != following
+            live[instruction.offset] = following
+    start = max(one.offset for one in instructions if one.offset <= offset)
+    return live[start] | shared(code)
+
+
+def _accesses(instruction: dis.Instruction) -> tuple[set[str], set[str]]:
+    """The names that it reads, and those that it assigns first. One instruction may have two."""
+    words = instruction.opname.split("_")
+    verbs = [verb for verb, kind in itertools.pairwise(words) if kind in _KINDS]
+    if not verbs or words[-1] == "CLEAR":  # That only saves the variable of a comprehension.
+        return set(), set()
+    names = instruction.argval if type(instruction.argval) is tuple else (instruction.argval,)
+    pairs = list(zip(verbs, names, strict=False))
+    return {name for verb, name in pairs if verb != "STORE"}, {name for verb, name in pairs if verb == "STORE"}
+
+
+def _globals_inside(code: CodeType) -> Iterator[str]:
+    for inner in code.co_consts:
+        if type(inner) is CodeType:
+            yield from (one.argval for one in dis.get_instructions(inner) if one.opname == "LOAD_GLOBAL")
+            yield from _globals_inside(inner)
+
+
+def shared(code: CodeType) -> frozenset[str]:
+    """The variables that inner functions use. Only those can change while the code waits for a call."""
+    return frozenset(code.co_cellvars).union(code.co_freevars, _globals_inside(code))
+
+
+def assigned_by(code: CodeType) -> set[str]:
+    """The names of the outer variables, the attributes and the items that a function sets."""
+    instructions = list(dis.get_instructions(code))
+    names = {one.argval for one in instructions if one.opname in ("STORE_GLOBAL", "STORE_DEREF", "STORE_ATTR")}
+    pairs = itertools.pairwise(instructions)
+    return names | {key.argval for key, store in pairs if store.opname == "STORE_SUBSCR" and key.opname == "LOAD_CONST"}
+
+
+@functools.lru_cache(64)
+def _loops(code: CodeType) -> list[tuple[range, int | None]]:
+    """The offsets and the first line of each loop, outermost first."""
+    instructions = {one.offset: one for one in dis.get_instructions(code)}
+    ends = {one.jump_target: one.offset for one in instructions.values() if one.opname == "JUMP_BACKWARD"}
+    return [
+        (range(start, end), instructions[start].line_number) for start, end in sorted(ends.items()) if start is not None
+    ]
+
+
+def is_loop_header(code: CodeType, line: int) -> bool:
+    """Whether a `for` or `while` statement is on this line."""
+    return any(first == line for _, first in _loops(code))
+
+
+def loop_control(code: CodeType, line: int) -> set[str]:
+    """The variables that this line or the header of a loop reads."""
+    lines = {line, *(first for _, first in _loops(code))}
+    return set[str]().union(*(_accesses(one)[0] for one in dis.get_instructions(code) if one.line_number in lines))
+
+
+def renewed_by_outer_loop(frames: Iterable[FrameType]) -> set[str]:
+    """The variables that each round of the loop around the training loop sets anew. `frames` are outermost first."""
+    renewed: set[str] | None = None
+    for frame in frames:
+        code = frame.f_code
+        starts = [span.start for span, line in _loops(code) if frame.f_lasti in span and line != frame.f_lineno]
+        if not starts:
+            renewed = None if renewed is None else renewed.union(code.co_varnames)
+            continue
+        renewed = set()
+        read: set[str] = set()
+        for instruction in dis.get_instructions(code):
+            if starts[-1] <= instruction.offset < frame.f_lasti:
+                reads, writes = _accesses(instruction)
+                renewed |= writes - read
+                read |= reads
+    return renewed or set()
