@@ -10,7 +10,6 @@ Invariant: an object gets back all of its other changed attributes or none, beca
 none if one has become an object that this process has not created, and the recovery reports that.
 """
 
-import json
 import weakref
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
@@ -29,6 +28,7 @@ from ...base.state.plain_data import MUTABLE_CONTAINERS, are_like_arrays, refill
 from ...base.state.sealing import CannotUnseal, Sealer, unsealed_value
 from ...protect.frameworks.views import Training
 from ...protect.state.adapters import Implicit
+from ...protect.state.stored_attributes import upgraded
 from ...protect.state.values import declares_own_state
 from .flags.decision import ProgramFlags
 from .plain_values import CannotRebuild, PlainValue, rebuilt, sampled
@@ -266,8 +266,7 @@ class ProgramAttributes(Implicit):
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restore the attributes, and undo other changes to them."""
         self._has_changed = True
-        state = state if "needs" in state else _from_earlier_release(state)
-        state, without_key = _with_unsealed_settings(state)
+        state, without_key = _with_unsealed_settings(upgraded(state))
         holders = self._objects.search()
         own: set[str] = set()
         if launch.is_new() and self._objects.owners():
@@ -415,23 +414,3 @@ def _copied(source: PlainValue, target: PlainValue) -> bool:
             if not torch.equal(there, kept.to(there.device)):  # An expanded constant cannot be written.
                 there.copy_(kept)
     return True
-
-
-def _from_earlier_release(state: Mapping[str, str]) -> dict[str, Any]:
-    """Those stored the scalars of each callback as JSON, with the lengths of its other attributes."""
-    objects = {}
-    for name, text in state.items():
-        values, lengths = json.loads(text)
-        described = {key: PlainValue(_earlier_scalar(value)) for key, value in values.items()}
-        objects[name] = {key: {"tree": value.tree, "tensors": value.tensors()} for key, value in described.items()}
-        objects[name] |= {key: {} for key in lengths if values}
-    return {"objects": objects, "needs": "{}"}
-
-
-def _earlier_scalar(value: Any) -> Any:
-    if not isinstance(value, list):
-        return value
-    number, dtype, place = value
-    if place == "numpy":
-        return np.dtype(dtype).type(number)
-    return torch.tensor(number, dtype=getattr(torch, dtype), device=place)

@@ -9,7 +9,7 @@ from ...base.objects.protection import Protection
 from ...base.state.inferred import dropped
 from ...base.state.inspection import attributes_of
 from ..state.adapters import Implicit
-from ..state.module_attributes import differing_attributes
+from ..state.stored_attributes import differing_attributes
 from ..state.values import Packer, Unpacker, has_state
 from .held_objects import HeldObjects
 from .views import Owners
