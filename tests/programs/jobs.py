@@ -72,7 +72,9 @@ class Jobs:
         copy_with_edits(self.program.edits, self.environment, folder / "clone")
         path = (holdfast, folder / "clone")
         kill = f"rank={self.program.ranks - 1},step={self.program.kill_step},at=commit"
-        with self._started("protected", self._command("--faults", kill), *path) as job:
+        # The automatic interval depends on the clock, and in so short a job it may leave only the snapshot of step 1.
+        interval = ("--snapshot-every", str(self.program.saved_step + 1))
+        with self._started("protected", self._command(*interval, "--faults", kill), *path) as job:
             if "SIGKILL" not in self._await("rank_lost", job, "before the kill")["reason"]:
                 raise JobFailed("fails before the kill")
             assert self._weights("protected"), "the kill came before the program's first save"
@@ -84,8 +86,10 @@ class Jobs:
             if job.wait(DEADLINE_S):
                 raise JobFailed("fails after the requeue")
         resumed_at = events(folder, "formed")[-1]["resume_step"]
-        if min(resumed_at, events(folder, "recovery")[0]["resume_step"]) <= 0:
-            raise JobFailed("starts over")
+        recovered_at = events(folder, "recovery")[0]["resume_step"]
+        print(f"  restored step {recovered_at} after the kill, and step {resumed_at} after the requeue")
+        if min(resumed_at, recovered_at) <= self.program.saved_step:
+            raise JobFailed("goes back to before its first save")
         assert resumed_at < events(folder, "checkpoint_written")[-1]["step"], "SIGTERM came after the last step"
         saved_at = max((folder / file).stat().st_mtime for file in self._weights("protected"))
         assert saved_at > events(folder, "formed")[-1]["time"], "no weights were saved after the requeue"
@@ -94,7 +98,7 @@ class Jobs:
     def _command(self, *options: str) -> list[str]:
         readme = manual.recommended_command()[1:-3]
         own = self.program.command[self.program.command[0] == "torchrun" :]
-        return ["python", "-m", "holdfast.launcher.cli", *readme, *options, *own]
+        return ["python", "-m", "holdfast.launcher.cli", *readme, *self.program.options, *options, *own]
 
     def _await(self, kind: str, job: subprocess.Popen[bytes], moment: str) -> dict[str, Any]:
         folder = self.folder / "protected"

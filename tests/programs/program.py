@@ -41,11 +41,15 @@ class Program:
     """As typed without Holdfast. The README's command replaces a leading `torchrun`, and precedes anything else."""
     weights: tuple[str, ...]
     """Patterns below `out`. All tensors of these files are compared, and one of them must exist at the kill."""
+    saved_step: int
+    """By the end of this step, the program has saved and validated once. The recovery must restore a later one."""
     kill_step: int
     """SIGTERM follows the recovery, so leave a few seconds of training after this step."""
     ranks: int = 2
     python: str = "3.14"
     variables: Mapping[str, str] = field(default_factory=dict)
+    options: tuple[str, ...] = ()
+    """Those of `holdfast run` that this program needs, beside the README's."""
     edits: tuple[Edit, ...] = ()
     """For an own loop. The protected job gets an edited copy of the package, and no `--protect`."""
     true_warnings: tuple[str, ...] = ()

@@ -25,6 +25,7 @@ PROGRAM = Program(
     ranks=1,  # With more, it asks for the GPUs' topology.
     variables={"AXOLOTL_DO_NOT_TRACK": "1", "ACCELERATE_USE_CPU": "true"},
     weights=inputs.TRAINER_WEIGHTS,
+    saved_step=8,
     kill_step=14,
     true_warnings=("standbys cannot preload axolotl", "kept out/debug.log", ".* a library's own values start over"),
 )

@@ -23,5 +23,6 @@ PROGRAM = Program(
     prepare=prepare,
     command=tuple(COMMAND.split()),
     weights=("**/*.ckpt", "**/best.pt"),
+    saved_step=7,
     kill_step=11,
 )

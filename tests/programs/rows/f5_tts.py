@@ -20,5 +20,6 @@ PROGRAM = Program(
         Edit(LOOP, "for batch in current_dataloader", "for _, batch in run.batches(train_dataloader):", replaces=True),
     ),
     weights=("*.pt",),
+    saved_step=8,
     kill_step=12,
 )

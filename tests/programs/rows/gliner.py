@@ -21,5 +21,6 @@ PROGRAM = Program(
     command=torchrun(SCRIPTS / "train_entities.py"),
     variables={"PYTHONHASHSEED": "0"},  # It orders its labels with a set, so two runs would differ otherwise.
     weights=("**/pytorch_model.bin", "**/optimizer.pt"),
+    saved_step=8,
     kill_step=14,
 )

@@ -19,6 +19,7 @@ PROGRAM = Program(
     command=torchrun(SCRIPTS / "train_forecaster.py", ranks=1),
     weights=("**/*.ckpt", "*.pt"),
     ranks=1,
+    saved_step=20,
     kill_step=50,
     true_warnings=("a recovery reads the data of this IterableSlice again",),
 )

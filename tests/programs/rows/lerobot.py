@@ -46,6 +46,7 @@ PROGRAM = Program(
         Edit("lerobot/configs/train.py", "self.output_dir.is_dir()", UNLESS_RESTARTED, replaces=True),
     ),
     weights=("checkpoints/0*/*/model.safetensors", "checkpoints/0*/*/optimizer_state.safetensors"),
+    saved_step=10,
     kill_step=17,
     true_warnings=(
         "the setup (of rank . failed|has passed)",

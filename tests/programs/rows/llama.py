@@ -22,6 +22,7 @@ PROGRAM = Program(
     command=("llamafactory-cli", "train", "lora.yaml"),
     variables={"FORCE_TORCHRUN": "1", "NPROC_PER_NODE": "2"},
     weights=inputs.TRAINER_WEIGHTS,
+    saved_step=8,
     kill_step=14,
     true_warnings=("which the script has loaded from its own checkpoint",),
 )

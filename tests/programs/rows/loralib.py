@@ -9,6 +9,7 @@ PROGRAM = Program(
     prepare=lambda: None,
     command=torchrun(SCRIPTS / "train_adapters.py"),
     weights=("**/*.ckpt",),
+    saved_step=32,
     kill_step=41,
     true_warnings=(r"snapshot skipped: layers\.\d\.\w+ (has )?changed",),
 )

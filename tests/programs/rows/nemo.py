@@ -37,6 +37,7 @@ PROGRAM = Program(
     prepare=prepare,
     command=torchrun(SCRIPTS / "train_speech.py"),
     weights=("**/*.ckpt",),
+    saved_step=8,
     kill_step=20,
     true_warnings=(
         "standbys cannot preload nemo",

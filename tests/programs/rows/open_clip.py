@@ -43,6 +43,7 @@ PROGRAM = Program(
     ),
     weights=("clip/checkpoints/*.pt",),
     ranks=1,
+    saved_step=8,
     kill_step=20,
     true_warnings=(
         "kept out/clip/params.txt",

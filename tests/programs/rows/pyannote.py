@@ -39,6 +39,7 @@ PROGRAM = Program(
     command=torchrun(SCRIPTS / "train_speakers.py"),
     variables={"PYANNOTE_METRICS_ENABLED": "false"},
     weights=("**/*.ckpt",),
+    saved_step=16,
     kill_step=20,
     true_warnings=("standbys cannot preload pyannote", "a recovery reads the data .* after 16 batches"),
 )

@@ -22,5 +22,6 @@ PROGRAM = Program(
     prepare=prepare,
     command=torchrun(SCRIPTS / "train_detector.py"),
     weights=("*.ckpt", "*.pth"),
+    saved_step=5,
     kill_step=8,
 )

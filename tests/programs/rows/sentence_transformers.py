@@ -16,6 +16,7 @@ PROGRAM = Program(
     prepare=prepare,
     command=torchrun(SCRIPTS / "train_embeddings.py"),
     weights=inputs.TRAINER_WEIGHTS,
+    saved_step=8,
     kill_step=14,
     true_warnings=(".* a library's own values start over",),
 )

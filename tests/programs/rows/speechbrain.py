@@ -25,6 +25,7 @@ PROGRAM = Program(
         Edit("speechbrain/processing/features.py", 'def to(self, device):\n        """Puts the needed', STATISTICS),
     ),
     weights=("*.pt",),
+    saved_step=8,
     kill_step=20,
     true_warnings=("what the repeated setup wrote to out/log.txt",),
     known_faults=(r".*(_exec_order|wrapped_cache)",),  # These lists have caches, beside the counters of its log.

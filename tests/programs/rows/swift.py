@@ -20,6 +20,7 @@ PROGRAM = Program(
     command=(*SFT, "--ddp_backend", "gloo"),
     variables={"USE_HF": "1", "NPROC_PER_NODE": "2"},
     weights=inputs.TRAINER_WEIGHTS,
+    saved_step=8,
     kill_step=14,
     true_warnings=("standbys cannot preload swift", ".* a library's own values start over"),
 )

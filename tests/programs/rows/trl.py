@@ -18,5 +18,6 @@ PROGRAM = Program(
     prepare=prepare,
     command=(*SFT, "--nproc_per_node", "2"),
     weights=inputs.TRAINER_WEIGHTS,
+    saved_step=8,
     kill_step=14,
 )

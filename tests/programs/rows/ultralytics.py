@@ -48,6 +48,7 @@ PROGRAM = Program(
     ),
     weights=("weights/*.pt",),
     ranks=1,
+    saved_step=5,
     kill_step=14,  # Its update waits for the snapshot of step 12. The trainer cannot resume at the end of an epoch.
     true_warnings=(
         "InfiniteDataLoader cuts its epochs",
