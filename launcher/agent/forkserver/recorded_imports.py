@@ -99,7 +99,7 @@ def import_recorded(recorded: Imported, without: Collection[str]) -> dict[str, s
                 importlib.import_module(name)
             except (Exception, SystemExit) as error:  # the rank will import it itself
                 if name == package:  # a submodule may depend on the script's import order
-                    job_log.warning(f"standbys cannot preload {name}: {error}")
+                    job_log.debug(f"standbys cannot preload {name}: {error}")
             if not had_driver and driver_is_initialised():
                 wrong[package] = f"importing {name} initialises the GPU's driver"
             elif _has_new_thread(threads):

@@ -302,7 +302,7 @@ def main() -> NoReturn:
         settle()
         if wrong:
             for package, why in sorted(wrong.items()):
-                job_log.warning(f"standbys cannot preload {package}: {why}")
+                job_log.debug(f"standbys cannot preload {package}: {why}")
             os.set_inheritable(descriptor, True)
             restart_without(wrong, "--recorded", str(descriptor))
         os.close(descriptor)

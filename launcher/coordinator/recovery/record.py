@@ -83,9 +83,7 @@ class Recovery:
         own = users_names(self.lost)
         if new := [name for name in own if name not in self.named_before]:
             return f"a restart loses {listed(new)}"
-        if own:
-            return "a restart loses the values of the earlier warning"
-        return "a library's own values start over (see the report)" if self.lost else ""
+        return "a restart loses the values of the earlier warning" if own else ""
 
     def _verdict(self) -> str:
         loss = self._loss()

@@ -144,7 +144,7 @@ class Protection:
         if path not in self._reported and len(self._reported) < REPORTS:
             self._reported.add(path)
             where = f"; it is in {self._aside.folder} until training resumes" if owner is Owner.EARLIER else ""
-            terminal.warning(f"kept {path}, which the repeated setup would have destroyed{where}")
+            terminal.debug(f"kept {path}, which the repeated setup would have destroyed{where}")
 
     def show_view(self) -> None:
         """Make the functions that inspect files show this process's view."""

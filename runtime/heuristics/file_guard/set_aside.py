@@ -274,7 +274,7 @@ class SetAside:
                 with self._retained(f"{path}.undone").open("ab") as undone:
                     undone.writelines(reversed(written))
                 if written:
-                    terminal.info(f"what the repeated setup wrote to {path} is now in {undone.name}")
+                    terminal.debug(f"what the repeated setup wrote to {path} is now in {undone.name}")
 
     def _remove_surplus(self, held: Mapping[str, str]) -> None:
         for note in reversed(self._notes(Note.SURPLUS)):

@@ -90,8 +90,9 @@ DESTRUCTIONS: dict[str, Callable[[], Any]] = {
 @pytest.mark.parametrize("alone", [False, True])
 @pytest.mark.parametrize("how", DESTRUCTIONS)
 def test_an_operation_has_its_usual_effect_until_training_resumes(
-    how: str, alone: bool, capsys: pytest.CaptureFixture[str]
+    how: str, alone: bool, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setenv("HOLDFAST_LOG_LEVEL", "debug")
     functions = (os.remove, open, os.mkdir)
     shutil.copytree("out", "unguarded/out")
     with contextlib.chdir("unguarded"):

@@ -387,7 +387,7 @@ def learn(folder: Path, *names: str) -> tuple[list[str], list[str], subprocess.C
     """Import these modules in a new process. Returns the packages that forks must not share, and the loaded modules."""
     for name, text in MODULES.items():
         (folder / f"{name}.py").write_text(text)
-    environment = importing_from(folder)
+    environment = importing_from(folder) | {"HOLDFAST_LOG_LEVEL": "debug"}
     command = [sys.executable, "-c", LEARN, ",".join(names)]
     run = subprocess.run(command, capture_output=True, text=True, timeout=120, env=environment)
     assert run.returncode == 0, run.stderr

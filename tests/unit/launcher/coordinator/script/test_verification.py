@@ -204,6 +204,7 @@ def test_a_librarys_names_are_in_the_report_and_in_no_line():
     job.train(4, 5, 6)
     assert recover_without(job, 5, name) == "restored"
     assert not [action for action in job.actions if isinstance(action, Announce) and "_timer" in action.line]
+    assert ", but " not in job.line
     model = RunModel()
     for event in (*job.events("values_lost"), *job.events()):
         model.add_event({"time": 1.0, **event})
