@@ -53,10 +53,11 @@ class Jobs:
 
     def run_original(self) -> None:
         shutil.rmtree(self.folder, ignore_errors=True)
-        (self.folder / "inputs").mkdir(parents=True)
+        (self.folder / "inputs/clone").mkdir(parents=True)
+        shutil.copy(SCRIPTS / "startup.py", self.folder / "inputs/clone/sitecustomize.py")
         self._run("inputs", ["python", "-m", "programs.inside", "prepare", self.name], HERE.parent)
         shutil.copytree(self.folder / "inputs", self.folder / "original")
-        self._run("original", self.program.command)
+        self._run("original", self.program.command, self.folder / "original/clone")
         for pattern in self.program.weights:
             assert any(self.folder.glob(f"original/out/{pattern}")), f"the program has not written {pattern}"
         self._digest("original")
@@ -67,8 +68,6 @@ class Jobs:
         shutil.rmtree(folder, ignore_errors=True)
         (self.folder / "protected.log").unlink(missing_ok=True)
         shutil.copytree(self.folder / "inputs", folder)
-        (folder / "clone").mkdir()
-        shutil.copy(SCRIPTS / "mark_warnings.py", folder / "clone/sitecustomize.py")
         copy_with_edits(self.program.edits, self.environment, folder / "clone")
         path = (holdfast, folder / "clone")
         kill = f"rank={self.program.ranks - 1},step={self.program.kill_step},at=commit"

@@ -11,6 +11,8 @@ SCRIPTS = HERE / "scripts"
 TORCH = ("torch==2.14.1",)
 """For every program whose pins allow it, so that the environments share its files."""
 TORCHVISION = (*TORCH, "torchvision==0.29.1")
+FORKED_WORKERS = {"START_METHOD": "fork"}
+"""By default, each loader worker imports the program again. That needs a guarded script, and seconds in each epoch."""
 
 
 @dataclass(frozen=True)

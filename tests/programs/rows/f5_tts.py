@@ -1,6 +1,6 @@
 """F5-TTS's own loop, on Accelerate. Only rank 0 has the moving average."""
 
-from programs.program import SCRIPTS, TORCH, Edit, Program, torchrun
+from programs.program import FORKED_WORKERS, SCRIPTS, TORCH, Edit, Program, torchrun
 
 LOOP = "f5_tts/model/trainer.py"
 EPOCHS = """\
@@ -19,6 +19,7 @@ PROGRAM = Program(
         Edit(LOOP, "range(skipped_epoch, self.epochs)", EPOCHS, replaces=True),
         Edit(LOOP, "for batch in current_dataloader", "for _, batch in run.batches(train_dataloader):", replaces=True),
     ),
+    variables=FORKED_WORKERS,
     weights=("*.pt",),
     saved_step=8,
     kill_step=12,

@@ -1,7 +1,7 @@
 """GLiNER's subclass of transformers' trainer. Its wheel has no training command, so a script calls `train_model()`."""
 
 from programs import inputs
-from programs.program import SCRIPTS, TORCH, Program, torchrun
+from programs.program import FORKED_WORKERS, SCRIPTS, TORCH, Program, torchrun
 
 
 def prepare() -> None:
@@ -19,7 +19,7 @@ PROGRAM = Program(
     requirements=("gliner[training]==0.2.29", *TORCH),
     prepare=prepare,
     command=torchrun(SCRIPTS / "train_entities.py"),
-    variables={"PYTHONHASHSEED": "0"},  # It orders its labels with a set, so two runs would differ otherwise.
+    variables=FORKED_WORKERS | {"PYTHONHASHSEED": "0"},  # It orders its labels with a set.
     weights=("**/pytorch_model.bin", "**/optimizer.pt"),
     saved_step=8,
     kill_step=14,

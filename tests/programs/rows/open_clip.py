@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from programs import inputs
-from programs.program import TORCHVISION, Edit, Program, torchrun
+from programs.program import FORKED_WORKERS, TORCHVISION, Edit, Program, torchrun
 
 EPOCHS = """\
 import holdfast
@@ -41,6 +41,7 @@ PROGRAM = Program(
             replaces=True,
         ),
     ),
+    variables=FORKED_WORKERS,
     weights=("clip/checkpoints/*.pt",),
     ranks=1,
     saved_step=8,

@@ -5,7 +5,7 @@ from pathlib import Path
 from random import Random
 
 from programs import inputs
-from programs.program import SCRIPTS, TORCH, Program, torchrun
+from programs.program import FORKED_WORKERS, SCRIPTS, TORCH, Program, torchrun
 
 RATE = 16000
 SECONDS = 8
@@ -37,7 +37,7 @@ PROGRAM = Program(
     requirements=("pyannote-audio==4.0.7", *TORCH),
     prepare=prepare,
     command=torchrun(SCRIPTS / "train_speakers.py"),
-    variables={"PYANNOTE_METRICS_ENABLED": "false"},
+    variables=FORKED_WORKERS | {"PYANNOTE_METRICS_ENABLED": "false"},
     weights=("**/*.ckpt",),
     saved_step=16,
     kill_step=20,

@@ -1,7 +1,7 @@
 """RF-DETR's `train()`, which runs Lightning with callbacks for a moving average and for COCO's metrics."""
 
 from programs import inputs
-from programs.program import SCRIPTS, TORCHVISION, Program, torchrun
+from programs.program import FORKED_WORKERS, SCRIPTS, TORCHVISION, Program, torchrun
 
 
 def prepare() -> None:
@@ -21,6 +21,7 @@ PROGRAM = Program(
     requirements=("rfdetr[train]==1.11.2", *TORCHVISION),
     prepare=prepare,
     command=torchrun(SCRIPTS / "train_detector.py"),
+    variables=FORKED_WORKERS,
     weights=("*.ckpt", "*.pth"),
     saved_step=5,
     kill_step=8,

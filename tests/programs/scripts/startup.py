@@ -1,6 +1,7 @@
-"""A protected job's sitecustomize. It marks what Holdfast's modules log, which otherwise has the program's format."""
+"""The jobs' sitecustomize. It marks what Holdfast's modules log, and sets the row's way to start loader workers."""
 
 import logging
+import multiprocessing
 import os
 
 
@@ -12,3 +13,5 @@ def record(*arguments, **keywords) -> logging.LogRecord:
 
 
 logging.setLogRecordFactory(record)
+if method := os.environ.get("START_METHOD"):
+    multiprocessing.set_start_method(method)
