@@ -78,6 +78,8 @@ class Jobs:
                 raise JobFailed("fails before the kill")
             assert self._weights("protected"), "the kill came before the program's first save"
             self._await("recovery", job, "after the kill")
+            log = self.folder / "protected.log"  # The agent prints the line a moment after the event.
+            wait_for(lambda: job.poll() is not None or b"recovered in" in log.read_bytes(), DEADLINE_S, "its line")
             job.terminate()
             if job.wait(DEADLINE_S) not in (os.EX_OK, os.EX_TEMPFAIL):
                 raise JobFailed("fails at SIGTERM")

@@ -24,5 +24,5 @@ PROGRAM = Program(
     command=tuple(COMMAND.split()),
     weights=("**/*.ckpt", "**/best.pt"),
     saved_step=7,
-    kill_step=11,
+    kill_step=13,
 )

@@ -22,5 +22,5 @@ PROGRAM = Program(
     variables=FORKED_WORKERS,
     weights=("*.pt",),
     saved_step=8,
-    kill_step=12,
+    kill_step=14,
 )
