@@ -9,6 +9,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from functools import partial
+from types import ModuleType
 from typing import Any, Final
 
 import numpy as np
@@ -58,6 +59,8 @@ class Recorder:
     def _counts(self, node: Node, key: Any, value: Any) -> bool:
         if type(value) is float:
             return not _are_clock_readings(node.first.get(key), value)
+        if is_of(node.value, ModuleType) and is_of(value, ModuleType):  # A late import happens again.
+            return False
         # FSDP exchanges a module's parameters, and a loader restores what it holds.
         return is_state(node.value, key, value) and not is_of(value, nn.Parameter) and not self._skips(value)
 

@@ -2,9 +2,11 @@
 
 import random
 import signal
+import sys
 import time
 from collections import Counter, defaultdict, deque
 from pathlib import Path
+from types import ModuleType
 
 import numpy as np
 import pytest
@@ -376,3 +378,18 @@ def test_without_heuristics_the_variables_are_refused_or_dropped(monkeypatch):
     monkeypatch.setenv(env.HEURISTICS, "drop")
     (variables := Variables()).load_state_dict(state)
     assert variables.lost == ["count in script()"]
+
+
+def test_a_submodule_that_a_step_imports_is_not_lost(monkeypatch):
+    def script(process):
+        package = ModuleType("lazy_package")
+        package.__file__ = __file__
+        package.calls = 0
+        monkeypatch.setitem(sys.modules, package.__name__, package)
+        for step in process.steps(4):
+            package.calls += 1
+            if not step:
+                package.losses = ModuleType("lazy_package.losses")
+        return package.calls
+
+    assert_comes_back(script, 2)
