@@ -97,6 +97,8 @@ class PlainValue:
             return self._container(value, place, depth)
         if issubclass(kind, Enum):
             return "enum", value.name
+        if kind is torch.dtype:
+            return "dtype", str(value).removeprefix("torch.")
         self.objects[place] = value
         return "object", kind_of(value)
 
@@ -178,6 +180,8 @@ def rebuilt(  # noqa: C901
             return array("d", data).tolist()
         case ("enum", name) if is_of(there, Enum) and name in type(there).__members__:
             return type(there)[name]
+        case ("dtype", name) if type(dtype := vars(torch).get(name)) is torch.dtype:
+            return dtype
         case ("object", kind) if kind == kind_of(there):
             return there
         case ("dict", kind, keys, items, factory):

@@ -246,7 +246,7 @@ def _change(place: Place, first: str, last: str) -> Change:
 
 def _is_plain(value: object) -> bool:
     """Any other value is an object to a snapshot, which leaves that of the new process in its place."""
-    return is_of(value, (*SCALARS, *CONTAINERS, *ARRAYS, Enum))
+    return is_of(value, (*SCALARS, *CONTAINERS, *ARRAYS, Enum, torch.dtype))
 
 
 def _is_restored(inventory: Inventory, place: Place) -> bool:

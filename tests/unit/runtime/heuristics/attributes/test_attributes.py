@@ -456,3 +456,12 @@ def test_what_an_installed_trainer_loses_is_marked_as_the_librarys_and_leaves_no
     vars(trainers[0]).update(_calls=3, _queue=queue.Queue())
     assert restart(old, new) == ["_calls, _queue of trainer [library]"]
     assert new[ATTRIBUTES].essential() == []
+
+
+def test_what_custom_fwd_notes_on_a_module_comes_back():
+    old, new = Layer(), Layer()
+    before, after = protected(old), protected(new)
+    torch.amp.custom_fwd(lambda module: None, device_type="cpu")(old)
+    assert restart(before, after) == []
+    assert (new._dtype, new._fwd_used_autocast) == (torch.bfloat16, False)
+    assert [name for state in after.values() for name in state.lost] == []
