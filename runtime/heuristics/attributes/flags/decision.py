@@ -129,7 +129,7 @@ class ProgramFlags:
             skipped=self._with_handles(unset | done),
             untouched=self._with_handles(done),
             lost=sorted(_shown(name) + mark_of(name, holders, is_flag=True) for name in lost),
-            note=_note(unset.difference(harms, of_libraries), set(mixed) - of_libraries),
+            note=_note(unset.difference(harms, of_libraries, lost), set(mixed) - of_libraries),
             missing=[f"the flag {_shown(name)}, whose code must run again but {why}" for name, why in harms.items()],
         )
 

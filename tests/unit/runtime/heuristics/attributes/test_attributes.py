@@ -465,3 +465,13 @@ def test_what_custom_fwd_notes_on_a_module_comes_back():
     assert restart(before, after) == []
     assert (new._dtype, new._fwd_used_autocast) == (torch.bfloat16, False)
     assert [name for state in after.values() for name in state.lost] == []
+
+
+def test_a_flag_that_is_reported_as_lost_gets_no_note_of_its_own():
+    old, new = Callback(is_open=False, file=None), Callback(is_open=False, file=None)
+    before, after = protected(logger=old), protected(logger=new)
+    old.is_open = True
+    old.file = io.StringIO()
+    restart(before, after)
+    assert "logger.is_open" in after[ATTRIBUTES].lost
+    assert after[ATTRIBUTES].note == ""
