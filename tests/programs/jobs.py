@@ -16,6 +16,7 @@ from support import manual
 from support.waiting import wait_for
 
 DEADLINE_S = 1200
+STOPS = "stops with its checkpoint"
 OFFLINE = ("--net", "--uts", "sh", "-ec", 'ip link set lo up; hostname localhost; exec "$@"', "sh")
 VARIABLES = {
     "OMP_NUM_THREADS": "1",
@@ -99,14 +100,22 @@ class Jobs:
     def _command(self, *options: str) -> list[str]:
         readme = manual.recommended_command()[1:-3]
         own = self.program.command[self.program.command[0] == "torchrun" :]
-        return ["python", "-m", "holdfast.launcher.cli", *readme, *self.program.options, *options, *own]
+        return ["python", "-m", "holdfast.launcher.cli", *readme, *options, *own]
 
     def _await(self, kind: str, job: subprocess.Popen[bytes], moment: str) -> dict[str, Any]:
         folder = self.folder / "protected"
         wait_for(lambda: job.poll() is not None or events(folder, kind), DEADLINE_S, kind)
         if not (found := events(folder, kind)):
-            raise JobFailed(f"ends {moment}")
+            raise JobFailed(STOPS if self._has_stopped(job) else f"ends {moment}")
         return found[0]
+
+    def _has_stopped(self, job: subprocess.Popen[bytes]) -> bool:
+        """Whether it has refused an inexact recovery, and saved a step from between the first save and the kill."""
+        folder = self.folder / "protected"
+        has_refused = any("instead of continuing inexactly" in event["reason"] for event in events(folder, "exit"))
+        steps = [event["step"] for event in events(folder, "checkpoint_written")]
+        is_saved = self.program.saved_step < max(steps, default=0) <= self.program.kill_step
+        return job.returncode == 1 and has_refused and is_saved
 
     def _weights(self, job: str) -> list[str]:
         folder = self.folder / job

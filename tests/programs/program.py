@@ -50,8 +50,8 @@ class Program:
     ranks: int = 2
     python: str = "3.14"
     variables: Mapping[str, str] = field(default_factory=dict)
-    options: tuple[str, ...] = ()
-    """Those of `holdfast run` that this program needs, beside the README's."""
+    stops: bool = False
+    """Whether no recovery can be exact, so that the job must stop with a checkpoint."""
     edits: tuple[Edit, ...] = ()
     """For an own loop. The protected job gets an edited copy of the package, and no `--protect`."""
     true_warnings: tuple[str, ...] = ()

@@ -5,6 +5,7 @@ import re
 from dataclasses import asdict, dataclass
 
 from programs.compare import TRUE_FOR_ALL, unmatched
+from programs.jobs import STOPS
 from programs.program import HERE, ROOT, Program, load, names
 
 RESULTS = HERE / "results"
@@ -37,7 +38,7 @@ class Result:
     def is_expected(self, program: Program) -> bool:
         """Other weights pass only if Holdfast has reported them, and the row expects that report."""
         new_faults = unmatched([*self.false_alarms(program), *self.other_files], program.known_faults)
-        return not (self.failure or self.is_silently_wrong or new_faults)
+        return self.failure == (STOPS if program.stops else "") and not (self.is_silently_wrong or new_faults)
 
 
 def line(name: str, result: Result) -> str:

@@ -39,10 +39,6 @@ PROGRAM = Program(
     weights=("**/*.ckpt",),
     saved_step=8,
     kill_step=20,
-    true_warnings=(
-        "standbys cannot preload nemo",
-        r"kept out/default/\S+, which the repeated setup",
-        "which the script has loaded from its own checkpoint",
-    ),
+    true_warnings=("which the script has loaded from its own checkpoint",),
     requeue_files=("out/default/run_0",),  # exp_manager() moves the last launch's logs there.
 )

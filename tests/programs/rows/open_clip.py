@@ -46,9 +46,4 @@ PROGRAM = Program(
     ranks=1,
     saved_step=8,
     kill_step=20,
-    true_warnings=(
-        "kept out/clip/params.txt",
-        "what the repeated setup wrote to out/clip/out.log",
-        r".* (loses|lacks) ((losses|batch_time|data_time)_m\S* in train_one_epoch\(\)(, )?)+ and 3 more",
-    ),
 )

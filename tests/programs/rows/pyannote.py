@@ -41,5 +41,5 @@ PROGRAM = Program(
     weights=("**/*.ckpt",),
     saved_step=16,
     kill_step=20,
-    true_warnings=("standbys cannot preload pyannote", "a recovery reads the data .* after 16 batches"),
+    true_warnings=("a recovery reads the data .* after 16 batches",),
 )

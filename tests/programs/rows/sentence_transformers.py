@@ -18,5 +18,4 @@ PROGRAM = Program(
     weights=inputs.TRAINER_WEIGHTS,
     saved_step=8,
     kill_step=14,
-    true_warnings=(".* a library's own values start over",),
 )

@@ -27,6 +27,5 @@ PROGRAM = Program(
     weights=("*.pt",),
     saved_step=8,
     kill_step=20,
-    true_warnings=("what the repeated setup wrote to out/log.txt",),
-    known_faults=(r".*(_exec_order|wrapped_cache)",),  # These lists have caches, beside the counters of its log.
+    known_faults=(r".*valid_set._speechbrain_iterator",),  # The validation builds these values again.
 )

@@ -22,5 +22,4 @@ PROGRAM = Program(
     weights=inputs.TRAINER_WEIGHTS,
     saved_step=8,
     kill_step=14,
-    true_warnings=("standbys cannot preload swift", ".* a library's own values start over"),
 )

@@ -50,15 +50,11 @@ PROGRAM = Program(
     ranks=1,
     saved_step=5,
     kill_step=14,  # Its update waits for the snapshot of step 12. The trainer cannot resume at the end of an epoch.
+    stops=True,
     true_warnings=(
         "InfiniteDataLoader cuts its epochs",
-        "a restart will not restore YOLODataset.buffer",
-        ".*NOT exact",
-        "kept out/results.csv",
+        "error: stopped instead of continuing inexactly .* samples of YOLODataset",
         "changed before the loop resumed, .*: LambdaLR",
     ),
-    known_faults=(
-        "(training has changed|warning: the checkpoint lacks) DetectionModel2",
-        r"protect\(\) was not given DetectionModel: n_max_boxes of criterion.assigner \(\w+\): ",  # Each batch sets it.
-    ),
+    known_faults=("training has changed DetectionModel2.args",),  # Only its validation sets these values.
 )
