@@ -25,6 +25,7 @@ from holdfast.proto.cpython import ContainerWatch
 from ...base.objects.contained import Contained
 from ...base.objects.parts import is_plain
 from ...base.objects.protection import Protection
+from ...base.objects.walk import reachable
 from ...base.state.inspection import is_of
 from ...base.state.inspection import slots_of as named_slots
 from ..search.coverage import Coverage
@@ -93,19 +94,29 @@ class Baseline:
         parent.replaced.discard(key)
         self._add(parent, key, value)
 
+    def count_as_changed(self, parent: Node, key: Any, bytes_max: int) -> None:
+        """Have snapshots store the floats and arrays that follow() has just found, unless those are too large."""
+        path = (*parent.path, key)
+        top = parent.below.get(key)
+        nodes = list(reachable([top], _own_nodes)) if top is not None and top.path == path else []
+        if sum(node.value.nbytes for node in nodes if node.kind is Kind.ARRAY) > bytes_max:
+            return
+        if isinstance(parent.first[key], (float, np.floating)):
+            parent.replaced.add(key)
+        for node in reversed(nodes):
+            floats = {inner for inner, value in node.first.items() if type(value) is float}
+            if node.kind is Kind.OBJECT or is_of(node.value, dict):
+                node.replaced |= floats
+            node.has_changed = node.kind is Kind.ARRAY or (bool(floats) and is_of(node.value, list))
+            node.is_active = node.has_changed or bool(node.replaced) or any(one.is_active for one in _own_nodes(node))
+
     def _release(self, parent: Node, key: Any) -> None:
         parent.first[key] = None
         node = parent.below.pop(key, None)
         if node is not None and node.path == (*parent.path, key):
-            self.nodes.pop(id(node.value), None)
             self._is_quiet = lambda: False
-            self._unlist(node)
-
-    def _unlist(self, node: Node) -> None:
-        for key, inner in node.below.items():
-            if inner.path == (*node.path, key):
+            for inner in reachable([node], _own_nodes):
                 self.nodes.pop(id(inner.value), None)
-                self._unlist(inner)
 
     def _add(self, parent: Node, key: Any, value: Any) -> None:
         parent.first[key] = value
@@ -241,6 +252,11 @@ class Baseline:
         self._is_quiet = lambda: (
             watch.is_unchanged() and counts() == before and all(self.stamp(node) == node.stamp for node in cheap)
         )
+
+
+def _own_nodes(node: Node) -> list[Node]:
+    """Those below it that were first found there."""
+    return [inner for key, inner in node.below.items() if inner.path == (*node.path, key)]
 
 
 def _tables(node: Node) -> list[Any]:

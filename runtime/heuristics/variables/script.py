@@ -43,6 +43,8 @@ from .trees import Context, Rebuilder, Tree
 
 EPOCH_BYTES: Final = 8 << 20
 """A larger value is not copied when an epoch begins."""
+WEIGHT_COPIES: Final = 2
+"""What is larger than both, and is created when an epoch begins, is taken for that epoch's data."""
 TEMPORARY_BYTES: Final = 1 << 20
 TEMPORARY_STEPS: Final = 3
 """A larger variable that only the loop's body creates, anew in so many steps in a row, is taken for a batch."""
@@ -248,14 +250,17 @@ class ScriptVariables(Variables):
         return node.value
 
     def _begin_epochs_own(self) -> None:
-        """What the code before an epoch's batches creates, it also creates in a new process."""
+        """A new process also creates what the code before an epoch's batches creates, but from later weights."""
         assert self._context is not None
+        bytes_max = max(EPOCH_BYTES, WEIGHT_COPIES * sum(tensor.nbytes for tensor in self._context.weights.values()))
         for label, root in self._roots.items() if self._carried is not None else ():
             carried = (self._carried or {}).get(label, ())
             for name, value in (root.value or {}).items() if label != _MODULES else ():
                 is_new = root.first.get(name, root) is not value or name in root.replaced
                 if is_new and name not in carried and type(name) is str and not name.startswith("__"):
                     self._context.baseline.follow(root, name, value)
+                    if name in self._live[label]:
+                        self._context.baseline.count_as_changed(root, name, bytes_max)
 
     # ---- capture --------------------------------------------------------------------------------------
 

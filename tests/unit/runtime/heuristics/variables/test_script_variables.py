@@ -330,6 +330,19 @@ def test_the_code_before_an_epochs_batches_sees_the_values_with_which_that_epoch
     assert_comes_back(script, *kills)
 
 
+def test_what_an_epoch_begins_by_copying_from_the_weights_comes_back():
+    def script(run):
+        for epoch in run.epochs(3, 3):
+            before = {name: tensor.clone() for name, tensor in run.model.state_dict().items()}
+            norm = run.model.weight.norm().item()
+            for _ in run.steps(3 * epoch + 3):
+                run.model.weight.data.add_(1)
+            run.model.weight.data.lerp_(before["weight"], 1 / (1 + norm))
+        return run.model.weight.item()
+
+    assert_comes_back(script, 5, 8)
+
+
 def test_on_other_ranks_a_score_comes_back_but_not_what_each_rank_sets_up_for_itself():
     def script(run, rank=0):
         best, offset, generator = 9.0, 100 * rank, random.Random(rank)
