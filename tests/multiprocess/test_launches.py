@@ -51,10 +51,19 @@ OBJECTIVE = "POWER = 2\ndef loss(out, y): return (out - y).pow(POWER).mean()\n"
 
 
 @pytest.mark.parametrize("api", ["trainer", "ddp"])
-def test_a_recovery_names_an_edited_file_and_all_ranks_run_its_new_version(tmp_path, api):
+def test_an_edited_file_stops_a_recovery_and_all_ranks_run_its_new_version_if_that_is_allowed(tmp_path, api):
     (tmp_path / "train.py").write_text(EDITED)
     (tmp_path / "objective.py").write_text(OBJECTIVE)
-    ended = jobs.job(tmp_path, 2, tmp_path / "train.py", api, options=("--checkpoint-dir", "saved"))
+    if api == "ddp":
+        stopped = jobs.job(tmp_path, 2, tmp_path / "train.py", api, options=("--checkpoint-dir", "stopped"))
+        assert (stopped.code != 0, "power" in stopped.out) == (True, False), stopped.err
+        assert "the code has changed during the job: objective.py" in stopped.err
+        assert list((tmp_path / "stopped").glob("step-*"))
+        (tmp_path / "objective.py").write_text(OBJECTIVE)
+        for left in ("edited", "events.jsonl"):
+            (tmp_path / left).unlink()
+    options = ("--checkpoint-dir", "saved", "--allow-inexact", "all")
+    ended = jobs.job(tmp_path, 2, tmp_path / "train.py", api, options=options)
     assert ended.code == 0, ended.err
     assert ended.out.split("\n")[:2] == ["power 4"] * 2, ended.err
     (recovery,) = [event for event in ended.events if event["event"] == "recovery"]
@@ -123,6 +132,7 @@ for step in holdfast.protect(model, optimizer).steps(until=int(sys.argv[1])):
     while step == 2 and pathlib.Path(os.path.dirname(__file__), "wait").exists():
         pathlib.Path("waiting").touch()
         time.sleep(0.05)
+    optimizer.zero_grad()
     model(torch.ones(1)).backward()
     optimizer.step()
     if writer:

@@ -77,6 +77,7 @@ class Baseline:
         """By the id() of their values, which they keep alive."""
         self._covered = Coverage(protection)
         self._elsewhere = protection.holders
+        self._program = protection.program
         self._room = 0
         self._looks = 0
         self._thorough_s = 0.0  # when the next thorough look is due
@@ -120,6 +121,9 @@ class Baseline:
 
     def _add(self, parent: Node, key: Any, value: Any) -> None:
         parent.first[key] = value
+        self._link(parent, key, value)
+
+    def _link(self, parent: Node, key: Any, value: Any) -> None:
         if is_plain(value) or self._room <= 0 or len(parent.path) > DEPTH_MAX:
             return
         if (node := self.nodes.get(id(value))) is None:
@@ -158,6 +162,8 @@ class Baseline:
                 node.first[key] = part
                 if type(key) in (str, int) and is_state(node.value, key, part):
                     self._add(node, key, part)
+            for kind in self._program.classes_of(node.value):  # No variable may lead to a class of the program.
+                self._link(node, f"({kind.__name__})", kind)
 
     def stamp(self, node: Node) -> str:
         """A digest of the contents. That of a tensor waits for its device."""
@@ -167,6 +173,8 @@ class Baseline:
                 return samples_digest(value, ITEMS_MAX) if value.size else ""
             case Kind.ARRAY if (tensor := plain_tensor(value)) is not None:
                 return samples_digest(tensor, SMALL_BYTES if _is_small(value) else 64)
+            case Kind.BUFFER:
+                return f"{len(value)} {samples_digest(np.frombuffer(value, np.uint8), ITEMS_MAX) if value else ''}"
             case Kind.GENERATOR:
                 return generator_digest(value) or ""
             case Kind.COUNT:
@@ -275,6 +283,8 @@ def _is_cheap(node: Node) -> bool:
     """Whether only its stamp shows a change, and that takes microseconds."""
     if node.kind in (Kind.OBJECT, Kind.DECLARED):
         return type(node.value) is not MethodType and not _tables(node)
+    if node.kind is Kind.BUFFER:
+        return len(node.value) <= SMALL_BYTES
     return _is_small(node.value) if node.kind is Kind.ARRAY else node.kind is not Kind.CONTAINER
 
 

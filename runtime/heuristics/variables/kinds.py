@@ -21,7 +21,7 @@ from ...base.objects.parts import MODULE_INTERNALS, is_metric, is_plain, parts_o
 from ...base.state.inspection import all_items, attributes_of, is_of, set_attribute
 from ...base.state.plain_data import CONTAINERS, GENERATORS, is_generator
 from ...protect.state.values import defines_state
-from ..search.digests import plain_tensor
+from ..search.digests import BUFFERS, plain_tensor
 
 _TABLES: Final = ("_parameters", "_buffers", "_modules")
 _PROGRAM: Final = Program()
@@ -31,6 +31,7 @@ class Kind(Enum):
     """How a value is followed."""
 
     ARRAY = auto()
+    BUFFER = auto()
     GENERATOR = auto()
     COUNT = auto()
     ITERATOR = auto()
@@ -64,6 +65,8 @@ def classify(value: Any) -> Kind:
 
 @lru_cache(4096)
 def _of_type(kind: type) -> Kind:
+    if kind in BUFFERS:
+        return Kind.BUFFER
     if issubclass(kind, CONTAINERS):
         runs_code = any(type(getattr(kind, name)) is FunctionType for name in ("__len__", "__iter__"))
         return Kind.OPAQUE if runs_code else Kind.CONTAINER

@@ -221,7 +221,8 @@ class ScriptVariables(Variables):
         for label, frame in frames.items():
             code = frame.f_code
             live = liveness.live_at(code, frame.f_lasti) if self._by_script else liveness.shared(code)
-            self._live[label] = live - counters
+            unnamed = variables[label].keys() - {*code.co_names, *code.co_varnames}  # Other code reads and sets these.
+            self._live[label] = (live | unnamed) - counters
             is_new = label not in self._roots
             root = self._roots.setdefault(label, Node(None, Kind.OBJECT, (label,)))
             for name, value in variables[label].items() if is_new or not self._is_past_setup else ():
@@ -356,6 +357,8 @@ class ScriptVariables(Variables):
         baseline = self._context.baseline
 
         def follows(value: Any) -> bool:
+            if is_of(value, type) and id(value) not in baseline.nodes:
+                return False
             return classify(value) not in (Kind.OPAQUE, Kind.ITERATOR) and not baseline.protects(value)
 
         followed = {key for key, node in baseline.nodes.items() if node.kind is Kind.DECLARED}

@@ -4,6 +4,7 @@ Beyond a PlainValue, it may hold values from before training, weights, generator
 Invariant: rebuilding runs none of the script's code, except for load_state_dict().
 """
 
+import array
 import copy
 import functools
 import sys
@@ -88,6 +89,8 @@ class Tree(PlainValue):
         kind = classify(value)
         if kind is Kind.ARRAY:
             return self._array(value)
+        if kind is Kind.BUFFER:  # The copy lets the script resize it.
+            return "buffer", getattr(value, "typecode", ""), self._array(np.frombuffer(bytearray(value), np.uint8))
         if kind is Kind.GENERATOR:
             return "generator", type(value).__name__, self._describe(generator_state(value), "", depth)
         if kind is Kind.DECLARED:
@@ -189,6 +192,9 @@ class Rebuilder:
                 return self._context.weights[name]
             case ("numpy", data, dtype, shape):
                 return self.value(data, None).view(dtype).reshape(shape)
+            case ("buffer", code, data):
+                raw = self.value(data, None).tobytes()
+                return array.array(code, raw) if code else bytearray(raw)
             case ("leaf", data):
                 return self.value(data, None).requires_grad_()
             case ("path", text):
@@ -252,12 +258,14 @@ class Rebuilder:
         kind = classify(target)
         if kind is Kind.CONTAINER:
             refill(target, self.value(tree, target))
+        elif kind is Kind.BUFFER:
+            target[:] = self.value(tree, None)
         elif kind is not Kind.ARRAY:
             self.value(tree, target)
         elif type(target) is np.ndarray:
-            if (array := self.value(tree, None)).shape != target.shape:
+            if (contents := self.value(tree, None)).shape != target.shape:
                 raise Lost
-            target[...] = array
+            target[...] = contents
         else:
             _write_tensor(target, self.value(tree[1] if tree[0] in ("shard", "leaf") else tree, None))
 

@@ -40,6 +40,7 @@ def protected_steps(until):
     run = holdfast.protect(model, optimizer)
     for _, batch in run.batches(torch.utils.data.DataLoader(torch.ones(16, 2)), until=until):
         yield run.step + 1
+        optimizer.zero_grad()
         model(batch).sum().backward()
         optimizer.step()
 
