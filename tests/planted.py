@@ -157,10 +157,10 @@ migration: a layer that is built without initializing its weights gets different
     runtime/base/state/skip_init.py ─▶ unit/runtime/trainer/layers/test_skip_init.py
     self._generators = self._generators or rng.states(self._device) ─▶ pass
 optimizer: restored moments have different strides than their parameters
-    runtime/base/state/optimizer.py ─▶ multiprocess/test_protect.py::test_state_outside_of_state_dicts_is_restored_or_reported_as_not_exact
+    runtime/base/state/optimizer.py ─▶ multiprocess/test_protect.py::test_state_outside_of_state_dicts_is_restored
     model = part if part.shape == tensor.shape and not subclasses.is_wrapper(part) else tensor ─▶ model = tensor
 scripts: code that runs before the loop takes effect twice
-    runtime/protect/restorer.py ─▶ multiprocess/test_protect.py::test_state_outside_of_state_dicts_is_restored_or_reported_as_not_exact
+    runtime/protect/restorer.py ─▶ multiprocess/test_protect.py::test_state_outside_of_state_dicts_is_restored
     if changed := self._state.changed(): ─▶ if changed := []:
 stop notices: a notice that arrives after the first poll is missed
     launcher/agent/preemption.py ─▶ multiprocess/test_elastic_hosts.py::test_hosts_with_a_stop_notice_hand_over_one_after_the_other_and_no_step_is_lost

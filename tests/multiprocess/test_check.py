@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -18,7 +19,8 @@ from holdfast.launcher.trial.faults.scripted import plan_kills
 from support import warm
 from support.protected import wait_for
 from support.scripts import planted
-from support.scripts.forgetful import LOST, WITHOUT_EFFECT
+from support.scripts.forgetful import LOST, RESTORED
+from support.variants import long_except
 
 ROOT = Path(__file__).resolve().parents[2]
 SCRIPTS = ROOT / "tests" / "support" / "scripts"
@@ -61,15 +63,13 @@ def check(tmp_path, monkeypatch, capsys):
     return run
 
 
-@pytest.mark.parametrize(
-    "kind", [kind if kind == "slow_scheduler" else pytest.param(kind, marks=pytest.mark.long) for kind in LOST]
-)
+@pytest.mark.parametrize("kind", long_except(LOST, "stream"))
 def test_unprotected_state_is_flagged_and_named(check, kind):
-    checked = check("--json", *(SHORT if kind in WITHOUT_EFFECT else ()), "--", FORGETFUL, "--kind", kind)
+    checked = check("--json", *SHORT, "--", FORGETFUL, "--kind", kind)
     result = checked.result
     assert (checked.code, result["deterministic"], result["reproduced"]) == (1, True, False)
     assert checked.causes[0] == LOST[kind]
-    assert (result["difference"] is None) == (kind in WITHOUT_EFFECT)
+    assert result["difference"] is not None
     outcomes = [event["outcome"] for event in checked.events("recovery")]
     assert outcomes
     assert set(outcomes) <= {"verified", "restored", "differs"}
@@ -98,24 +98,17 @@ def test_lost_state_of_a_noisy_script_is_named(check, kind):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("kind", ["protected_schedulers", "rebuilt_rates"])
-def test_schedulers_that_a_restart_keeps_pass(check, kind):
+@pytest.mark.parametrize("kind", ["protected_schedulers", "rebuilt_rates", *RESTORED])
+def test_state_that_a_restart_keeps_passes(check, kind):
     checked = check(*SHORT, "--", FORGETFUL, "--kind", kind)
     assert checked.code == 0, checked.out
 
 
 @pytest.mark.long
-def test_a_lost_counter_without_an_effect_on_these_steps_is_a_note(check):
-    checked = check(*SHORT, "--", FORGETFUL, "--kind", "late_counter")
-    assert checked.code == 0
-    assert "lost at a restart, without effect on these steps: updates in main()" in checked.out
-
-
-@pytest.mark.long
 @pytest.mark.parametrize("mistake", ["none", *planted.MISTAKES])
-def test_exactly_the_jobs_with_a_planted_mistake_fail(check, mistake):
+def test_of_the_planted_mistakes_only_the_one_that_no_restart_repairs_fails(check, mistake):
     checked = check(*SHORT, "--", planted.__file__, mistake, 0)
-    assert checked.code == (0 if mistake == "none" else 1), checked.out + checked.err
+    assert checked.code == (mistake == "loader"), checked.out + checked.err
 
 
 TRAINER = """
@@ -144,13 +137,14 @@ def test_a_variable_that_a_trainers_memory_depends_on_is_named(check, tmp_path):
 
 
 @pytest.mark.long
-def test_a_loop_that_only_commits_has_its_lost_variable_named_in_the_report(check):
-    checked = check(*SHORT, "--", FORGETFUL, "--kind", "counter", "--commit")
+def test_a_loop_that_only_commits_has_its_variable_restored_and_its_lost_iterator_named(check, tmp_path):
+    assert check(*SHORT, "--", FORGETFUL, "--kind", "counter", "--commit").code == 0
+    shutil.rmtree(tmp_path / "kept")
+    checked = check(*SHORT, "--", FORGETFUL, "--kind", "stream", "--commit")
     assert checked.code == 1
     assert "deterministic: yes" in checked.out
     assert "recovery reproduces it: NO" in checked.out
-    assert "\n    updates in main(): 0 instead of " in checked.out
-    assert "run.memory" in checked.out
+    assert "\n    stream in main()" in checked.out
 
 
 def test_times_and_logging_raise_no_alarm_and_the_real_run_is_left_alone(check, tmp_path):
@@ -161,7 +155,7 @@ def test_times_and_logging_raise_no_alarm_and_the_real_run_is_left_alone(check, 
     assert (checked.code, result["passed"], result["steps"], result["causes"]) == (0, True, 10, [])
     assert [kill["rank"] for kill in result["kills"]] == [event["rank"] for event in checked.events("rank_lost")]
     assert {kill["rank"] for kill in result["kills"]} == {0, 1}
-    for name in ("memory.log[*].seconds", "memory.restarts", "printed_loss in main()"):
+    for name in ("memory.log[*].seconds", "memory.restarts"):
         assert name in "\n".join(result["notes"])
     assert {path.name for path in tmp_path.iterdir()} <= {"kept", f"holdfast-{os.getuid()}"}
 

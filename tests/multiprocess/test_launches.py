@@ -57,7 +57,7 @@ def test_an_edited_file_stops_a_recovery_and_all_ranks_run_its_new_version_if_th
     if api == "ddp":
         stopped = jobs.job(tmp_path, 2, tmp_path / "train.py", api, options=("--checkpoint-dir", "stopped"))
         assert (stopped.code != 0, "power" in stopped.out) == (True, False), stopped.err
-        assert "the code has changed during the job: objective.py" in stopped.err
+        assert "because objective.py has changed during the job" in stopped.err
         assert list((tmp_path / "stopped").glob("step-*"))
         (tmp_path / "objective.py").write_text(OBJECTIVE)
         for left in ("edited", "events.jsonl"):

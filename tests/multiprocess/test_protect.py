@@ -122,8 +122,8 @@ def test_a_wrapper_that_comes_after_protect_is_refused_in_one_line(tmp_path: Pat
     assert "Traceback" not in str(told.value)
 
 
-@pytest.mark.slow("five jobs")
-def test_state_outside_of_state_dicts_is_restored_or_reported_as_not_exact(tmp_path: Path) -> None:
+@pytest.mark.slow("six jobs")
+def test_state_outside_of_state_dicts_is_restored(tmp_path: Path) -> None:
     def idioms(name: str, *options: str, arguments: tuple[str, ...] = ()) -> Ended:
         (tmp_path / name).mkdir()
         return run(tmp_path / name, *options, script="idioms.py", ranks=1, arguments=arguments)
@@ -138,7 +138,5 @@ def test_state_outside_of_state_dicts_is_restored_or_reported_as_not_exact(tmp_p
     idioms("half", *disk, arguments=("--steps", "30"))
     assert different(unbroken.states, idioms("resumed", *disk).states) == []
     unkept = idioms("unkept", *faults, arguments=("--unkept",))
-    assert [event["exact"] for event in unkept.of("recovery")] == [False, False]
-    assert "not included in any snapshot: StepLR" in unkept.output
-    assert unkept.output.count("plain: calls (Sequential)") == 1
-    assert "lost" not in unkept.of("recovery")[0], "the loop sets that counter from the step, as the comparison shows"
+    assert [event["exact"] for event in unkept.of("recovery")] == [True, True], unkept.output
+    assert different(idioms("unkept unbroken", arguments=("--unkept",)).states, unkept.states) == []

@@ -59,7 +59,7 @@ def test_a_generator_that_was_not_passed_comes_back_as_a_variable(tmp_path):
 
 
 def launch(folder, every, *arguments, options=()):
-    options = ("--snapshot-every", every, "--checkpoint-dir", "saved", *options)
+    options = ("--snapshot-every", every, "--checkpoint-dir", "saved", "--resume", "latest", *options)
     return jobs.job(folder, 2, HELPERS / "scripts" / "own_state.py", *arguments, options=options)
 
 

@@ -18,6 +18,6 @@ def assert_no_stop(folder, noise, *, every, kills, ranks=1, device="cpu"):
     )
     assert ended.code == 0, ended.err
     assert sum(event["event"] == "rank_lost" and event["reason"] == "SIGKILL" for event in ended.events) >= kills
-    assert "NOT exact" not in ended.err
+    assert ("NOT exact" in ended.err) == (noise == "order"), "only another order may repeat an epoch's samples"
     assert ended.started()[0] <= 1 + kills + 3, "noise is recognized once, not in each recovery"
     return ended

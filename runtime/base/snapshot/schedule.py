@@ -213,10 +213,10 @@ class Schedule:
 
     def is_due(self, step: int, durability: Durability, *, has_snapshot: bool) -> bool:
         """Whether the interval has passed at the step that is being committed, or a checkpoint is due."""
-        if not self.auto:
-            return not step % self.every
         # Steps that only accumulate gradients cannot be snapshotted, so the next one takes their place.
         earlier, previous = self._commits
+        if not self.auto:
+            return step // self.every > previous // self.every
         if self.every:
             periodic = step // self.every > previous // self.every
         else:  # If the interval does not arrive, no rank has measured a snapshot yet.

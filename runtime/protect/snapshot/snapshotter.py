@@ -243,7 +243,7 @@ class Snapshotter:
         self._just_in_time.save_own()
         if self._snapshots.enabled:
             schedule = self._schedule
-            is_missing = self._snapshots.submitted != step if schedule.keeps_last_step else step % schedule.every
+            is_missing = self._snapshots.submitted != step and (schedule.keeps_last_step or step % schedule.every)
             if is_missing and not self._state.gradients.has_uncommitted_update:
                 self.commit(step, must=True)
             if self._snapshots.submitted == step and not self._state.gradients.has_uncommitted_update:

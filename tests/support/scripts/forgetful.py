@@ -19,25 +19,12 @@ from torch.optim import lr_scheduler
 
 import holdfast
 
-LOST = {
-    "generator": "noise",
-    "counter": "updates",
-    "replay": "replay",
-    "normaliser": "normaliser.mean",
-    "simulator": "pendulum.angle",
-    "optimizer": "optimizer.largest",
-    "centre": "criterion.centre",
-    "ema": "average",
-    "scheduler": "scheduler",
-    "rollout": "rollout",
-    "stream": "stream",
-    "decay": "weight",
-    "slow_scheduler": "scheduler",
-    "epoch_scheduler": "scheduler",
-}
+LOST = {"optimizer": "optimizer.largest", "stream": "stream"}
 """Kind -> the variable that holds it."""
-WITHOUT_EFFECT = ("ema", "slow_scheduler", "epoch_scheduler")
-"""Those that change no protected weight in the first 1,000 steps."""
+RESTORED = (
+    "generator", "counter", "replay", "normaliser", "simulator", "centre", "ema", "scheduler", "rollout", "decay",
+    "slow_scheduler", "epoch_scheduler", "late_counter",
+)  # fmt: skip
 HARMLESS = ("nothing", "clock", "protected_schedulers", "rebuilt_rates")
 BROKEN = ("unseeded", "raises", "cannot_restart", "setup_raises", "setup_exits")
 
@@ -90,7 +77,7 @@ class CentredLoss(nn.Module):
 
 def main():  # noqa: C901
     parser = argparse.ArgumentParser()
-    parser.add_argument("--kind", choices=(*LOST, "late_counter", *HARMLESS, *BROKEN), required=True)
+    parser.add_argument("--kind", choices=(*LOST, *RESTORED, *HARMLESS, *BROKEN), required=True)
     parser.add_argument("--steps", type=int, default=1_000_000)
     parser.add_argument("--every", type=int, default=1)
     parser.add_argument("--checkpoint-dir")

@@ -19,7 +19,7 @@ def main() -> None:
     """Train on one rank, with 15 steps per epoch."""
     parser = argparse.ArgumentParser()
     parser.add_argument("--steps", type=int)
-    parser.add_argument("--unkept", action="store_true", help="also what cannot be kept")
+    parser.add_argument("--unkept", action="store_true", help="also state that protect() is not given")
     parser.add_argument("--out", type=Path)
     arguments = parser.parse_args()
     torch.manual_seed(0)

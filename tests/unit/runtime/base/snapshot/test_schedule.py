@@ -59,6 +59,11 @@ def test_accumulation_does_not_stretch_the_interval():
     assert taken[-3:] == [321, 354, 384]
 
 
+def test_a_fixed_interval_takes_the_next_update_if_its_own_steps_have_none():
+    assert train(Schedule(4), range(1, 14, 2)) == [5, 9, 13]
+    assert train(Schedule(4), range(1, 14)) == [4, 8, 12]
+
+
 def test_a_due_checkpoint_gets_one_snapshot_of_its_own_step():
     assert train(Schedule("auto"), range(1, 100), due=50)[-4:] == [32, 50, 64, 96]
 

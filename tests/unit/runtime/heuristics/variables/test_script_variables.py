@@ -4,7 +4,9 @@ import random
 import signal
 import sys
 import time
+from array import array
 from collections import Counter, defaultdict, deque
+from datetime import datetime, timedelta
 from pathlib import Path
 from types import ModuleType
 
@@ -119,6 +121,11 @@ KINDS = {
     "strided array": (lambda: np.zeros(4)[::2], lambda value, step: np.add(value, step, out=value)),
     "new array": (lambda: np.zeros(2, np.uint16), lambda value, step: (value + step).T),
     "path": (lambda: None, lambda value, step: Path(f"{value}/{step}")),
+    "dated log": (list, lambda value, step: [*value, {"at": datetime(2020, 1, step + 1), "took": timedelta(step)}]),
+    "settings": (list, lambda value, step: [*value, range(step), slice(step), torch.half, torch.device("cpu")]),
+    "bytes": (bytearray, lambda value, step: value.append(step) or value),
+    "typed array": (lambda: array("d"), lambda value, step: value.append(step / 3) or value),
+    "function": (lambda: killed, lambda value, step: metered if step == 1 else value),
     "long list": (list, lambda value, step: value.extend(range(900)) or value),
     "long list of tensors": (list, lambda value, step: value.extend(torch.arange(9.0) + step) or value),
     "shuffled data": (lambda: list(range(5000)), lambda value, step: random.Random(step).shuffle(value) or value),
