@@ -106,9 +106,9 @@ def test_state_that_a_restart_keeps_passes(check, kind):
 
 @pytest.mark.long
 @pytest.mark.parametrize("mistake", ["none", *planted.MISTAKES])
-def test_of_the_planted_mistakes_only_the_one_that_no_restart_repairs_fails(check, mistake):
+def test_exactly_the_jobs_with_a_planted_mistake_fail(check, mistake):
     checked = check(*SHORT, "--", planted.__file__, mistake, 0)
-    assert checked.code == (mistake == "loader"), checked.out + checked.err
+    assert checked.code == (0 if mistake == "none" else 1), checked.out + checked.err
 
 
 TRAINER = """
