@@ -2,8 +2,8 @@
 
     a line of the block that a flag guards ──▶ survey ──▶ the block has ended ──▶ survey, and compare
 
-A flag is restored if its block has changed protected state, or if other code reads it. Otherwise it is left alone, and
-the block runs again. sys.monitoring reports the block's lines, and costs nothing on any other line.
+A flag is restored if its block has changed state or saved a file, or if other code reads it. Otherwise it is left
+alone, and the block runs again. sys.monitoring reports the block's lines, and costs nothing on others.
 """
 
 import dis
@@ -49,7 +49,7 @@ class VariableFlags:
         """The flags that end a loop. A new launch decides again when to stop."""
         self._survey = survey
         self._initial: dict[str, bool] = {}
-        self._read_elsewhere: set[str] = set()
+        self._restored: set[str] = set()  # Also if their blocks change nothing here.
         self._blocks: dict[CodeType, list[tuple[str, Block]]] = {}
         self._running: _Running | None = None
         self._tool: int | None = None
@@ -64,8 +64,8 @@ class VariableFlags:
                 if leaves_loop(inner, offset):
                     self.exits.add(name)
                 block = block_after(inner, offset, frozenset({name}), of_variables=True)
-                if block is None or block.selects:
-                    self._read_elsewhere.add(name)
+                if block is None or block.selects or _saves(inner, block, flags):
+                    self._restored.add(name)
                 if block is not None and self._monitor(inner):
                     self._blocks.setdefault(inner, []).append((name, block))
 
@@ -122,8 +122,14 @@ class VariableFlags:
             if before.setup != after.setup:
                 self.left.add(name)
                 self.harmful |= {name} if is_written else set()
-            elif not (is_written or before.attributes != after.attributes or name in self._read_elsewhere):
+            elif not (is_written or before.attributes != after.attributes or name in self._restored):
                 self.left.add(name)
+
+
+def _saves(code: CodeType, block: Block, flags: Collection[str]) -> bool:
+    """Whether it calls something like torch.save(). Running that again would overwrite the file with later weights."""
+    loads = (one for one in dis.get_instructions(code) if one.offset in block.inside and one.opname.startswith("LOAD"))
+    return any(one.argval not in flags and str(one.argval).partition("_")[0] in ("save", "dump") for one in loads)
 
 
 def _frame_of(code: CodeType) -> FrameType:

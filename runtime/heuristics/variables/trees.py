@@ -14,8 +14,9 @@ from dataclasses import dataclass, field
 from datetime import date, datetime, timedelta
 from decimal import Decimal
 from fractions import Fraction
+from operator import attrgetter
 from pathlib import Path, PurePath
-from types import FunctionType
+from types import BuiltinFunctionType, FunctionType
 from typing import Any, Final
 from uuid import UUID
 
@@ -39,6 +40,7 @@ from .kinds import Kind, classify, is_state, put, slots_of
 ITEMS_MAX: Final = 16384
 """The items of one variable that each step describes one by one. Long containers of numbers do not count."""
 _STACKED_MIN: Final = 16
+_LIBRARIES: Final = ("torch.nn.functional", "torch._C._VariableFunctions")
 _PARSERS: Final[dict[type, Callable[[str], Any]]] = {
     datetime: datetime.fromisoformat,
     date: date.fromisoformat,
@@ -115,6 +117,10 @@ class Tree(PlainValue):
             return "made", type(value).__name__, self._describe(parts, "", depth + 1)
         if is_of(value, PurePath):
             return "path", self._describe(str(value), "", depth)
+        if is_of(value, (FunctionType, BuiltinFunctionType)):
+            for module in _LIBRARIES:
+                if _function(module, value.__name__) is value:
+                    return "global", module, value.__name__
         if type(value) is FunctionType and Program().defines(value):
             is_global = _function(value.__module__, value.__qualname__) is value
             return ("global", value.__module__, value.__qualname__) if is_global else ("function", kind_of(value), None)
@@ -307,7 +313,9 @@ def _write_tensor(target: Any, tensor: torch.Tensor) -> None:
 
 
 def _function(module: str, name: str) -> Any:
-    """The function that the program has defined at the top of a module, or None."""
+    """A function at the top of one of the program's modules, or one of torch's on tensors. Otherwise None."""
+    if module in _LIBRARIES:
+        return getattr(attrgetter(module.removeprefix("torch."))(torch), name, None)
     found = getattr(sys.modules.get(module), "__dict__", {}).get(name)
     return found if type(found) is FunctionType and Program().defines(found) else None
 

@@ -19,7 +19,8 @@ from holdfast.runtime.base.device.backend import CpuDevice
 from holdfast.runtime.base.rank.config import Identity
 from holdfast.runtime.base.recovery.memory import Memory
 from holdfast.runtime.base.snapshot.commit_decision import COPIES, Commit, decide
-from holdfast.runtime.base.snapshot.writer import DEFERRED_BYTES, Snapshots
+from holdfast.runtime.base.snapshot.deferred import DEFERRED_BYTES
+from holdfast.runtime.base.snapshot.writer import Snapshots
 from holdfast.runtime.base.state.owner import Entry, StateOwner
 
 from support.protected import JOB, TOKEN

@@ -126,6 +126,10 @@ KINDS = {
     "bytes": (bytearray, lambda value, step: value.append(step) or value),
     "typed array": (lambda: array("d"), lambda value, step: value.append(step / 3) or value),
     "function": (lambda: killed, lambda value, step: metered if step == 1 else value),
+    "torch's functions": (
+        list,
+        lambda value, step: [*value, torch.relu, torch.nn.functional.gelu, torch.nn.functional.silu],
+    ),
     "long list": (list, lambda value, step: value.extend(range(900)) or value),
     "long list of tensors": (list, lambda value, step: value.extend(torch.arange(9.0) + step) or value),
     "shuffled data": (lambda: list(range(5000)), lambda value, step: random.Random(step).shuffle(value) or value),
@@ -178,6 +182,18 @@ def test_a_new_launch_keeps_the_settings_of_an_edited_script():
         return limit, settings
 
     assert Process(killed(script, 2))(script, limit=5) == (5, {"limit": 5, "count": 4})
+
+
+def test_a_block_that_has_saved_a_file_does_not_run_again(tmp_path):
+    def script(run):
+        saved = False
+        for step in run.steps(6):
+            if step >= 1 and not saved:
+                torch.save(step, tmp_path / "rewind.pt")
+                saved = True
+        return torch.load(tmp_path / "rewind.pt")
+
+    assert_comes_back(script, 3)
 
 
 def test_a_flag_comes_back_if_its_block_has_changed_state_and_otherwise_the_block_runs_again():
