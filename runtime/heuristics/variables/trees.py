@@ -11,14 +11,8 @@ import sys
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from datetime import date, datetime, timedelta
-from decimal import Decimal
-from fractions import Fraction
-from operator import attrgetter
-from pathlib import Path, PurePath
-from types import BuiltinFunctionType, FunctionType
+from types import FunctionType
 from typing import Any, Final
-from uuid import UUID
 
 import numpy as np
 import torch
@@ -34,20 +28,13 @@ from ...base.state.plain_data import GENERATORS, generator_state, refill, set_ge
 from ...protect.state.values import is_storable
 from ..attributes.plain_values import CannotRebuild, PlainValue, kind_of, rebuilt
 from ..search.digests import plain_tensor
+from . import constants
 from .baseline import Baseline
 from .kinds import Kind, classify, is_state, put, slots_of
 
 ITEMS_MAX: Final = 16384
 """The items of one variable that each step describes one by one. Long containers of numbers do not count."""
 _STACKED_MIN: Final = 16
-_LIBRARIES: Final = ("torch.nn.functional", "torch._C._VariableFunctions")
-_PARSERS: Final[dict[type, Callable[[str], Any]]] = {
-    datetime: datetime.fromisoformat,
-    date: date.fromisoformat,
-    torch.dtype: lambda text: getattr(torch, text.removeprefix("torch.")),
-    **{kind: kind for kind in (Decimal, Fraction, UUID, torch.device)},
-}
-"""For the values that their str() describes."""
 
 
 class Lost(Exception):
@@ -110,20 +97,10 @@ class Tree(PlainValue):
             return "declared", kind_of(value), self._describe(value.state_dict(), "", depth + 1)
         if kind is Kind.OBJECT:
             return self._object(value, depth)
-        if any(type(value) is kind for kind in _PARSERS):
-            return "text", type(value).__name__, str(value)
-        if type(value) in (range, slice, timedelta):
-            parts = value.__reduce__()[1]
-            return "made", type(value).__name__, self._describe(parts, "", depth + 1)
-        if is_of(value, PurePath):
-            return "path", self._describe(str(value), "", depth)
-        if is_of(value, (FunctionType, BuiltinFunctionType)):
-            for module in _LIBRARIES:
-                if _function(module, value.__name__) is value:
-                    return "global", module, value.__name__
+        if (constant := constants.described(value)) is not None:
+            return "constant", self._describe(constant, "", depth + 1)
         if type(value) is FunctionType and Program().defines(value):
-            is_global = _function(value.__module__, value.__qualname__) is value
-            return ("global", value.__module__, value.__qualname__) if is_global else ("function", kind_of(value), None)
+            return "function", kind_of(value), None
         return self._long(value) or super()._describe(value, "", depth)
 
     def _describe(self, value: Any, place: str, depth: int) -> Any:
@@ -220,12 +197,8 @@ class Rebuilder:
                 return array.array(code, raw) if code else bytearray(raw)
             case ("leaf", data):
                 return self.value(data, None).requires_grad_()
-            case ("text", kind, text):
-                return next(parse for known, parse in _PARSERS.items() if known.__name__ == kind)(text)
-            case ("made", kind, parts):
-                return {"range": range, "slice": slice, "timedelta": timedelta}[kind](*self.value(parts, None))
-            case ("path", text):
-                return Path(text)
+            case ("constant", arguments):
+                return constants.created(*self.value(arguments, None))
             case ("stack", data):
                 return [item.clone() for item in self.value(data, None)]
             case ("filled", empty, items):
@@ -254,8 +227,6 @@ class Rebuilder:
                 there.load_state_dict(self.value(state, there.state_dict()))
             case ("module", kind, described):
                 self._load_module(kind, described, there)
-            case ("global", module, name) if (function := _function(module, name)) is not None:
-                return function
             case ("function", kind, parts):
                 if kind_of(there) != kind:
                     raise Lost(kind)
@@ -310,14 +281,6 @@ def _write_tensor(target: Any, tensor: torch.Tensor) -> None:
             target.data = tensor
         else:
             raise Lost
-
-
-def _function(module: str, name: str) -> Any:
-    """A function at the top of one of the program's modules, or one of torch's on tensors. Otherwise None."""
-    if module in _LIBRARIES:
-        return getattr(attrgetter(module.removeprefix("torch."))(torch), name, None)
-    found = getattr(sys.modules.get(module), "__dict__", {}).get(name)
-    return found if type(found) is FunctionType and Program().defines(found) else None
 
 
 def _new_instance(kind: str, module: str, there: Any) -> Any:

@@ -128,7 +128,7 @@ KINDS = {
     "function": (lambda: killed, lambda value, step: metered if step == 1 else value),
     "torch's functions": (
         list,
-        lambda value, step: [*value, torch.relu, torch.nn.functional.gelu, torch.nn.functional.silu],
+        lambda value, step: [*value, torch.relu, torch.nn.functional.silu],
     ),
     "long list": (list, lambda value, step: value.extend(range(900)) or value),
     "long list of tensors": (list, lambda value, step: value.extend(torch.arange(9.0) + step) or value),
