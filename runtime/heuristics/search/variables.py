@@ -40,6 +40,7 @@ def _variable(inventory: Inventory, place: Place) -> Variable:
     held = attributes_of(place.value)
     position = held.get("last_epoch")
     return variable._replace(
+        covered=variable.covered or id(place.value) in inventory.protection.followed,
         is_unrelated=not inventory.coverage.is_trained_by(held.get("optimizer")),
         last_epoch=position if type(position) is int else None,
     )
