@@ -289,7 +289,7 @@ def _is_cheap(node: Node) -> bool:
 
 
 def _is_small(array: Any) -> bool:
-    return bool(array.nbytes <= SMALL_BYTES and (type(array) is np.ndarray or array.is_cpu))
+    return bool(array.nbytes <= SMALL_BYTES and (type(array) is np.ndarray or array.device.type == "cpu"))
 
 
 def _version(value: Any) -> int:
