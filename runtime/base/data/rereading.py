@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from torch.utils.data import DataLoader
 
+from holdfast.proto import env
 from holdfast.proto.log import terminal
 
 from .loaders import has_state, is_map_style, is_torchdatas, length_of, name_of
@@ -80,4 +81,6 @@ class RereadCost:
             what = f"the data of this {self._name} again from the start of the epoch"
             if reason == FEW_FILES:
                 what = f"the files of this {self._name} again up to its position"
-            terminal.warning(f"a recovery reads {what}, because {reason}: that will take {bound} {cost}")
+            is_repeated = timing.batches == MEASURED[0] and os.environ.get(env.INCARNATION, "0") != "0"
+            log = terminal.debug if is_repeated else terminal.warning
+            log(f"a recovery reads {what}, because {reason}: that will take {bound} {cost}")

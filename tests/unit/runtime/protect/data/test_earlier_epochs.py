@@ -117,3 +117,13 @@ def test_the_cost_of_reading_a_stream_again_is_projected_for_its_own_length(monk
     for _ in range(10):
         cost.add(0.01, "it has no state")
     assert [line.rpartition("about ")[2] for line in lines] == ends
+
+
+def test_a_restarted_process_announces_that_cost_only_if_it_grows(monkeypatch):
+    lines = []
+    monkeypatch.setattr("holdfast.runtime.base.data.rereading.terminal.warning", lines.append)
+    monkeypatch.setenv("HOLDFAST_INCARNATION", "1")
+    cost = RereadCost(torch.utils.data.DataLoader(Rows(range(4000)), batch_size=2))
+    for read_s in [0.01] * 9 + [0.1] * 504:
+        cost.add(read_s, "it has no state")
+    assert [line.rpartition("about ")[2] for line in lines] == ["3 min after 2,000 batches"]
