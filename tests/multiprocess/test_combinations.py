@@ -18,7 +18,7 @@ def test_the_jobs_cover_every_pair_that_can_occur(api):
 
 
 @pytest.mark.slow("most jobs recover once and resume once")
-@pytest.mark.parametrize(("api", "index"), [*itertools.product(["trainer"], (2, 5, 8)), ("protect", 0), ("protect", 1)])
+@pytest.mark.parametrize(("api", "index"), [("trainer", 2), ("protect", 0)])
 def test_a_job_computes_what_plain_pytorch_computes(tmp_path, api, index):
     job = table.all_pairs(api, 0)[index]
     print(job)

@@ -81,7 +81,7 @@ def test_a_stop_signal_reaches_the_programs_job_which_saves_its_state(tmp_path: 
 
 
 @LONG
-@pytest.mark.parametrize("method", ["spawn", "fork"])
+@pytest.mark.parametrize("method", [pytest.param("spawn", marks=pytest.mark.long), "fork"])
 def test_training_in_a_child_process_is_reported_at_its_first_step(method: str, tmp_path: Path) -> None:
     (tmp_path / "parent.py").write_text(
         "import torch\n"

@@ -7,6 +7,7 @@ from support.planted_state import KINDS, PLACES, launches, plain_result, script
 
 RESTORED = [name for name, kind in KINDS.items() if not kind.stops]
 STOPPING = [name for name, kind in KINDS.items() if kind.stops]
+IN_CI = ("list_iterator", "local", False)
 EVERY_FOUR = ("--snapshot-every", "4")
 """With automatic snapshots, one rank would go back to the first step after the kill."""
 
@@ -39,8 +40,7 @@ def test_each_kind_comes_back_alone(tmp_path, name, place):
 @pytest.mark.parametrize(
     ("name", "place", "kills"),
     [
-        pytest.param(name, place, kills, marks=() if (name, place, kills) in short else pytest.mark.long)
-        for short in [{("list_iterator", "local", False), ("hook_of_a_counter", "global", True)}]
+        pytest.param(name, place, kills, marks=() if (name, place, kills) == IN_CI else pytest.mark.long)
         for name in STOPPING
         for place in PLACES
         for kills in (True, False)
