@@ -48,7 +48,7 @@ def test_transformers_commits_without_waiting_for_the_gpu_and_survives_a_kill(mo
     killed = jobs.job(tmp_path / "killed", 1, SCRIPT, "--out", "out", options=("--protect",), faults=faults)
     assert killed.code == 0, killed.err
     assert killed.started() == {0: 2}
-    assert "recomputed with the same result, but a restart loses counts\n" in killed.err  # The script's own log.
+    assert "recomputed with the same result\n" in killed.err
     torch.testing.assert_close(killed.state(), plain.state(), rtol=0, atol=0)
     ours, theirs = killed.told(), plain.told()
     assert (ours["waits"], ours["bytes"] < MIB / 4) == (theirs["waits"], True)
