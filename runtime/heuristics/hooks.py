@@ -12,7 +12,7 @@ from ..base.compat.import_hooks import after_import
 from ..base.repeat import launch
 from ..base.repeat.hooks import AgentHook, Flush, Setup, SetupHook
 from ..base.repeat.patches import replace_everywhere
-from .file_guard import atomic_save
+from .file_guard import atomic_save, removals
 from .file_guard.guard import FileGuard, FolderRecorder
 from .file_guard.journal import SetupJournal
 from .file_guard.ownership import Repetition, is_below
@@ -126,6 +126,8 @@ class RepeatableSetup(SetupHook):
         """Put the earlier files back."""
         if self._guard is not None:
             self._guard.close()
+            if self._setup.training_since is not None or launch.resumes_in_own_folder():
+                removals.allow_repeats()
         self._journal.finish()
         self._outputs.resumed()
 

@@ -119,8 +119,8 @@ _REPEATED_SETUP: Final = (
     Patch(
         "runtime/heuristics/file_guard/interceptor.py",
         "builtins.open os.open os.mkdir os.rmdir os.remove os.unlink os.rename os.replace os.truncate "
-        "os.link os.symlink shutil.copyfile",
-        "Keep a repeated setup from destroying files, and undo the changes of a trial.",
+        "os.link os.symlink shutil.copyfile shutil.rmtree",
+        "Keep a repeated setup from destroying files, let repeated steps remove them, and undo a trial's changes.",
         "multiprocess/test_repeated_setup.py",
     ),
     Patch(

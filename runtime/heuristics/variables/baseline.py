@@ -9,6 +9,7 @@ Invariant: what has changed once stays changed, because a later process may begi
 import io
 import os
 import time
+from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from operator import attrgetter
 from types import FunctionType, MethodType
@@ -270,6 +271,8 @@ def _own_nodes(node: Node) -> list[Node]:
 def _tables(node: Node) -> list[Any]:
     """Live views of its slots. Empty if it has none."""
     value = node.value
+    if is_of(value, OrderedDict) and value:
+        return [OrderedDict.keys(value), dict.values(value)]
     if is_of(value, dict):
         return [dict.keys(value), dict.values(value)]
     if node.kind is Kind.CONTAINER:

@@ -46,7 +46,7 @@ class VariableFlags:
         self.harmful: set[str] = set()
         """Those of them whose blocks have also changed protected state."""
         self.exits: set[str] = set()
-        """The flags that end a loop. A new launch decides again when to stop."""
+        """The flags that end a loop. A new launch decides again when to stop, unless the loop was interrupted."""
         self._survey = survey
         self._initial: dict[str, bool] = {}
         self._restored: set[str] = set()  # Also if their blocks change nothing here.

@@ -3,6 +3,7 @@
 import io
 import itertools
 import sys
+from collections import OrderedDict
 from collections.abc import Mapping
 from enum import Enum, auto
 from functools import lru_cache, partial
@@ -91,7 +92,7 @@ def runs_thread(value: Any) -> bool:
 def slots_of(value: Any) -> Mapping[Any, Any]:
     """The attributes of an object or the items of a container, by name, key or index."""
     if is_of(value, dict):
-        return dict(dict.items(value))
+        return dict(OrderedDict.items(value) if is_of(value, OrderedDict) else dict.items(value))
     if is_of(value, CONTAINERS):
         return dict(all_items(value, kinds=CONTAINERS))
     if is_of(value, (type, ModuleType)):

@@ -88,6 +88,7 @@ class ScriptVariables(Variables):
         self._thread = 0  # The loop's, once it has begun.
         self._is_past_setup = False  # Whether the setup is over, so that a new value is a change.
         self._is_thorough = False
+        self._is_interrupted = False
 
     # ---- the moments of a loop ------------------------------------------------------------------------
 
@@ -175,8 +176,9 @@ class ScriptVariables(Variables):
                     lacking.data.append(f"the position of the iterator {name}")
         return lacking
 
-    def examine(self) -> None:
+    def examine(self, *, is_interrupted: bool = False) -> None:
         self._is_thorough = True
+        self._is_interrupted |= is_interrupted
 
     def close(self) -> None:
         self._flags.close()
@@ -275,6 +277,8 @@ class ScriptVariables(Variables):
         state: dict[str, Any] = {"hooks": hooks} if (hooks := self._hooks.now()) != self._first_hooks else {}
         if self._flags.harmful:
             state["harmful"] = sorted(self._flags.harmful)
+        if self._is_interrupted and any(_name(key) in self._flags.exits for key in self._stored):
+            state["interrupted"] = True  # The script has not left its loop, so it still has to act on that flag.
         if not (state or self._stored or self._at_epoch):
             return {}
         return {**state, "values": self._stored, "at_epoch": self._at_epoch, "until": self._until, "ranks": self._ranks}
@@ -378,10 +382,11 @@ class ScriptVariables(Variables):
     def _assign(self, stored: Stored, losses: Losses) -> None:
         assert self._context is not None
         is_resized = self._loaded.get("ranks") != self._ranks
+        decided_again = self._flags.exits if launch.is_new() and "interrupted" not in self._loaded else ()
         for key, one in stored.items():
             label, _, name = key.partition(":")
             root = self._roots.get(label)
-            if root is None or root.value is None or (launch.is_new() and name in self._flags.exits):
+            if root is None or root.value is None or name in decided_again:
                 continue
             found = Losses()
             try:

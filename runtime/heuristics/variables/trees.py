@@ -8,10 +8,10 @@ import array
 import copy
 import functools
 import sys
-from collections import Counter, defaultdict, deque
+from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from types import FunctionType
+from types import FunctionType, SimpleNamespace
 from typing import Any, Final
 
 import numpy as np
@@ -23,7 +23,7 @@ from holdfast.proto.cpython import has_objects
 
 from ...base.objects.ownership import Program, settings_of
 from ...base.objects.parts import is_plain
-from ...base.state.inspection import is_of
+from ...base.state.inspection import attributes_of, is_of, set_attribute
 from ...base.state.plain_data import GENERATORS, generator_state, refill, set_generator_state
 from ...protect.state.values import is_storable
 from ..attributes.plain_values import CannotRebuild, PlainValue, kind_of, rebuilt
@@ -97,6 +97,9 @@ class Tree(PlainValue):
             return "declared", kind_of(value), self._describe(value.state_dict(), "", depth + 1)
         if kind is Kind.OBJECT:
             return self._object(value, depth)
+        if is_of(value, (list, dict)) and not is_of(value, defaultdict) and Program().defines(type(value)):
+            parts = list.copy(value) if is_of(value, list) else slots_of(value), attributes_of(value)
+            return "derived", kind_of(value), type(value).__module__, self._describe(parts, "", depth + 1)
         if (constant := constants.described(value)) is not None:
             return "constant", self._describe(constant, "", depth + 1)
         if type(value) is FunctionType and Program().defines(value):
@@ -205,6 +208,8 @@ class Rebuilder:
                 container = self.value(empty, there)
                 refill(container, self.value(items, None))
                 return container
+            case ("derived", kind, module, parts):
+                return self._derived(_new_instance(kind, module, there), parts, there)
             case ("instance", kind, module, parts):
                 return self._filled(_new_instance(kind, module, there), parts, there)
         return self._into(tree, there)
@@ -248,6 +253,20 @@ class Rebuilder:
         except RuntimeError:
             raise Lost from None
 
+    def _derived(self, target: Any, parts: Any, there: Any) -> Any:
+        """Fill an instance of the program's subclass of list or dict."""
+        items, attributes = self.value(parts, (there, attributes_of(there)))
+        if is_of(target, list):
+            list.__setitem__(target, slice(None), items)
+        else:
+            base: Any = OrderedDict if is_of(target, OrderedDict) else dict
+            base.clear(target)
+            for key, item in items.items():
+                base.__setitem__(target, key, item)
+        for name, value in attributes.items():
+            set_attribute(target, name, value)
+        return target
+
     def _filled(self, target: Any, parts: Any, there: Any) -> Any:
         for key, value in (self.value(parts, dict(slots_of(there))) or {}).items():
             put(target, key, value)
@@ -256,7 +275,9 @@ class Rebuilder:
     def write(self, tree: Any, target: Any) -> None:
         """Restore the contents of a value from before training, to which other objects may refer."""
         kind = classify(target)
-        if kind is Kind.CONTAINER:
+        if tree[0] == "derived" and kind is Kind.CONTAINER:
+            self._derived(target, tree[3], target)
+        elif kind is Kind.CONTAINER:
             refill(target, self.value(tree, target))
         elif kind is Kind.BUFFER:
             target[:] = self.value(tree, None)
@@ -293,6 +314,6 @@ def _new_instance(kind: str, module: str, there: Any) -> Any:
     if not is_of(found, type) or not (Program().defines(found) or found.__module__ in ("types", "argparse")):
         raise CannotRebuild
     try:
-        return found.__new__(found) if found.__module__ == "types" else object.__new__(found)
+        return next((base for base in (list, dict, SimpleNamespace) if issubclass(found, base)), object).__new__(found)
     except TypeError:  # It derives from a built-in type.
         raise CannotRebuild from None

@@ -130,12 +130,15 @@ class Snapshotter:
         sudden = self._sudden_ends
         gains_time = self._schedule.deferring_loses_time and self._session.managed
         if gains_time and not sudden:
-            sudden.handler = bool(self._page.get(Word.OWN_END) & ~_TERMINAL_SIGNALS)
+            sudden.handler = self._has_own_handler()
             sudden.workers = bool(multiprocessing.active_children())
         self._proposal.committed(
             gains_time=gains_time, step_s=self._schedule.typical_step_s, sudden=sudden, is_ending=is_stopping
         )
         self._retention.proposes_count_only = self._proposal.is_proposed
+
+    def _has_own_handler(self) -> bool:
+        return bool(self._page.get(Word.OWN_END) & ~_TERMINAL_SIGNALS)
 
     def _carry_out(self, step: int, action: Action, commit: Commit) -> None:
         snapshots = self._snapshots
@@ -176,7 +179,8 @@ class Snapshotter:
         for observer in self._observers:
             observer.capturing()
         if self._schedule.auto or self._snapshots.is_ending:
-            self._state.others[SCRIPT_VARIABLES].examine()
+            is_interrupted = self._snapshots.is_ending and not self._has_own_handler()
+            self._state.others[SCRIPT_VARIABLES].examine(is_interrupted=is_interrupted)
         if not self._schedule.is_deferring:
             self._schedule.charge_search(time.perf_counter() - began_s)
         self._retention.submit(self._snapshots.describe(self._capture(step)))

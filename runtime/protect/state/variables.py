@@ -49,8 +49,8 @@ class Variables(Implicit):
         """The first step has reached its update or its commit. It may have been compared, and had equal data."""
         return Lacking()
 
-    def examine(self) -> None:
-        """The next state is rare enough to look for all changes, whatever that costs."""
+    def examine(self, *, is_interrupted: bool = False) -> None:
+        """The next state is rare enough to look for all changes. The loop `is_interrupted` if Holdfast stops it."""
 
     def close(self) -> None:
         """Training has ended."""

@@ -24,7 +24,7 @@ from holdfast.runtime.base.repeat import file_times as times
 from holdfast.runtime.base.repeat import patches
 from holdfast.runtime.base.repeat.choices import Choices
 from holdfast.runtime.base.repeat.setup import describe
-from holdfast.runtime.heuristics.file_guard import ownership
+from holdfast.runtime.heuristics.file_guard import ownership, removals
 from holdfast.runtime.heuristics.file_guard.atomic_save import atomic, remove_torn
 from holdfast.runtime.heuristics.file_guard.guard import FileGuard, FolderRecorder
 from holdfast.runtime.heuristics.file_guard.journal import SetupJournal
@@ -85,6 +85,19 @@ DESTRUCTIONS: dict[str, Callable[[], Any]] = {
     "copy": lambda: shutil.copy(__file__, LOG),
     "replace": replace_with_new,
 }
+
+
+@pytest.mark.parametrize("remove", [lambda path: os.remove(path), Path.unlink, lambda path: shutil.rmtree(path)])
+def test_only_the_scripts_own_code_may_remove_again_what_is_gone(remove: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    with contextlib.closing(removals.allow_repeats()):
+        remove(Path("out/gone"))
+        with pytest.raises(NotADirectoryError):
+            remove(LOG / "below")
+        shutil.rmtree("out")
+        assert not Path("out").exists()
+        monkeypatch.setattr(removals, "is_own", lambda module: False)
+        with pytest.raises(FileNotFoundError):
+            remove(Path("out/gone"))
 
 
 @pytest.mark.parametrize("alone", [False, True])

@@ -5,7 +5,7 @@ import signal
 import sys
 import time
 from array import array
-from collections import Counter, defaultdict, deque
+from collections import Counter, OrderedDict, defaultdict, deque
 from datetime import datetime, timedelta
 from pathlib import Path
 from types import ModuleType
@@ -108,6 +108,11 @@ class Meter:
         return f"Meter({self.total})"
 
 
+class Log(list):
+    def __repr__(self):
+        return f"Log({list(self)}, {vars(self)})"
+
+
 def metered(value, step):
     value["loss"].total += step
     return value
@@ -130,6 +135,9 @@ KINDS = {
         list,
         lambda value, step: [*value, torch.relu, torch.nn.functional.silu],
     ),
+    "order": (lambda: OrderedDict(a=1, b=2, c=3), lambda value, step: value.move_to_end("ab"[step > 0]) or value),
+    "list with an attribute": (Log, lambda value, step: value.append(step) or vars(value).update(last=step) or value),
+    "new list of a subclass": (lambda: None, lambda value, step: Log([*(value or ()), step])),
     "long list": (list, lambda value, step: value.extend(range(900)) or value),
     "long list of tensors": (list, lambda value, step: value.extend(torch.arange(9.0) + step) or value),
     "shuffled data": (lambda: list(range(5000)), lambda value, step: random.Random(step).shuffle(value) or value),
@@ -182,6 +190,23 @@ def test_a_new_launch_keeps_the_settings_of_an_edited_script():
         return limit, settings
 
     assert Process(killed(script, 2))(script, limit=5) == (5, {"limit": 5, "count": 4})
+
+
+@pytest.mark.parametrize(("is_interrupted", "last_epoch"), [(True, 1), (False, 3)])
+def test_a_new_launch_acts_on_a_flag_to_stop_only_after_an_interruption(is_interrupted, last_epoch, monkeypatch):
+    def script(run):
+        stop = False
+        for epoch in run.epochs(4, 3):
+            for step in run.steps(3 * epoch + 3):
+                stop |= step == 3
+                run.variables.examine(is_interrupted=is_interrupted and step == 4)
+            if stop:
+                break
+        return epoch
+
+    earlier = killed(script, 5)
+    monkeypatch.setattr(launch, "is_new", lambda: True)
+    assert Process(earlier)(script) == last_epoch
 
 
 def test_a_block_that_has_saved_a_file_does_not_run_again(tmp_path):
