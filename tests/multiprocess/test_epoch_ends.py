@@ -65,7 +65,7 @@ for epoch in run.epochs(3) if run else range(3):
     began = time.time()
     if run:
         kept = run.memory['kept'] = 2 * best
-print(model.weight.tolist())
+print(best, model.weight.tolist())
 """
 BEFORE_THE_END_IS_SEEN = ["rank=0,step=23,at=user,kind=raise"]
 """The exit completes the snapshot of the second epoch's last step, before the loop has asked for another batch."""
@@ -91,5 +91,5 @@ def test_failures_around_an_epochs_end_leave_the_weights_of_plain_pytorch(tmp_pa
     words = arguments.split()
     ended = jobs.job(tmp_path / "killed", 1, script, *words, faults=faults, options=("--snapshot-every", every))
     assert (ended.code, ended.started()) == (0, {0: 1 + len(faults) + arguments.count("-")}), ended.err
-    assert ended.err.count("training has changed") == ended.err.count("training has changed best, which") == 1
+    assert "training has changed" not in ended.err
     assert ended.out == jobs.reference(tmp_path / "unbroken", script, *words).out != ""

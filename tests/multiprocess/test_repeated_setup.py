@@ -19,8 +19,8 @@ def test_a_restart_keeps_the_jobs_files_and_a_child_program_runs_by_itself(tmp_p
     assert (header, list(dict.fromkeys(steps))) == ("header", list("012345678"))
     assert sorted(os.listdir(tmp_path / "out")) == ["last.pt", "log"]
     assert "probe fresh [0, 1]" in ended.out
-    assert ended.err.count("protect() was not given the module average (AveragedModel)") == 1
-    assert [one["exact"] for one in ended.events if one["event"] == "recovery"] == [False]
+    assert "was not given" not in ended.err, "the average comes back with the script's variables"
+    assert [one["exact"] for one in ended.events if one["event"] == "recovery"] == [True]
 
 
 def test_a_restart_that_exits_early_fails_the_job_with_its_state_saved(tmp_path: Path) -> None:

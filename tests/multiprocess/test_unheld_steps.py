@@ -29,7 +29,7 @@ def test_a_kill_repeats_compared_steps_and_a_stop_between_two_commits_saves_the_
     assert load(path)["weight"].equal(torch.load(tmp_path / "weight.pt"))
 
 
-def test_a_rank_that_stops_late_is_replaced_and_a_change_between_two_snapshots_is_named(tmp_path):
+def test_a_rank_that_stops_late_is_replaced_and_a_change_between_two_snapshots_comes_back(tmp_path):
     script = SCRIPTS / "late_change.py"
     options = ("--snapshot-every", "auto", "--mtbf", "999d")
     ended = jobs.job(tmp_path, 2, script, "protected", options=options, faults=["rank=1,step=301,kind=stop"])
@@ -37,6 +37,6 @@ def test_a_rank_that_stops_late_is_replaced_and_a_change_between_two_snapshots_i
     assert "replicas no longer save the last step" in ended.err
     (recovery,) = (event for event in ended.events if event["event"] == "recovery")
     assert 192 <= recovery["resume_step"] < 300, ended.err
-    assert (recovery["outcome"], recovery["lost"]) == ("restored", ["late"]), ended.err
+    assert (recovery["exact"], "lost" in recovery) == (True, False), ended.err
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
     assert ended.out == jobs.execute(tmp_path, [*torchrun, str(script), "plain"]).out != ""

@@ -247,6 +247,7 @@ class ThreadedJob:
         """`smp`: socket of a snapshot manager (else `keep_every` says what is kept), which holds the state after
         `resume` unless `checkpoint` does."""
         self.arguments, self.mode, self.generation = arguments, mode, 0
+        self.reasons: list[str] = []
         self.keep_every = keep_every
         self.hosts = dict(enumerate(hosts))
         self.kept: dict[int, dict[int, Any]] = {rank: {} for rank in range(ranks)}
@@ -274,6 +275,11 @@ class ThreadedJob:
     def engines(self) -> list[Engine]:
         """Of the ranks that are there."""
         return [self.workers[rank].engine for rank in self.present]
+
+    def allow_inexact(self, loss: str) -> None:
+        self.identity = replace(self.identity, allow_inexact=loss)
+        for worker in self.workers:
+            worker.session.identity = replace(worker.session.identity, allow_inexact=loss)
 
     def _worker(self, rank: int, incarnation: int) -> Worker:
         identity = replace(self.identity, rank=rank, incarnation=incarnation, host=self.hosts.get(rank, 0))
@@ -346,7 +352,8 @@ class ThreadedJob:
             except Killed:
                 self.dead.add(rank)
                 self.post.shut()
-            except PeerLost:
+            except PeerLost as lost:
+                self.reasons.append(str(lost))
                 self.post.shut()
             except BaseException as error:  # for the main thread, which raises it
                 failed.append(error)
@@ -392,6 +399,9 @@ class ThreadedJob:
         for engine in self.engines:
             engine.injector.faults = list(parse_faults(";".join(faults)))  # type: ignore[assignment]
         self.restored = {}
+        for worker in self.workers:
+            worker.session.reason = "; ".join(self.reasons)
+        self.reasons = []
         members = tuple(Participant(rank, 0, 0, source) for rank, source in sorted(decision.sources.items()))
         told = {"inexact": self.formation.description, "inexact_since": self.formation.since}
         told["replicas_differ"] = any(report.of_trainer.replicas_differ for report in reports)

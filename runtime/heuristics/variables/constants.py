@@ -25,7 +25,7 @@ _FROM_TEXT: Final[dict[type, Callable[[str], Any]]] = {
 }
 _FROM_PARTS: Final[dict[type, Callable[..., Any]]] = {kind: kind for kind in (range, slice, timedelta)}
 _MAKERS: Final = {kind.__name__: make for kind, make in (_FROM_TEXT | _FROM_PARTS).items()}
-_LIBRARIES: Final = {"functional": torch.nn.functional, "torch": torch._C._VariableFunctions}
+_LIBRARIES: Final = {"functional": torch.nn.functional, "torch": torch}
 
 
 def described(value: Any) -> tuple[Any, ...] | None:
@@ -51,6 +51,7 @@ def created(kind: str, *arguments: Any) -> Any:
 def _function(module: str, name: str) -> Any:
     """A function at the top of one of the program's modules, or one of torch's on tensors. Otherwise None."""
     if module in _LIBRARIES:
-        return getattr(_LIBRARIES[module], name, None)
+        found = vars(_LIBRARIES[module]).get(name)
+        return found if module == "functional" or type(found) is BuiltinFunctionType else None
     found = getattr(sys.modules.get(module), "__dict__", {}).get(name)
     return found if type(found) is FunctionType and Program().defines(found) else None

@@ -8,7 +8,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cache, partial
 from types import ModuleType
 from typing import Any, Final
 
@@ -25,9 +25,8 @@ from .trees import Lost, Rebuilder, Tree
 
 Record = dict[str, Any]
 _CLOCKS: Final = (time.time, time.monotonic, time.perf_counter)
-_AT_IMPORT: Final = tuple(clock() for clock in _CLOCKS)
-_SETUP_S: Final = 600.0
-"""A script may read a clock this long before it imports Holdfast."""
+_TICK_S: Final = 1.0
+"""The precision of the time at which a process was created."""
 
 
 class Recorder:
@@ -93,8 +92,15 @@ def _are_clock_readings(first: Any, now: float) -> bool:
     """Each process has its own."""
     if type(first) is not float or first.is_integer():
         return False
-    pairs = zip(_AT_IMPORT, _CLOCKS, strict=True)
-    return any(began - _SETUP_S <= first <= now <= clock() for began, clock in pairs)
+    age_s = time.time() - _created_s() + _TICK_S
+    return any(clock() - age_s <= first <= now <= clock() for clock in _CLOCKS)
+
+
+@cache
+def _created_s() -> float:
+    import psutil  # Few scripts get here, and the import takes time.
+
+    return float(psutil.Process().create_time())
 
 
 @dataclass(slots=True)

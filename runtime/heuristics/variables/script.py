@@ -224,7 +224,7 @@ class ScriptVariables(Variables):
             code = frame.f_code
             live = liveness.live_at(code, frame.f_lasti) if self._by_script else liveness.shared(code)
             unnamed = variables[label].keys() - {*code.co_names, *code.co_varnames}  # Other code reads and sets these.
-            self._live[label] = (live | unnamed) - counters
+            self._live[label] = live.union(name for name in unnamed if not str(name).startswith("__")) - counters
             is_new = label not in self._roots
             root = self._roots.setdefault(label, Node(None, Kind.OBJECT, (label,)))
             for name, value in variables[label].items() if is_new or not self._is_past_setup else ():

@@ -20,5 +20,5 @@ for step in steps:
     optimizer.zero_grad()
     late += step >= 150
 if not torch.distributed.get_rank():
-    print(model.module.weight.tolist())
+    print(late, model.module.weight.tolist())
 torch.distributed.destroy_process_group()

@@ -112,6 +112,7 @@ def test_a_rank_that_lost_its_data_gets_the_same_from_one_that_has_it() -> None:
 def test_data_that_no_rank_still_has_makes_the_recovery_inexact_without_mismatching_targets() -> None:
     wrong: list[bool] = []
     threaded = make(Buffered(), wrong)
+    threaded.allow_inexact("data")
     threaded.train(9, ["rank=0,step=3,at=backward:0"])
     threaded.recover()
     threaded.train(9, ["rank=1,step=4,at=backward:0"])  # rank 0 was receiving its data from this rank

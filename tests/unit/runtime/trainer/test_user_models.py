@@ -11,7 +11,7 @@ import pytest
 import torch
 from torch import nn
 
-from holdfast.proto.errors import ConfigError
+from holdfast.proto.errors import ConfigError, JobFailed
 from holdfast.runtime.base.state.inspection import living
 from holdfast.runtime.trainer.layers.tied_weights import find_ties, join_ties, reject_hidden_ties, separate
 
@@ -193,7 +193,7 @@ class Long:
 def test_microbatches_may_have_any_length() -> None:
     layers, runs = models()["one block four times"], []
     for layout in LAYOUTS:
-        ranks = threaded(layers, layout, data=Long(), validation=Long(), validate_every=2)
+        ranks = threaded(layers, layout, data=Long(), validation=Long(), validate_every=2, validation_microbatches=4)
         ranks.train(STEPS)
         runs.append(ranks.losses)
     assert all(losses == runs[0] for losses in runs)
@@ -488,6 +488,13 @@ class Counting(nn.Module):
         return self.linear(x) * 0.9 ** (self.calls + self.seen.item())
 
 
+def test_a_buffer_that_no_snapshot_has_stops_a_recovery() -> None:
+    ranks = threaded([nn.Embedding(WORDS, DIM), Counting("buffer"), nn.Linear(DIM, WORDS)], {"stages": 2}, keep_every=1)
+    ranks.train(9, ["rank=0,step=7,at=backward"])
+    with pytest.raises(JobFailed, match="stopped instead of continuing inexactly from step 6: no snapshot includes"):
+        ranks.recover()
+
+
 @pytest.mark.parametrize("where", ["attribute", "buffer", "buffer, replaced", "nowhere"])
 def test_a_recovery_is_not_reported_as_exact_if_a_layer_has_untracked_state(
     where: str, caplog: pytest.LogCaptureFixture
@@ -500,6 +507,8 @@ def test_a_recovery_is_not_reported_as_exact_if_a_layer_has_untracked_state(
     ranks.train(5)
     assert [record.message.partition(": changed by training")[0] for record in caplog.records] == [named] * bool(named)
     ranks.train(9, ["rank=0,step=7,at=backward"])
+    if "buffer" in where:
+        ranks.allow_inexact("all")
     ranks.recover()
     assert [engine.lossy.since for engine in ranks.engines] == ([7, 7] if "buffer" in where else [0, 0])
     assert (named in ranks.restored[0].lost) == (where == "attribute")

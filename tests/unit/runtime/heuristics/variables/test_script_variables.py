@@ -19,7 +19,7 @@ from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
 from holdfast.runtime.base.objects.protection import Protection
 from holdfast.runtime.base.repeat import launch
-from holdfast.runtime.heuristics.variables import frames
+from holdfast.runtime.heuristics.variables import frames, records
 from holdfast.runtime.heuristics.variables.script import ScriptVariables
 from holdfast.runtime.protect.state.variables import Variables
 
@@ -207,6 +207,19 @@ def test_a_new_launch_acts_on_a_flag_to_stop_only_after_an_interruption(is_inter
     earlier = killed(script, 5)
     monkeypatch.setattr(launch, "is_new", lambda: True)
     assert Process(earlier)(script) == last_epoch
+
+
+def test_a_growing_number_is_no_clock_reading_on_a_host_that_has_just_started(monkeypatch):
+    monkeypatch.setattr(records, "_CLOCKS", (lambda: 100.0,))
+    monkeypatch.setattr(records, "_created_s", lambda: time.time() - 20)
+
+    def script(run):
+        total = 0.5
+        for step in run.steps(6):
+            total += step
+        return total
+
+    assert_comes_back(script, 3)
 
 
 def test_a_block_that_has_saved_a_file_does_not_run_again(tmp_path):
