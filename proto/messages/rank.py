@@ -274,6 +274,8 @@ class Restored:
     """Whether the rank will send a Compared, for which the report of the recovery should wait."""
     lost: tuple[str, ...] = ()
     """The names of plain values that the rank's new process lacks. Nothing shows whether training depends on them."""
+    data_changes: tuple[str, ...] = ()
+    """How this launch has changed its data on purpose, as phrases."""
 
 
 @dataclass(frozen=True, slots=True)

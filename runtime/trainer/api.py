@@ -159,7 +159,8 @@ class Trainer:
             The loop may set a group's `lr` before `step.run()`, as a function of the step's number. Results are
             identical in every layout only if the update of one parameter does not depend on the others, so use
             `clip_norm` instead of an optimizer's own clipping (such as LAMB's `max_grad_norm`).
-        data: A map-style dataset of `(input, target)` samples; a DataLoader over one; or an iterable of collated
+        data: A map-style dataset of `(input, target)` samples; a DataLoader over one; a Hugging Face stream, whose
+            rows are stacked into microbatches unless it has called `batch()`; or an iterable of collated
             `(inputs, targets)` microbatches that has `state_dict()` and `load_state_dict()`. A DataLoader's sampler,
             `collate_fn` and workers are used, and its `batch_size` and `pin_memory` are ignored. Pass the same data on
             every rank: the Trainer partitions it, and seeds the random numbers drawn while loading it, regardless of

@@ -21,11 +21,12 @@ from holdfast.proto.planning.plan import Path, Plan
 from ..base.data.anchors.cursor import calls_functions, why_no_cursor
 from ..base.data.anchors.loader import can_anchor
 from ..base.data.anchors.preparation import Preparation
+from ..base.data.anchors.stages import makes_batches
 from ..base.data.anchors.trainer_stream import AnchoredStream
 from ..base.data.dataset import DatasetSource, SampleReader
-from ..base.data.hugging_face import loses_samples
+from ..base.data.hugging_face import loses_samples, streams_in
 from ..base.data.loaders import has_state, is_map_style
-from ..base.data.microbatch import Batch, stacked
+from ..base.data.microbatch import Batch, stacked, stacked_rows
 from ..base.data.sampler import Counted, order_of
 from ..base.data.stream import Position, Stream
 from .stream_source import StreamSource
@@ -119,6 +120,14 @@ def make_source(
         return DatasetSource(reader_of(data, seed), order, wanted=wanted, loader=data)
     counted = Counted(len(data), size=microbatch_size, count=microbatches, seed=seed, shuffle=shuffle)
     return DatasetSource(reader_of(data, seed), counted, wanted=wanted)
+
+
+def in_microbatches(data: Any, size: int) -> Any:
+    """Return a loader if `data` is a Hugging Face stream of rows, and otherwise `data` itself."""
+    is_stream = any(stream is data for stream in streams_in(data))
+    if not is_stream or makes_batches(data._ex_iterable):
+        return data
+    return DataLoader(data, size, collate_fn=stacked_rows, drop_last=True)
 
 
 def has_random_access(data: Any) -> bool:

@@ -32,7 +32,7 @@ from ..base.data.stream import Steps
 from .comm.group import Group
 from .comm.peer import receive_parcel, send_parcel
 from .config import TrainerConfig
-from .data_source import make_source, wanted
+from .data_source import in_microbatches, make_source, wanted
 from .stream_source import StreamSource
 
 log = logging.getLogger(__name__)
@@ -59,7 +59,7 @@ class Prefetcher:
         """Create the data source and fork its worker processes, if any. `plan` is None until a model is traced."""
         self.every_hop = config.model is not None
         self.source = make_source(
-            config.data,
+            in_microbatches(config.data, config.microbatch_size),
             microbatch_size=config.microbatch_size,
             microbatches=config.step_microbatches,
             seed=config.seed,

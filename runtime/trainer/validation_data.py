@@ -27,7 +27,7 @@ from ..base.data.stream import Stream
 from ..base.device import rng
 from ..base.state.digest import digest
 from .config import TrainerConfig
-from .data_source import needs_anchors, reader_of, stream_of
+from .data_source import in_microbatches, needs_anchors, reader_of, stream_of
 
 NOTICE_FROM: Final = 1000
 """The job says why it has not begun if it has read so many microbatches in search of a stream's end."""
@@ -87,7 +87,7 @@ class ValidationStream:
 
     def __init__(self, config: TrainerConfig, *, is_first_process: bool, notifies: bool) -> None:
         """Read and retain a limited number of microbatches. Without a limit, each pass rewinds the stream instead."""
-        self._stream = _rewindable(config.validation)
+        self._stream = _rewindable(in_microbatches(config.validation, config.microbatch_size))
         self._seed = config.seed
         self._items_max = ENDLESS_FROM + (length_of(config.validation) or 0)
         self._width = config.validation_round

@@ -18,6 +18,7 @@ from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from holdfast.ckpt.memory import metadata as blob
 from holdfast.proto import env
+from holdfast.proto.errors import ConfigError
 from holdfast.proto.log import terminal
 from holdfast.runtime.base.data.anchors import reader
 from holdfast.runtime.base.data.anchors.preparation import is_unprepared
@@ -29,7 +30,7 @@ from holdfast.runtime.base.repeat.choices import Choices
 from holdfast.runtime.heuristics.stream_seeds import StreamSeeds
 from holdfast.runtime.protect.data.epoch_loader import Epochs
 from holdfast.runtime.protect.data.loader import Batches
-from holdfast.runtime.trainer.data_source import make_source
+from holdfast.runtime.trainer.data_source import in_microbatches, make_source
 
 from compatibility import stored_jobs
 from support.variants import long_except
@@ -566,6 +567,18 @@ def test_a_trainer_repeats_the_random_numbers_and_the_history_of_a_stream(stages
     expected = [unbroken.read(step) for step in (5, 6, 7)]
     resumed.load_state(4, stored(unbroken.state(4)))
     assert [resumed.read(step) for step in (5, 6, 7)] == expected
+
+
+def test_a_trainer_stacks_the_rows_of_a_stream_unless_it_has_batches() -> None:
+    data = packed(shuffled(tables())).map(lambda row: {"tokens": [row["x"], 1]})
+    expected = [row["tokens"] for row in islice(data, 6)]
+    for given in (data, data.batch(2).with_format("torch")):
+        steps = steps_of(in_microbatches(given, 2))
+        assert [steps.prepared(item)["tokens"].tolist() for item in steps.read(1)] == [
+            expected[first : first + 2] for first in (0, 2, 4)
+        ]
+    with pytest.raises(ConfigError, match="'tokens' of the stream cannot be stacked"):
+        steps_of(in_microbatches(tables().map(lambda row: {"tokens": [0] * (1 + row["x"])}), 2)).read(1)
 
 
 def independent(data: Any) -> Any:

@@ -71,6 +71,7 @@ class RecoveryTracker:
         self._lost_before: dict[str, int] = {}  # name -> the first step of the last recovery that has lost it
         self._named: set[str] = set()  # by the lines of recoveries
         self._announced: set[str] = set()
+        self._changed_data: set[int] = set()  # The numbers of the trainings.
         self._every = 0  # the chosen interval between snapshots, which restarted ranks do not know
 
     @property
@@ -185,6 +186,8 @@ class RecoveryTracker:
 
     def on_restored(self, rank: int, restored: Restored) -> list[Action]:
         """Record that a member has loaded the state of the resume step."""
+        if restored.data_changes:
+            return self._announce_data(restored)
         before = self.exactness.since
         if restored.note:
             self.exactness.record(restored.inexact_since)
@@ -202,6 +205,16 @@ class RecoveryTracker:
         since = self.exactness.since  # a checkpoint or a data loader may change it outside any recovery
         events = [Record({"event": "inexact", "since": since})] if since != before else []
         return [*events, *lines]
+
+    def _announce_data(self, restored: Restored) -> list[Action]:
+        """Record a planned change of data once, although each rank reports it, and again after a recovery."""
+        if self._membership.trainer in self._changed_data:
+            return []
+        self._changed_data.add(self._membership.trainer)
+        return [
+            Record({"event": "data_changed", "step": restored.step, "changes": list(restored.data_changes)}),
+            Announce(f"the data changes after step {restored.step}: {'; '.join(restored.data_changes)}"),
+        ]
 
     def _announce_lost(self, names: Sequence[str]) -> list[Action]:
         """Name once what a new launch lacks, because no recovery's line does."""

@@ -71,6 +71,21 @@ def stacked(samples: list[Any]) -> Any:
         raise ConfigError(f"the samples of the dataset cannot be stacked into a microbatch: {why}") from None
 
 
+def stacked_rows(rows: list[Mapping[str, Any]]) -> dict[str, Any]:
+    """Stack the rows of a Hugging Face stream, whose lists of numbers count as tensors. Raises ConfigError."""
+    batch: dict[str, Any] = {}
+    for name in rows[0]:
+        column = [row[name] for row in rows]
+        try:
+            batch[name] = column if isinstance(column[0], str) else torch.stack([*map(torch.as_tensor, column)])
+        except (RuntimeError, TypeError, ValueError) as error:
+            raise ConfigError(
+                f"the column {name!r} of the stream cannot be stacked into a microbatch ({error}): remove it, give its "
+                "rows one shape, or pass DataLoader(stream, microbatch_size, collate_fn=...)"
+            ) from None
+    return batch
+
+
 def copied(value: Any) -> Any:
     """A copy of `value` with cloned tensors."""
     if isinstance(value, torch.Tensor):

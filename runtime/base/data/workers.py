@@ -6,11 +6,12 @@ from typing import Any
 from torch.utils.data import default_collate, default_convert, get_worker_info
 
 from .. import torch_compat
+from .microbatch import stacked_rows
 
 
 def is_plain_collator(function: object) -> bool:
     """Whether it is one of the collators that a loader has by default."""
-    return any(function is plain for plain in (default_collate, default_convert, unchanged))
+    return any(function is plain for plain in (default_collate, default_convert, stacked_rows, unchanged))
 
 
 def unchanged(value: Any) -> Any:

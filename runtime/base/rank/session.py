@@ -458,6 +458,13 @@ class Session:
         elif not self.identity.rank and (own := users_names(names)):
             log.warning("a restart loses %s", listed(own))
 
+    def changed_data(self, step: int, changes: Sequence[str]) -> None:
+        """Report that this launch reads other data after `step` on purpose, which is no inexactness."""
+        if self._member is not None:
+            self._member.restored(Restored(self.generation, step, data_changes=tuple(changes)))
+        elif not self.identity.rank:
+            log.warning("the data changes after step %d: %s", step, "; ".join(changes))
+
     def done(self, over: bool = True) -> None:
         """Report that all steps are done, so the script may now take any time. `over=False` means more follow."""
         self.over = over

@@ -75,6 +75,16 @@ def why_no_position(last: Any) -> str:
     return "it reads one source twice" if len(set(map(id, stages))) < len(stages) else ""
 
 
+def makes_batches(last: Any) -> bool:
+    """Whether the stream that ends with this stage has called batch()."""
+    functions = [getattr(stage, "function", None) for stage in stages_in(last)]
+    owners = [getattr(function, "func", function) for function in functions]
+    return any(
+        getattr(owner, "__module__", "").startswith("datasets.") and getattr(owner, "__name__", "").startswith("_batch")
+        for owner in owners
+    )
+
+
 def stays_in_first_files(stage: Any) -> bool:
     """Whether a source of this sharded stage never moves on to another file, so that a resume can skip none."""
     match name_of(stage):

@@ -211,6 +211,14 @@ def test_a_librarys_names_are_in_the_report_and_in_no_line():
     assert [line.text for line in model.log if line.topic == "not restored"] == [name] * 2
 
 
+def test_a_planned_change_of_data_is_recorded_once_and_is_exact():
+    job = Script(passive=True)
+    for rank in (0, 1):
+        job.send(rank, Restored(job.coordinator.membership.generation, 3, data_changes=("code is new",)))
+    assert [(event["step"], event["changes"]) for event in job.events("data_changed")] == [(3, ["code is new"])]
+    assert not job.events("inexact")
+
+
 def test_a_step_that_a_survivor_finds_non_finite_after_the_failure_is_not_compared():
     job = Script()
     job.train(4, 5, 6)
