@@ -19,6 +19,7 @@ CHECKPOINTS: Final = "HOLDFAST_CHECKPOINTS"  # folder of the job's checkpoints
 EXPORT_DIR: Final = "HOLDFAST_EXPORT_DIR"  # --export-dir
 RESUME: Final = "HOLDFAST_RESUME"  # checkpoint that the job started from
 RESUME_NAMED: Final = "HOLDFAST_RESUME_NAMED"  # "1": --resume has named a path, so its state may be of any training
+COURSE: Final = "HOLDFAST_COURSE"  # see lineage.py
 RESUME_STEP: Final = "HOLDFAST_RESUME_STEP"  # --resume-step
 RESUME_MAP: Final = "HOLDFAST_RESUME_MAP"  # --resume-map
 PARITY_SERVICE: Final = "HOLDFAST_PROTECTOR"  # abstract unix socket of the host's parity service; unset: none
@@ -56,6 +57,6 @@ ENCRYPT_TRANSFERS: Final = "HOLDFAST_ENCRYPT_TRANSFERS"  # "1": state that trave
 OF_RANK: Final = (
     *(JOB, TOKEN, AGENT, SNAPSHOT_MANAGER, PARITY_SERVICE, SAVER, COORDINATOR, RUN_DIR, ADDRESS, HOST),
     *(INCARNATION, PRELOADED, CHECKPOINTS, RESUME, HANDOVER, SETUP_RECORDS, SETUP_ALONE, SEED, TRAINING_SINCE),
-    *(OWNER, TRACE, RESUME_NAMED, RESUME_STEP, RESUME_MAP, GLOBAL_BATCHES, IMPLIED, EXPORT_DIR, OPTIONS),
+    *(OWNER, TRACE, RESUME_NAMED, RESUME_STEP, RESUME_MAP, GLOBAL_BATCHES, IMPLIED, EXPORT_DIR, OPTIONS, COURSE),
 )
 """The variables that describe one rank of one job. A program that the rank starts must not act on them."""

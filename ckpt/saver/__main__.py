@@ -3,7 +3,7 @@
     python -m holdfast.ckpt.saver --manager-socket NAME --job ID --page F --dir FOLDER --every N
                                   [--keep N] [--keep-best N]         otherwise as the folder remembers
                                   --world-size N --start STEP --token-env VARIABLE [--news-fd N] [--nice N]
-                                  [--compression none|zstd] [--grace SECONDS] [--hash-seed N]
+                                  [--compression none|zstd] [--grace SECONDS] [--hash-seed N] [--origin JSON]
                                   [--trainer N]                      which of the script's trainers to save
                                   [--host NAME [--run ID]]           this host, in a multi-host job
                                   [--parity-socket NAME]             its parity service
@@ -19,6 +19,7 @@ or to the user if a rank started the saver. Unless that line is EXPORT_LAST, mod
 import argparse
 import contextlib
 import hmac
+import json
 import logging
 import os
 import sys
@@ -28,6 +29,8 @@ from pathlib import Path
 from typing import Any
 
 from holdfast.proto.errors import ConfigError, HoldfastError
+from holdfast.proto.inputs.typed import as_type
+from holdfast.proto.lineage import Start
 
 from ..ipc import daemon
 from ..ipc.launch import EXPORT_LAST, LEAVE
@@ -55,6 +58,7 @@ def _arguments(argv: Sequence[str]) -> argparse.Namespace:
     add("--keep", type=int, metavar="N")
     add("--keep-best", type=int, metavar="N")
     add("--hash-seed", type=int, default=0, metavar="N", help="the ranks' PYTHONHASHSEED, for the experiment's record")
+    add("--origin", type=json.loads, metavar="JSON", help="where the launch has begun, for the same record")
     add("--world-size", required=True, type=int, metavar="N")
     add("--trainer", type=int, default=1, metavar="N", help="number of the trainer in the script")
     add("--start", type=int, default=-1, metavar="STEP", help="step that the job started from")
@@ -134,6 +138,7 @@ def main(argv: Sequence[str]) -> int:
         trainer=arguments.trainer,
         archive=arguments.compression == "zstd",
         hash_seed=arguments.hash_seed,
+        origin=as_type(arguments.origin, Start) if arguments.origin else None,
         companions=companions_in(Path(arguments.page).parent, arguments.trainer),
     )
 

@@ -1,4 +1,4 @@
-"""The record of the experiment in a checkpoint folder: its identity, its hash seed and its retention.
+"""The record of the experiment in a checkpoint folder: its identity, hash seed, retention and lineage.
 
 The record moves with the folder. Only the saver that leads writes it, by one rename or request. Invariants:
 
@@ -13,6 +13,10 @@ import os
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, fields, replace
 from typing import Final
+
+from holdfast.proto.ids import NO_STEP
+from holdfast.proto.inputs.typed import as_type
+from holdfast.proto.lineage import Position, Start, with_start
 
 from ..remote.location import Location, Place
 from ..universal.disk import Disk, explained
@@ -38,6 +42,7 @@ class Experiment:
     """By trainer, the newest of the checkpoints that an unknown retention has kept. A given `keep` ends this."""
     earlier_path: str = ""
     """Where the folder was when it had checkpoints and no record. Its model folders of that time name only this."""
+    starts: tuple[Start, ...] = ()
 
     def chosen(self, *, keep: int | None, keep_best: int | None, hash_seed: int) -> Experiment:
         """The experiment after a launch with these options, of which None means that one was not given."""
@@ -63,10 +68,18 @@ def found_in(folder: Place) -> Experiment:
     )
 
 
-def _steps_by_trainer(folder: Place) -> dict[str, list[int]]:
+def _steps_by_trainer(folder: Place, newest: int = KEEP + 1) -> dict[str, list[int]]:
     folders = {path.name.removeprefix("trainer-"): path for path in trainer_folders(folder)}
-    steps = {trainer: committed_steps(path, KEEP + 1) for trainer, path in (folders | {"1": folder}).items()}
+    steps = {trainer: committed_steps(path, newest) for trainer, path in (folders | {"1": folder}).items()}
     return {trainer: list(found) for trainer, found in steps.items() if found}
+
+
+def newest_position(folder: Place) -> Position:
+    """The trainer and the step of the experiment's newest checkpoint. Raises CheckpointError."""
+    found = [
+        (int(trainer), steps[-1]) for trainer, steps in _steps_by_trainer(folder, 1).items() if trainer.isdecimal()
+    ]
+    return max(found, default=(1, NO_STEP))
 
 
 def _place_in(folder: Place) -> Place:
@@ -76,12 +89,12 @@ def _place_in(folder: Place) -> Place:
 def _read(file: Place) -> Experiment | None:
     """Fields of later releases are ignored."""
     record = read_record(file) or {}
-    with contextlib.suppress(TypeError, AttributeError):
+    with contextlib.suppress(TypeError, AttributeError, ValueError):
         found = Experiment(**{known.name: record[known.name] for known in fields(Experiment) if known.name in record})
         numbers = (found.hash_seed, found.keep, found.keep_best, *found.kept_through.values())
         are_counts = all(type(number) is int and number >= 0 for number in numbers) and found.hash_seed < 1 << 32
         if are_counts and isinstance(found.id, str) and isinstance(found.earlier_path, str) and "keep" in record:
-            return found
+            return replace(found, starts=as_type(record.get("starts", []), tuple[Start, ...]))
     return None
 
 
@@ -94,6 +107,8 @@ class ExperimentRecord:
     keep: int | None
     keep_best: int | None
     hash_seed: int
+    start: Start | None = None
+    """None on a host that does not know where its launch has begun."""
     known: Experiment | None = None
     """The experiment, once this saver has seen a checkpoint of it."""
 
@@ -104,7 +119,9 @@ class ExperimentRecord:
         found = stored or self.known or found_in(folder)
         is_new = self.known is None and not _steps_by_trainer(folder)
         if is_new:
-            found = replace(found, id=os.urandom(16).hex(), kept_through={}, earlier_path="")
+            found = replace(found, id=os.urandom(16).hex(), kept_through={}, earlier_path="", starts=())
+        if self.start is not None:
+            found = replace(found, starts=with_start(found.starts, self.start))
         found = found.chosen(keep=self.keep, keep_best=self.keep_best, hash_seed=self.hash_seed)
         self.known = None if is_new else found
         if found != stored:

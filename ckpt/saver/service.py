@@ -28,6 +28,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from holdfast.proto.errors import HoldfastError, PeerLost, SnapshotError, SnapshotIncomplete
 from holdfast.proto.ids import NO_STEP
+from holdfast.proto.lineage import Start
 from holdfast.proto.recovery.save_duty import SaveDuty
 
 from ..memory.budget import PARITY_SLOT
@@ -104,6 +105,8 @@ class Options:
     grace_s: float = math.inf
     """The time that a stopped job has for its final checkpoint."""
     hash_seed: int = 0
+    origin: Start | None = None
+    """Where the launch has begun, for the experiment's record."""
     companions: Path | None = None
     """The folder in which a rank saves the files that each checkpoint carries."""
 
@@ -143,6 +146,7 @@ class Saver:
             keep=options.keep,
             keep_best=options.keep_best,
             hash_seed=options.hash_seed,
+            start=options.origin,
         )
         self._saved = self._newest_saved()
         self._due = DueStep(options.every, self._saved)

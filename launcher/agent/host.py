@@ -27,7 +27,7 @@ from holdfast.runtime import registry
 
 from .. import job_registry
 from ..coordinator_client import ControlClient
-from ..event_log import claim
+from ..event_log import EventLog, claim
 from ..messages import Host
 from ..processes import become_subreaper
 from .control.client import CoordinatorSession, Hooks
@@ -86,7 +86,7 @@ class HostServices:
             run.saving = run.saving.once_free(run.seed)
         if bootstrap is None:
             run.saving = run.saving.intact()
-        saving = run.saving.with_resume(bootstrap.resume) if bootstrap is not None else run.saving
+        saving = run.saving.with_resume(bootstrap.resume, bootstrap.course) if bootstrap is not None else run.saving
         missing = max(0, site.max_hosts - site.hosts)
         self._max_ranks = bootstrap.max_ranks if bootstrap is not None else site.world_size + missing * site.capacity
         self.name = socket.gethostname()
@@ -147,6 +147,7 @@ class HostServices:
             self.name,
             self.site.world_size,
             resume=saving.encoded_resume(),
+            course=saving.course,
             checkpoints=saving.by_option,
             max_ranks=self._max_ranks,
             tls_options=tls_options(),
@@ -187,16 +188,12 @@ class HostServices:
             variables[env.RESUME] = daemons.saving.encoded_resume()
         if daemons.saving.implied:
             variables[env.IMPLIED] = " ".join(daemons.saving.implied)
-        if daemons.saving.is_named:
-            variables[env.RESUME_NAMED] = "1"
         variables[env.SETUP_RECORDS] = str(daemons.local.directory)
         if self.run.handover:
             variables[env.HANDOVER] = self.run.handover
-        if options.resume_step:
+        if options.resume_step and not daemons.saving.course.has_parent:
             variables[env.RESUME_STEP] = options.resume_step
-        if options.resume_map:
-            variables[env.RESUME_MAP] = options.resume_map
-        return variables
+        return variables | daemons.saving.course.environment()
 
     def close_for_new_hosts(self) -> None:
         """Stop everything, because the rendezvous changed the hosts of an unprotected job."""
@@ -268,6 +265,8 @@ class HostServices:
         # A folder named after the job belongs to it, even while a network file system does not show its first line.
         if site.leads or not self.run.default_folder:
             claim(daemons.events, self.job, fresh=site.leads)
+        for event in daemons.saving.lineage_events() if site.leads else ():
+            EventLog(daemons.events, stays_open=False).write({**event, "job": self.job})
         daemons.coordinator.child.start()
         cleanup = []
         with contextlib.suppress(ConfigError):  # _register() warns

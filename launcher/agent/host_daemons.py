@@ -16,6 +16,7 @@ from holdfast.ckpt.saver.ownership import CLAIMING_HOSTS
 from holdfast.ckpt.saver.shared_page import SaverPage
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.lineage import course_in
 from holdfast.proto.net.address import join
 from holdfast.proto.net.tls.credentials import check_tls, encrypts_transfers
 
@@ -180,10 +181,12 @@ class HostDaemons:
         saver.on_folder_lost = lambda reason: self.on_folder_lost(reason)
         return saver
 
-    def enable_checkpoints(self, loop: Loop, folder: str, interval: str, compression: str, resume: str) -> None:
+    def enable_checkpoints(
+        self, loop: Loop, folder: str, interval: str, compression: str, resume: str, course: str
+    ) -> None:
         """Start or redirect the saver for the arguments that the script has passed to protect() (loop thread)."""
         before = self.saving
-        self.saving = before.for_script(folder, interval, compression, resume)
+        self.saving = before.for_script(folder, interval, compression, resume, course_in({env.COURSE: course}))
         if self.saver is not None and self.saving != before:
             self.saver.change(self.saving)
         elif self.saver is None:

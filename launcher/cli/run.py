@@ -52,7 +52,7 @@ from ..agent.lost_signal import LostSignalCheck
 from ..agent.rendezvous.bootstrap import Bootstrap, await_name, own_address, place
 from ..agent.rendezvous.loopback import LOOPBACK, UNSHARED_STORE, bound_store, is_local_job
 from ..agent.run_context import LocalRun, RunFolder, ensure_temporary_folder
-from ..agent.services.checkpoint_options import check_history, plan_saving
+from ..agent.services.checkpoint_options import plan_saving
 from ..event_log import EventLog, is_log_of
 from ..option_table import OPTIONS
 from .arguments import job_options, parse_on_cluster, plan_admission, tls_variables, unused_run_options
@@ -350,8 +350,9 @@ def _start(arguments: argparse.Namespace, run: LocalRun) -> None:
     from torch.distributed import run as torchrun
     from torch.distributed.elastic.multiprocessing.errors import record
 
-    if run.saving.folder is not None:  # only at a start: a running job already has its own checkpoints there
-        check_history(run.saving.folder, run.saving.start, asked=bool(run.saving.asked))
+    if arguments.nnodes not in ("1", "1:1"):
+        run.saving = run.saving.refreshed()
+    run.saving.check_history()  # only at a start: a running job already has its own checkpoints there
     torch_compat.default_to_free_port(arguments)
     record(torchrun.run)(arguments)
 
@@ -387,7 +388,7 @@ def _meet_by_file(arguments: argparse.Namespace, run: LocalRun) -> None:
             arguments.rdzv_backend, arguments.rdzv_endpoint, arguments.rdzv_id = "static", met.endpoint, met.run_id
             arguments.nnodes, arguments.node_rank = str(met.hosts), met.rank
             arguments.local_addr = own_address(run.options.local_address, met.endpoint)
-            run.options, run.saving = replace(run.options, endpoint=met.endpoint), run.saving.refreshed()
+            run.options = replace(run.options, endpoint=met.endpoint)
             _start(arguments, run)
         code, finished = after_finish(run.disk)[0], True
     except (HoldfastError, ChildFailedError) as error:

@@ -204,7 +204,8 @@ class _Assembly:
         )
         if folder := identity.checkpoints:
             setup.checkpoints_to(folder)
-            session.notify_agent(checkpoints=[folder, disk.interval, disk.compression, session.identity.resume])
+            course = os.environ.get(env.COURSE, "{}")
+            session.notify_agent(checkpoints=[folder, disk.interval, disk.compression, identity.resume, course])
 
     def keep_batch(self, accumulation: int | None, keeping: global_batch.Keeping | None) -> None:
         identity = self.session.identity

@@ -4,8 +4,9 @@
     all report the same, and nothing newer exists ──▶ the generation starts with the script's state, at that step
 
 The coordinator decides (proto/recovery/resume_step.py). A restarted process reports again, so the script's state also
-wins until the first snapshot is complete. A checkpoint that the user has named with --resume always applies. So does
-one that a recovery has left behind the script's, because only repeating the undone steps is sure to be exact.
+wins until the first snapshot is complete. A checkpoint that the user has named with --resume always applies, as do its
+descendants. So does one that a recovery has left behind the script's, because only repeating the undone steps is sure
+to be exact.
 """
 
 import contextlib
@@ -20,6 +21,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from holdfast.ckpt.universal.errors import CheckpointError
 from holdfast.ckpt.universal.model import Checkpoint
 from holdfast.proto import env
+from holdfast.proto.lineage import course_in
 
 from ..base.rank.session import Session
 from ..base.recovery.disk import Checkpoints
@@ -79,7 +81,7 @@ def _if_complete(saved: Saved, updates: int) -> int | None:
 
 def own_progress(count: UpdateCount, checkpoints: Checkpoints, session: Session) -> OwnProgress:
     """Compare the script's state with the checkpoint that the launch resumes from."""
-    if count.now <= 0 or not checkpoints.resumes or env.RESUME_NAMED in os.environ:
+    if count.now <= 0 or not checkpoints.resumes or env.RESUME_NAMED in os.environ or course_in(os.environ).has_parent:
         return OwnProgress()
     key = f"updates in the checkpoint of loop {session.trainer}"
     known = setup.recalled(key)

@@ -86,7 +86,7 @@ class Supervisor:
         self.on_topology: Callable[[Topology], None] = lambda topology: None
         self.on_process: Callable[[Slot, Program], None] = lambda slot, program: None  # a process has taken a slot
         self.on_trainer: Callable[[int], None] = lambda trainer: None  # the script has reached its next Trainer
-        self.on_checkpoints: Callable[[str, str, str, str], None] = lambda *request: None  # requested by the script
+        self.on_checkpoints: Callable[..., None] = lambda *request: None  # requested by the script
         self.held: Callable[[], tuple[HeldBefore, ...]] = tuple  # the snapshots in this host's snapshot manager
         self.watcher = Watcher(options.limits)
         self.spawner = Spawner()

@@ -12,13 +12,14 @@ import contextlib
 import ipaddress
 import socket
 import time
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from datetime import timedelta
 from functools import partial
 from typing import Any, Final
 
 from holdfast.ckpt.ipc.sockets import readable
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.lineage import Course
 from holdfast.proto.log import job_log
 from holdfast.proto.net.address import bare_host, join, split
 
@@ -65,6 +66,8 @@ class Bootstrap:
     """How the script imports torch, if a rank has shown that."""
     training_since: float | None = None
     """When training began, if it has."""
+    course: Course | None = None
+    """What the job has taken from its experiment's past, or None if unknown."""
 
     def encoded(self, admission: Admission) -> str:
         """Encode everything except the token, so that other hosts can verify it."""
@@ -75,7 +78,8 @@ class Bootstrap:
         """Decode, and derive the token. Raises ConfigError if this host is not admitted."""
         fields = admission.accept(text)
         try:
-            return Bootstrap(**fields, token=admission.token)
+            found = Bootstrap(**fields, token=admission.token)
+            return replace(found, course=Course(**fields["course"])) if found.course else found
         except TypeError as error:
             raise ConfigError(f"the rendezvous holds something other than a Holdfast job: {error}") from None
 

@@ -2,7 +2,7 @@
 
 plan_saving() validates the options before anything starts. Invariants: a folder holds the checkpoints of a single
 training history, so the newest one never belongs to another run; and in a multi-host job the first host decides which
-checkpoint to resume from.
+checkpoint to resume from. proto/lineage.py has the rule for a command that is repeated.
 """
 
 import argparse
@@ -12,13 +12,13 @@ import os
 import re
 import time
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
 from holdfast.ckpt.remote.location import Location, Place, locate
 from holdfast.ckpt.saver.damaged import DAMAGE, damaged_newest, set_aside
-from holdfast.ckpt.saver.experiment import stored_in
+from holdfast.ckpt.saver.experiment import newest_position, stored_in
 from holdfast.ckpt.saver.interval import NEVER, Interval, parse_interval
 from holdfast.ckpt.saver.ownership import await_free
 from holdfast.ckpt.saver.roster import shared_in
@@ -31,6 +31,7 @@ from holdfast.ckpt.universal.retention import committed, write_latest
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError, refusal_for
 from holdfast.proto.ids import NO_STEP
+from holdfast.proto.lineage import Course, Start, ancestor_of, course_of
 from holdfast.proto.log import job_log
 
 from ...options import GRACE_S
@@ -68,9 +69,12 @@ class Saving:
     start: int = NO_STEP
     """Step of `resume`."""
     asked: str = ""
-    """The value that the user passed to --resume."""
-    is_implied: bool = False
-    """Whether `asked` comes from --experiment instead."""
+    """The value of --resume, or LATEST once the folder has a descendant of the checkpoint that it names."""
+    given_step: str = ""
+    """The value of --resume-step."""
+    origin: Start | None = None
+    """Where the launch begins. None on a host that cannot know."""
+    course: Course = field(default_factory=Course)
     implied: tuple[str, ...] = ()
     """The options that only --experiment has set."""
     rescue: bool = True
@@ -85,10 +89,11 @@ class Saving:
         """Whether --checkpoint-dir was given. A joining host learns a script's folder only from its ranks."""
         return self.folder is not None and not self.by_script
 
-    @property
-    def is_named(self) -> bool:
-        """Whether the user has chosen the checkpoint to resume from by its path."""
-        return self.asked not in ("", LATEST)
+    def lineage_events(self) -> list[dict[str, object]]:
+        """The events that say where the launch's state comes from, unless it just continues the last launch."""
+        if not self.course.named or self.resume is None or _is_same(self.resume.parent, self.folder):
+            return []
+        return [{"event": "branched", "parent": self.course.named, "checkpoint": str(self.resume), "step": self.start}]
 
     def stop_s(self, write_s: float) -> float:
         """How long a stop may take: the ranks exit, a periodic write ends, and the final one follows."""
@@ -100,15 +105,18 @@ class Saving:
         """Encode the first host's decision for the other hosts: "step:path", or empty to start from step 0."""
         return f"{self.start}:{self.resume}" if self.resume is not None else ""
 
-    def for_script(self, folder: str, interval: str, compression: str, resume: str) -> Saving:
+    def for_script(
+        self, folder: str, interval: str, compression: str, resume: str, course: Course | None = None
+    ) -> Saving:
         """Apply the arguments of protect(), which yield only to typed options. `resume` is as in encoded_resume()."""
         every = parse_interval(interval) if interval else self.every
         if self.folder is None:
             compression = self.compression if compression == "none" else compression
-            return replace(self, folder=locate(folder), every=every, compression=compression, by_script=True)
+            saving = replace(self, origin=self.with_resume(resume).origin, course=course or self.course)
+            return replace(saving, folder=locate(folder), every=every, compression=compression, by_script=True)
         saving = self
         if "checkpoint_dir" in self.implied and folder != str(self.folder):
-            saving = replace(self.with_resume(resume), folder=locate(folder))
+            saving = replace(self.with_resume(resume, course), folder=locate(folder))
         if "checkpoint_every" in self.implied:
             saving = replace(saving, every=every)
         if "checkpoint_compression" in self.implied:
@@ -120,16 +128,35 @@ class Saving:
         folder, number = run, 1
         while max(committed_steps(folder), default=0) > max(self.start, 0):
             folder, number = run / f"again-{number}", number + 1
-        return replace(self, folder=folder, every=NEVER)
+        return replace(self, folder=folder, every=NEVER, origin=None)
 
     def refreshed(self) -> Saving:
-        """Resolve `latest` again, since a previous job may have saved while this host waited. Raises ConfigError."""
+        """Resolve --resume again, since the folder may have changed while this host waited. Raises ConfigError."""
         with _reaching("--resume"):
-            there = committed_steps(self.folder) if self.folder is not None and self.asked == LATEST else {}
-        if max(there, default=NO_STEP) <= self.start:
-            return self
-        resume, start = _start(LATEST, there)
-        return replace(self, resume=resume, start=start, is_checked=False)
+            there = committed_steps(self.folder) if self.folder is not None else {}
+        return self.resolved(there, is_first=False)
+
+    def resolved(self, there: dict[int, Place], *, is_first: bool) -> Saving:
+        """Choose the checkpoint and the course, given the checkpoints in the folder. Raises ConfigError."""
+        with _reaching("--resume"):
+            experiment = stored_in(self.folder) if self.folder is not None and self.folder.is_dir() else None
+            newest = newest_position(self.folder) if self.folder is not None and experiment else (1, NO_STEP)
+        starts = experiment.starts if experiment is not None else ()
+        origin = self.origin or Start()
+        asked = self.asked
+        if ancestor := ancestor_of(origin, starts, newest):
+            # Without a step of its own, the script's first trainer had ended in the parent.
+            asked = LATEST if there else ancestor.checkpoint
+        saving = replace(self, asked=asked, hash_seed=experiment.hash_seed if experiment is not None else 0)
+        if is_first or asked != self.asked or (asked == LATEST and max(there, default=self.start) != self.start):
+            resume, start = _start(asked, there, self.given_step)
+            saving = replace(saving, resume=resume, start=start, is_checked=False)
+        trainer, step = max(newest, (1, saving.start)) if ancestor or not origin.given else (1, saving.start)
+        origin = replace(origin, checkpoint=str(saving.resume or ""), trainer=trainer, step=step)
+        course = course_of(origin, starts)
+        if not origin.given and asked not in ("", LATEST):
+            course = replace(course, named=str(self.folder))
+        return replace(saving, origin=origin, course=course)
 
     def once_free(self, launch: str) -> Saving:
         """Wait for a previous job in the folder to end. Raises ConfigError if another job is still training there."""
@@ -157,15 +184,28 @@ class Saving:
                 kept = set_aside(there.pop(step))
                 job_log.warning(f"warning: the checkpoint of step {step} is damaged ({damage}), and is kept as {kept}")
             write_latest(self.folder, there[max(there)].name)
-        resume, start = _start(LATEST, there)
-        return replace(self, resume=resume, start=start, is_checked=True)
+        return replace(self.resolved(there, is_first=False), is_checked=True)
 
-    def with_resume(self, encoded: str | None) -> Saving:
+    def with_resume(self, encoded: str | None, course: Course | None = None) -> Saving:
         """Adopt the first host's decision instead of this host's later finding. None means that it is unreachable."""
         if encoded is None:
-            return replace(self, resume=None, start=NO_STEP) if self.asked == LATEST else self
+            return replace(self, resume=None, start=NO_STEP, origin=None) if self.asked == LATEST else self
         step, _, path = encoded.partition(":")
-        return replace(self, resume=locate(path) if path else None, start=int(step or NO_STEP))
+        start = int(step or NO_STEP)
+        origin = self.origin
+        if origin is not None and start != self.start:
+            origin = replace(origin, checkpoint=path, trainer=1, step=start)
+        resume = locate(path) if path else None
+        return replace(self, resume=resume, start=start, origin=origin, course=course or self.course)
+
+    def check_history(self) -> None:
+        """Raise ConfigError if the job would write a second history into the folder."""
+        if self.folder is not None and not self.course.has_parent:
+            check_history(self.folder, self.start, asked=bool(self.asked))
+
+
+def _is_same(one: Place, other: Place | None) -> bool:
+    return other is not None and one.resolve() == other.resolve()
 
 
 @contextlib.contextmanager
@@ -179,11 +219,11 @@ def _reaching(option: str) -> Iterator[None]:
 
 def plan_saving(arguments: argparse.Namespace, hosts: int) -> Saving:
     """Validate the options. The only side effect is preparing the folder. Raises a one-line ConfigError."""
-    _check_decisions(arguments)
     rescue = arguments.checkpoint_dir != NONE
     folder = (
         locate(arguments.checkpoint_dir, "--checkpoint-dir").absolute() if arguments.checkpoint_dir and rescue else None
     )
+    origin = _asked_start(arguments, folder)
     if arguments.resume == LATEST and folder is None:
         raise ConfigError("--resume latest needs --checkpoint-dir; or give --resume the path of a checkpoint")
     if folder is not None and arguments.snapshots == "off":
@@ -201,42 +241,49 @@ def plan_saving(arguments: argparse.Namespace, hosts: int) -> Saving:
         if folder is not None:
             store_at(folder).prepare()
         there = committed_steps(folder) if folder is not None else {}
-        experiment = stored_in(folder) if folder is not None and folder.is_dir() else None
-    resume, start = _start(arguments.resume, there, arguments.resume_step)
-    if folder is not None and hosts == 1:
-        check_history(folder, start, asked=bool(arguments.resume))
-    if folder is not None:
-        store_at(folder).create(check_as="--checkpoint-dir")
-    return Saving(
+    saving = Saving(
         folder=folder,
         every=arguments.checkpoint_every,
         keep=arguments.checkpoint_keep if "--checkpoint-keep" in arguments.given else None,
         keep_best=arguments.checkpoint_keep_best if "--checkpoint-keep-best" in arguments.given else None,
-        hash_seed=experiment.hash_seed if experiment is not None else 0,
         compression=arguments.checkpoint_compression,
         exports=exports,
         grace_s=arguments.checkpoint_grace,
         is_grace_given="--checkpoint-grace" in arguments.given,
-        resume=resume,
-        start=start,
         asked=arguments.resume,
-        is_implied=bool(arguments.experiment) and "--resume" not in arguments.given,
+        given_step=arguments.resume_step,
+        origin=origin,
         implied=tuple(arguments.implied),
         rescue=rescue,
-    )
+    ).resolved(there, is_first=True)
+    if hosts == 1:
+        saving.check_history()
+    if folder is not None:
+        store_at(folder).create(check_as="--checkpoint-dir")
+    if spent := [choice for choice in origin.choices if choice not in saving.course.resume_map.split(",")]:
+        job_log.info(
+            f"--resume-map {','.join(spent)} has been applied by an earlier launch; to apply it again, name the "
+            "checkpoint in --resume"
+        )
+    return saving
 
 
-def _check_decisions(arguments: argparse.Namespace) -> None:
-    """Validate --resume-step and --resume-map."""
+def _asked_start(arguments: argparse.Namespace, folder: Place | None) -> Start:
+    """Validate --resume-step and --resume-map, and return what the options ask for."""
     step = arguments.resume_step
     if (step or arguments.resume_map) and not arguments.resume:
         raise ConfigError(f"--resume-{'step' if step else 'map'} needs --resume PATH")
     if step and not re.fullmatch(r"[0-9]{1,12}", step):
         raise ConfigError(f"--resume-step must be a number of steps, 0 or more, got {step!r}")
+    start = Start()
     if arguments.resume_map:
         from holdfast.ckpt.resume import parse_resume_map
 
-        parse_resume_map(arguments.resume_map)
+        start = Start(choices=tuple(map("=".join, parse_resume_map(arguments.resume_map).items())))
+    if arguments.resume in ("", LATEST):
+        return start
+    place = locate(arguments.resume, "--resume").absolute()
+    return start if _is_same(place, folder) else replace(start, given=arguments.resume, place=str(place.resolve()))
 
 
 @_reaching("--resume")

@@ -11,10 +11,11 @@ remaining ranks and removes the job's files. process.py keeps each daemon runnin
 """
 
 import contextlib
+import json
 import threading
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import replace
+from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -384,6 +385,8 @@ class SaverProcess(Service):
         own = ["--trainer", str(self._running), "--start", str(start), "--compression", self._saving.compression]
         if self._saving.exports is not None:
             own += ["--export-dir", str(self._saving.exports), *["--export-missing"] * self._exports_missing]
+        if self._saving.origin is not None:
+            own += ["--origin", json.dumps(asdict(self._saving.origin))]
         fixed = self._arguments(folder=str(self._saving.folder), every=interval_text(self._saving.every))
         return [*fixed, "--grace", str(self._saving.grace_s), "--hash-seed", hash_seed(), *own]
 
@@ -428,9 +431,10 @@ class SaverProcess(Service):
                 self._lost = True
                 job_log.warning(f"could not save the final step {news['step']} either")
         elif self._closing_s:
-            again = as_typed(news["path"]) if self._saving.every == NEVER else LATEST
             took_s = time.monotonic() - self._closing_s
-            how = "the same command" if self._saving.by_script or self._saving.is_implied else f"--resume {again}"
+            how = "the same command" if self._saving.by_script or self._saving.asked else f"--resume {LATEST}"
+            if self._saving.every == NEVER:
+                how = f"--resume {as_typed(news['path'])}"
             advice = "" if self._finished else f"; resume with {how}"
             job_log.info(f"step {news['step']} saved in {took_s:.1f} s: {news['path']}{advice}")
         elif self._duty is SaveDuty.STOPPING:

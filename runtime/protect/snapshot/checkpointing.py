@@ -21,6 +21,7 @@ from holdfast.ckpt.ipc.launch import SAVER, module_command, saver_arguments, sta
 from holdfast.ckpt.ipc.sockets import readable
 from holdfast.ckpt.memory.deadlines import allowance_s
 from holdfast.ckpt.remote.location import Place, locate
+from holdfast.ckpt.saver.experiment import newest_position, stored_in
 from holdfast.ckpt.saver.interval import Interval, interval_text, parse_interval
 from holdfast.ckpt.saver.shared_page import PAGE_BYTES, SaverPage, published_checkpoints
 from holdfast.ckpt.saver.step_selection import COMPRESSIONS, EVERY, committed_steps, name_of, trainer_folders
@@ -29,6 +30,7 @@ from holdfast.ckpt.universal.errors import CheckpointError
 from holdfast.proto import env, exit_codes
 from holdfast.proto.errors import ConfigError, refusal_for
 from holdfast.proto.ids import NO_STEP
+from holdfast.proto.lineage import Start, course_in, course_of
 from holdfast.proto.linux import ProcessHandle, memory_file
 from holdfast.proto.log import terminal
 from holdfast.proto.slow_storage import answers
@@ -102,6 +104,7 @@ class CheckpointRequest:
             store.create(check_as="" if identity.incarnation or identity.local_rank else "checkpoint_dir")
             # A rank that the agent has restarted recovers from memory, which an outage of the store must not prevent.
             there = store.steps() if identity.incarnation else committed_steps(folder, 1)
+            identity = _on_course(folder, there, identity)
         except OSError as error:
             raise refusal_for(error, f"checkpoint_dir {folder} cannot be written: {error.strerror}") from None
         except CheckpointError as error:
@@ -109,10 +112,31 @@ class CheckpointRequest:
         return _saving_to(folder, there, identity)
 
 
+def _start(identity: Identity) -> int:
+    return int(identity.resume.partition(":")[0] or NO_STEP)
+
+
+def _on_course(folder: Place, steps: Collection[int], identity: Identity) -> Identity:
+    """Apply the past of the script's folder, which the launcher has not seen. Raises CheckpointError."""
+    if identity.incarnation or not steps or (resumes_in_own_folder() and _start(identity) > max(steps)):
+        return identity
+    if (experiment := stored_in(folder)) is None:
+        return identity
+    given = course_in(os.environ)
+    trainer, step = newest_position(folder)
+    choices = tuple(filter(None, given.resume_map.split(",")))
+    asked = Start(given=given.named, place=given.named, choices=choices, trainer=trainer, step=step)
+    course = course_of(asked, experiment.starts)
+    for name in given.environment():
+        os.environ.pop(name, None)
+    os.environ.update(course.environment())
+    return replace(identity, resume_map=course.resume_map)
+
+
 def _saving_to(folder: Place, steps: Collection[int], identity: Identity) -> Identity:
     """Resume from the newest of the folder's `steps`, unless the experiment's folder has a newer checkpoint."""
     newest = max(steps, default=NO_STEP)
-    start = int(identity.resume.partition(":")[0] or NO_STEP)
+    start = _start(identity)
     is_launch = bool(identity.checkpoints) and not identity.incarnation and env.TRAINING_SINCE not in os.environ
     advice = f"pass checkpoint_dir={identity.checkpoints!r} to save in the experiment's folder"
     if is_launch and env.RESUME_NAMED in os.environ and newest > start:

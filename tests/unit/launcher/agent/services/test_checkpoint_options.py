@@ -13,6 +13,7 @@ import pytest
 
 from holdfast.ckpt.saver import damaged
 from holdfast.ckpt.saver.damage_mark import mark_damaged
+from holdfast.ckpt.saver.experiment import ExperimentRecord
 from holdfast.ckpt.saver.shared_page import SaverPage, newest_checkpoint
 from holdfast.ckpt.universal.write.save import Part, save_universal
 from holdfast.ckpt.universal.write.staging import WriteOptions
@@ -25,6 +26,7 @@ from holdfast.launcher.agent.services.write_limit import WriteLimit, WriteProgre
 from holdfast.launcher.agent.telemetry.metrics import METRICS
 from holdfast.launcher.option_table import OPTIONS, checked_fields
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.lineage import Course
 
 
 def ask(*options: str, hosts: int = 1, snapshots: str = "on") -> object:
@@ -317,3 +319,70 @@ def test_the_age_of_the_newest_checkpoint_runs_from_its_commit(tmp_path, monkeyp
     status = {"checkpoint": newest_checkpoint(path)}
     assert [METRICS[name][1](status) for name in ("checkpoint_step", "checkpoint_age_seconds")] == [20, 60]
     page.close()
+
+
+def launch(folder: Path, *options: str, saves: int = 0) -> Any:
+    """Plan a launch, record it as its saver does, and then write a checkpoint."""
+    saving: Any = ask("--checkpoint-dir", str(folder), *options)
+    ExperimentRecord(folder=folder, keep=None, keep_best=None, hash_seed=0, start=saving.origin).update()
+    if saves:
+        write(folder, saves)
+    return saving
+
+
+def test_a_repeated_command_continues_from_its_descendant_of_the_named_checkpoint(runs: Path, tmp_path: Path) -> None:
+    branch, options = tmp_path / "branch", ("--resume", str(runs), "--resume-map", "lr=script")
+    for saves in (0, 30):  # The first launch is killed before its first checkpoint.
+        first = launch(branch, *options, saves=saves)
+        assert (first.resume, first.course) == (runs / "step-00000020", Course(named=str(runs), resume_map="lr=script"))
+        assert first.lineage_events() == [
+            {"event": "branched", "parent": str(runs), "checkpoint": str(first.resume), "step": 20}
+        ]
+    write(runs, 90)
+    for start in (30, 40):
+        again = launch(branch, *options, saves=start + 10)
+        assert (again.resume, again.course) == (branch / f"step-{start:08}", Course(has_parent=True))
+        assert again.lineage_events() == []
+    runs.rename(tmp_path / "archived")
+    assert launch(branch, *options).start == 50
+    with pytest.raises(ConfigError, match="up to step 50, but the run starts from step 10"):
+        launch(branch, "--resume", str(tmp_path / "archived/step-00000010"))
+    runs.mkdir()
+
+
+def test_checkpoints_that_do_not_descend_from_the_named_one_never_win(runs: Path, tmp_path: Path) -> None:
+    launch(other := tmp_path / "other", "--resume", "latest", saves=5)
+    launch(other, "--resume", str(runs))
+    launch(other, "--resume", "latest", saves=30)
+    with pytest.raises(ConfigError, match="up to step 30, but the run starts from step 20"):
+        launch(other, "--resume", str(runs))
+
+
+def test_a_branch_continues_a_later_trainer_of_its_script(runs: Path, tmp_path: Path) -> None:
+    launch(branch := tmp_path / "branch", "--resume", str(runs))
+    write(branch / "trainer-2", 5)
+    write(runs, 90)
+    again = launch(branch, "--resume", str(runs))
+    assert (again.resume, again.course) == (runs / "step-00000020", Course(has_parent=True))
+
+
+@pytest.mark.parametrize("resume", ["latest", "{runs}"])
+def test_each_choice_applies_once_unless_its_checkpoint_is_named(runs: Path, resume: str) -> None:
+    def applied(choices: str, saves: int, resume: str = resume.format(runs=runs)) -> str:
+        return str(launch(runs, "--resume", resume, "--resume-map", choices, saves=saves).course.resume_map)
+
+    assert [applied("data=none", saves) for saves in (0, 30, 40)] == ["data=none", "data=none", ""]
+    assert [applied("data=none, lr=script", saves) for saves in (50, 60)] == ["lr=script", ""]
+    assert [applied("data=none", saves, str(runs / "step-00000060")) for saves in (70, 80)] == ["data=none", ""]
+    assert bool(launch(runs, "--resume", resume.format(runs=runs)).course.named) == (resume != "latest")
+
+
+def test_a_host_that_arrives_after_the_first_checkpoint_takes_the_first_hosts_course(
+    runs: Path, tmp_path: Path
+) -> None:
+    options = ("--resume", str(runs), "--resume-map", "lr=script")
+    first = launch(branch := tmp_path / "branch", *options, saves=30)
+    late: Any = ask("--checkpoint-dir", str(branch), *options, hosts=2)
+    adopted = late.with_resume(first.encoded_resume(), first.course)
+    assert (adopted.resume, adopted.course, adopted.origin) == (first.resume, first.course, first.origin)
+    assert first.refreshed().resume == branch / "step-00000030"
