@@ -7,8 +7,8 @@ Invariant: every checkpoint in the folder that is later than a recorded Start de
 """
 
 import json
-from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, field, replace
 
 from . import env
 
@@ -40,6 +40,31 @@ class Start:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Rollback:
+    """One run of `holdfast ckpt rollback`, which has made `position` the newest checkpoint in place of `left`."""
+
+    number: int
+    time: float
+    trainer: int
+    step: int
+    from_trainer: int
+    from_step: int
+    skip_steps: str = ""
+    undoes: int = 0
+    """For --undo, the number of the rollback that it has undone."""
+    starts: tuple[Start, ...] = ()
+    """Those of the history that it has left."""
+
+    @property
+    def position(self) -> Position:
+        return self.trainer, self.step
+
+    @property
+    def left(self) -> Position:
+        return self.from_trainer, self.from_step
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Course:
     """What the ranks of a launch are told about it."""
 
@@ -49,15 +74,21 @@ class Course:
     """Whether it starts from a descendant."""
     resume_map: str = ""
     """The pairs of --resume-map that no earlier launch has applied."""
+    rollback: int = 0
+    """The number of the last rollback that is in force, or 0."""
+    has_left_history: bool = False
+    """Whether the script's own checkpoints may be of a parent, or of steps that were set aside."""
+    skip_steps: dict[str, str] = field(default_factory=dict)
+    """By trainer, the ranges that rollbacks have asked to skip."""
 
-    def encoded(self) -> str:
-        """The value of HOLDFAST_COURSE."""
-        return json.dumps(asdict(self))
+    def skips_of(self, trainer: int) -> str:
+        """The ranges of one trainer, as --skip-steps takes them."""
+        return self.skip_steps.get(str(trainer), "")
 
     def environment(self) -> dict[str, str]:
         """The variables that pass it to a rank. Scripts may read the first two."""
         variables = {env.RESUME_NAMED: "1" if self.named else "", env.RESUME_MAP: self.resume_map}
-        return {name: value for name, value in variables.items() if value} | {env.COURSE: self.encoded()}
+        return {name: value for name, value in variables.items() if value} | {env.COURSE: json.dumps(asdict(self))}
 
 
 def course_in(environment: Mapping[str, str]) -> Course:
@@ -65,23 +96,74 @@ def course_in(environment: Mapping[str, str]) -> Course:
     return Course(**json.loads(environment.get(env.COURSE, "{}")))
 
 
-def ancestor_of(asked: Start, starts: Sequence[Start], newest: Position) -> Start | None:
-    """The start from the path that `asked` names, if the folder's `newest` checkpoint descends from one."""
-    return next((start for start in starts if start.position < newest and asked.names_same(start)), None)
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Lineage:
+    """How an experiment has come to its checkpoints."""
 
+    starts: tuple[Start, ...] = ()
+    rollbacks: tuple[Rollback, ...] = ()
+    launched: int = 0
+    """How many of the rollbacks a launch has followed."""
 
-def course_of(asked: Start, starts: Sequence[Start]) -> Course:
-    """The course of a launch that begins at `asked.position`. A path that is new to the folder gets all its choices."""
-    has_parent = ancestor_of(asked, starts, asked.position) is not None
-    if asked.given and not has_parent:
-        return Course(named=asked.place, resume_map=",".join(asked.choices))
-    applied = {choice for start in starts if start.position < asked.position for choice in start.choices}
-    left = [choice for choice in asked.choices if choice not in applied]
-    return Course(has_parent=has_parent, resume_map=",".join(left))
+    @property
+    def last_number(self) -> int:
+        return self.rollbacks[-1].number if self.rollbacks else 0
 
+    @property
+    def ends_with_undo(self) -> bool:
+        return bool(self.rollbacks and self.rollbacks[-1].undoes)
 
-def with_start(starts: Sequence[Start], start: Start) -> tuple[Start, ...]:
-    """The starts after this launch. Those at or after its position have left no checkpoint."""
-    earlier = tuple(other for other in starts if other.position < start.position)
-    course = course_of(start, earlier)
-    return (*earlier, start) if course.named or course.resume_map else earlier
+    def ancestor_of(self, asked: Start, newest: Position) -> Start | None:
+        """The start from the path that `asked` names, if the folder's `newest` checkpoint descends from one."""
+        return next((start for start in self.starts if start.position < newest and asked.names_same(start)), None)
+
+    def course_of(self, asked: Start) -> Course:
+        """The course of a launch that begins at `asked.position`. A path that is new here gets all its choices."""
+        has_parent = self.ancestor_of(asked, asked.position) is not None
+        is_named = bool(asked.given) and not has_parent
+        applied = {choice for start in self.starts if start.position < asked.position for choice in start.choices}
+        return Course(
+            named=asked.place if is_named else "",
+            has_parent=has_parent,
+            resume_map=",".join(choice for choice in asked.choices if is_named or choice not in applied),
+            rollback=max((rollback.number for rollback in self.in_force()), default=0),
+            has_left_history=has_parent or bool(self.in_force()) or self._has_trained_aside(),
+            skip_steps=self.skip_steps(),
+        )
+
+    def _has_trained_aside(self) -> bool:
+        positions = {rollback.number: rollback.position for rollback in self.rollbacks}
+        return any(undo.undoes and undo.left != positions.get(undo.undoes) for undo in self.rollbacks)
+
+    def with_start(self, start: Start) -> Lineage:
+        """The lineage after a launch. The starts at or after its position have left no checkpoint."""
+        earlier = tuple(other for other in self.starts if other.position < start.position)
+        course = self.course_of(start)
+        return replace(self, starts=(*earlier, start) if course.named or course.resume_map else earlier)
+
+    def after(self, rollback: Rollback) -> Lineage:
+        """The lineage after a rollback or an undo."""
+        starts = next((other.starts for other in self.rollbacks if other.number == rollback.undoes), self.starts)
+        return replace(self, starts=starts, rollbacks=(*self.rollbacks, rollback))
+
+    def in_force(self) -> list[Rollback]:
+        """The rollbacks that have not been undone, oldest first."""
+        undone = {rollback.undoes for rollback in self.rollbacks}
+        return [rollback for rollback in self.rollbacks if not rollback.undoes and rollback.number not in undone]
+
+    def skip_steps(self) -> dict[str, str]:
+        """By trainer, the ranges of all rollbacks in force, as --skip-steps takes them."""
+        ranges: dict[str, list[str]] = {}
+        for rollback in self.in_force():
+            found = ranges.setdefault(str(rollback.trainer), [])
+            if rollback.skip_steps == "none":
+                found.clear()
+            elif rollback.skip_steps:
+                found += rollback.skip_steps.split(",")
+        return {trainer: ",".join(dict.fromkeys(found)) for trainer, found in ranges.items() if found}
+
+    def news(self) -> list[Rollback]:
+        """The rollbacks since the last launch, without those that were undone at once."""
+        fresh = self.rollbacks[self.launched :]
+        cancelled = {rollback.number for rollback in fresh} & {rollback.undoes for rollback in fresh}
+        return [rollback for rollback in fresh if not {rollback.number, rollback.undoes} & cancelled]

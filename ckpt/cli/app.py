@@ -33,6 +33,7 @@ VERBS: Final[Mapping[str, tuple[str, str]]] = {
     "merge": ("merge", "average several checkpoints into one"),
     "repair": ("repair", "restore damaged chunks from copies whose digests match"),
     "prune": ("prune", "drop state such as the optimizer from a checkpoint, or remove a run's old checkpoints"),
+    "rollback": ("rollback", "take a stopped experiment back to an earlier checkpoint, or undo that"),
 }
 
 USAGE: Final = """\

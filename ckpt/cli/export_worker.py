@@ -42,7 +42,7 @@ _HIDDEN: Final = ".holdfast-export-"
 
 
 @dataclass(frozen=True, slots=True)
-class _Origin:
+class Origin:
     """The experiment that a checkpoint belongs to, and its folder."""
 
     folder: Path
@@ -50,10 +50,11 @@ class _Origin:
     earlier_path: str
 
     @staticmethod
-    def of(checkpoints: Path) -> _Origin:
+    def of(checkpoints: Path) -> Origin:
+        """That of the checkpoints in a folder."""
         folder = checkpoints.resolve()
         stored = stored_in(folder)
-        return _Origin(folder, stored.id, stored.earlier_path) if stored else _Origin(folder, "", str(folder))
+        return Origin(folder, stored.id, stored.earlier_path) if stored else Origin(folder, "", str(folder))
 
     def has_exported(self, target: Path) -> bool:
         """Whether this experiment wrote the model folder. A copy of an experiment that still exists is another."""
@@ -79,7 +80,7 @@ class Worker:
         target = wanted
         earlier = self._staging
         try:
-            origin = _Origin.of(checkpoints)
+            origin = Origin.of(checkpoints)
             self._tidy(wanted)
             if is_taken(wanted):
                 target = own_place(wanted, lambda path: _is_current(source, path) or origin.has_exported(path))
@@ -115,7 +116,7 @@ class Worker:
         if is_unfinished(target):
             remove_unfinished(target, self._disk)
 
-    def _export(self, source: Path, target: Path, origin: _Origin, *, was_full: bool) -> dict[str, Any]:
+    def _export(self, source: Path, target: Path, origin: Origin, *, was_full: bool) -> dict[str, Any]:
         started = time.monotonic()
         record: dict[str, Any] = {
             "experiment": origin.id,

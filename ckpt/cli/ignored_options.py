@@ -93,6 +93,10 @@ RULES: Final[Mapping[str, Mapping[str, Sequence[Condition]]]] = {
         "--k": [_weights("last-k")],
     },
     "repair": {},
+    "rollback": {
+        "--jobs": _threads(lambda given: False, "on rollback"),
+        "--skip-steps": [Condition(lambda given: not given.undo, "with --undo")],
+    },
     "prune": {
         **{option: [_COPYING, *_WRITING.get(option, ())] for option in ("--drop", *_WRITE_OPTIONS, *_WRITING)},
         "--jobs": _threads(lambda given: given.keep_last is None and _to_holdfast(given), "with --keep-last or --to"),

@@ -139,6 +139,7 @@ def main(argv: Sequence[str]) -> int:
         archive=arguments.compression == "zstd",
         hash_seed=arguments.hash_seed,
         origin=as_type(arguments.origin, Start) if arguments.origin else None,
+        exports=arguments.export_dir,
         companions=companions_in(Path(arguments.page).parent, arguments.trainer),
     )
 

@@ -16,7 +16,7 @@ from ..remote.location import Location, Place
 from ..remote.store import PART_BYTES
 from ..universal.disk import Disk, explained
 from ..universal.errors import CorruptError, IncompleteError
-from ..universal.folder_moves import publish
+from ..universal.folder_moves import commit_order, publish
 from ..universal.manifest import MARK
 from ..universal.model import Checkpoint, TensorState
 from ..universal.open import open_checkpoint
@@ -79,20 +79,26 @@ def set_aside(path: Place) -> Place:
         target = next(path.parent / name for name in names if not is_taken(path.parent / name))
         if isinstance(path, Location):
             assert isinstance(target, Location)
-            _copy_objects(path, target)
-            remove_objects(path)
+            move_objects(path, target)
         else:
             assert isinstance(target, Path)
             publish(path, target, Disk())
     return target
 
 
-def _copy_objects(source: Location, target: Location) -> None:
+def move_objects(source: Location, target: Location) -> None:
+    """Copy an object or a prefix, and then remove it. A second call completes an interrupted one. Raises OSError."""
+
     def copy(name: str, nbytes: int) -> None:
         starts = range(0, nbytes, PART_BYTES)
         blocks = ((source / name).read_range(start, min(start + PART_BYTES, nbytes)) for start in starts)
         (target / name).upload(blocks, nbytes)
 
+    if source.is_file():
+        target.write_bytes(source.read_bytes())
+        source.unlink()
     sizes = source.files()
     with threads(_THREADS, "checkpoint-copy") as pool:
-        list(pool.map(copy, sizes, sizes.values()))
+        for names in commit_order(sizes):
+            list(pool.map(copy, names, map(sizes.__getitem__, names)))
+    remove_objects(source)

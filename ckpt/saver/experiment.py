@@ -1,6 +1,7 @@
 """The record of the experiment in a checkpoint folder: its identity, hash seed, retention and lineage.
 
-The record moves with the folder. Only the saver that leads writes it, by one rename or request. Invariants:
+The record moves with the folder. Only the saver that leads, or a rollback, writes it, by one rename or request.
+Invariants:
 
 * a folder without checkpoints begins a new experiment, whatever record is left in it;
 * a default deletes nothing that an earlier launch may have been told to keep, also if its record is lost.
@@ -12,15 +13,16 @@ import logging
 import os
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, fields, replace
+from pathlib import Path
 from typing import Final
 
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.inputs.typed import as_type
-from holdfast.proto.lineage import Position, Start, with_start
+from holdfast.proto.lineage import Lineage, Position, Start
 
-from ..remote.location import Location, Place
-from ..universal.disk import Disk, explained
-from ..universal.own_files import own_place, read_record
+from ..remote.location import Place
+from ..universal.disk import explained
+from ..universal.own_files import own_place, read_record, write_record
 from .step_selection import KEEP, committed_steps, trainer_folders
 
 log = logging.getLogger("holdfast.saver")
@@ -42,7 +44,9 @@ class Experiment:
     """By trainer, the newest of the checkpoints that an unknown retention has kept. A given `keep` ends this."""
     earlier_path: str = ""
     """Where the folder was when it had checkpoints and no record. Its model folders of that time name only this."""
-    starts: tuple[Start, ...] = ()
+    lineage: Lineage = field(default_factory=Lineage)
+    exports: tuple[str, ...] = ()
+    """Each --export-dir so far. One inside the folder is relative to it."""
 
     def chosen(self, *, keep: int | None, keep_best: int | None, hash_seed: int) -> Experiment:
         """The experiment after a launch with these options, of which None means that one was not given."""
@@ -94,7 +98,8 @@ def _read(file: Place) -> Experiment | None:
         numbers = (found.hash_seed, found.keep, found.keep_best, *found.kept_through.values())
         are_counts = all(type(number) is int and number >= 0 for number in numbers) and found.hash_seed < 1 << 32
         if are_counts and isinstance(found.id, str) and isinstance(found.earlier_path, str) and "keep" in record:
-            return replace(found, starts=as_type(record.get("starts", []), tuple[Start, ...]))
+            exports = as_type(record.get("exports", []), tuple[str, ...])
+            return replace(found, lineage=as_type(record.get("lineage", {}), Lineage), exports=exports)
     return None
 
 
@@ -109,6 +114,7 @@ class ExperimentRecord:
     hash_seed: int
     start: Start | None = None
     """None on a host that does not know where its launch has begun."""
+    exports: Path | None = None
     known: Experiment | None = None
     """The experiment, once this saver has seen a checkpoint of it."""
 
@@ -119,22 +125,26 @@ class ExperimentRecord:
         found = stored or self.known or found_in(folder)
         is_new = self.known is None and not _steps_by_trainer(folder)
         if is_new:
-            found = replace(found, id=os.urandom(16).hex(), kept_through={}, earlier_path="", starts=())
-        if self.start is not None:
-            found = replace(found, starts=with_start(found.starts, self.start))
+            found = replace(found, id=os.urandom(16).hex(), kept_through={}, earlier_path="", lineage=Lineage())
+        lineage = found.lineage if self.start is None else found.lineage.with_start(self.start)
+        found = replace(found, lineage=replace(lineage, launched=len(lineage.rollbacks)))
+        if self.exports is not None:
+            found = replace(found, exports=tuple(dict.fromkeys((*found.exports, _relative(self.exports, folder)))))
         found = found.chosen(keep=self.keep, keep_best=self.keep_best, hash_seed=self.hash_seed)
         self.known = None if is_new else found
         if found != stored:
-            _write(folder, found)
+            try:
+                store(folder, found)
+            except OSError as error:  # A full disk must still be pruned, and the next checkpoint tries again.
+                log.info("cannot write the experiment's record: %s", error)
         return found
 
 
-def _write(folder: Place, experiment: Experiment) -> None:
-    content = json.dumps(asdict(experiment)).encode()
-    try:
-        if isinstance(place := _place_in(folder), Location):
-            place.write_bytes(content)
-        else:
-            Disk().replace_file(place, content)
-    except OSError as error:  # A full disk must still be pruned, and the next checkpoint tries again.
-        log.info("cannot write the experiment's record: %s", error)
+def store(folder: Place, experiment: Experiment) -> None:
+    """Write the record. Raises OSError."""
+    write_record(_place_in(folder), json.dumps(asdict(experiment)).encode())
+
+
+def _relative(path: Path, folder: Place) -> str:
+    real, base = path.resolve(), str(folder.resolve())
+    return str(real.relative_to(base) if real.is_relative_to(base) else real)

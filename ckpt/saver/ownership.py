@@ -52,6 +52,7 @@ _BYTES_MAX: Final = 2 * _FILE_BYTES + 12 * PATH_BYTES
 """JSON spells one byte of a path in up to six, and the padding is as long again."""
 _NAME: Final = re.compile(rf"{re.escape(PREFIX)}.*-[0-9a-f]+")
 _START: Final = b'{"job": '
+_WAIT: Final = "wait for that job, or use another folder"
 _COPY_LAG: Final = 3
 """A claim that is this many renewals behind the one in its own folder is a copy."""
 
@@ -125,7 +126,7 @@ def judge(*, is_running: bool | None, is_ending: bool, has_changed: bool, quiet_
     return Verdict.ALIVE if is_running or has_changed else Verdict.UNDECIDED
 
 
-def await_free(folder: Place, launch: str, option: str, *, announces: bool = True) -> bool:
+def await_free(folder: Place, launch: str, option: str, *, announces: bool = True, remedy: str = _WAIT) -> bool:
     """Return once no other launch owns the folder, and whether that took a wait, in which checkpoints may have come.
 
     Raises:
@@ -149,7 +150,7 @@ def await_free(folder: Place, launch: str, option: str, *, announces: bool = Tru
             )
             if verdict is Verdict.ALIVE:
                 kind = TransientError if holder is not None and holder.is_ending else ConfigError
-                raise kind(f"{option} {folder} {_in_use(holder)}: wait for that job, or use another folder")
+                raise kind(f"{option} {folder} {_in_use(holder)}: {remedy}")
             if verdict is Verdict.DEAD:
                 _remove(folder / name)
             undecided |= verdict is Verdict.UNDECIDED

@@ -107,6 +107,8 @@ class Options:
     hash_seed: int = 0
     origin: Start | None = None
     """Where the launch has begun, for the experiment's record."""
+    exports: Path | None = None
+    """The folder of --export-dir, for the same record."""
     companions: Path | None = None
     """The folder in which a rank saves the files that each checkpoint carries."""
 
@@ -147,6 +149,7 @@ class Saver:
             keep_best=options.keep_best,
             hash_seed=options.hash_seed,
             start=options.origin,
+            exports=options.exports,
         )
         self._saved = self._newest_saved()
         self._due = DueStep(options.every, self._saved)

@@ -85,6 +85,19 @@ def publish(source: Path, target: Path, disk: Disk, files: Iterable[str] | None 
     return False
 
 
+def move_resumably(source: Path, target: Path, disk: Disk) -> None:
+    """Move a file or folder. Unlike publish(), it loses nothing in a failure, and a second call completes it."""
+    if not os.path.lexists(source):
+        return
+    target.parent.mkdir(parents=True, exist_ok=True)
+    if _is_folder(target) or not _renamed(source, target, disk):
+        for name in (name for group in commit_order(files_in(source)) for name in group):
+            move_resumably(source / name, target / name, disk)
+        disk.remove_tree(source)
+    for folder in (target.parent, target.parent.parent, source.parent):
+        disk.fsync_directory(folder)
+
+
 def withdraw(folder: Path, hidden: Path, disk: Disk) -> None:
     """Remove a folder so that no reader finds a part of it. It is renamed to `hidden` first, where that is possible."""
     if _renamed(folder, hidden, disk):

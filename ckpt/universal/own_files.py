@@ -15,6 +15,7 @@ from holdfast.proto.inputs.limits import TEXT_BYTES, InputError
 from holdfast.proto.inputs.text import decode, parse_json
 
 from ..remote.location import Location, Place
+from .disk import Disk
 from .objects import read_range
 
 
@@ -38,6 +39,14 @@ def parse_record(content: bytes) -> dict[str, Any] | None:
 def read_record(file: Place) -> dict[str, Any] | None:
     """The JSON object in a file, or None if it is missing or damaged. Raises OSError if the storage fails."""
     return parse_record(head_of(file, TEXT_BYTES + 1) or b"")
+
+
+def write_record(file: Place, content: bytes) -> None:
+    """Replace a small file in one step. Raises OSError."""
+    if isinstance(file, Location):
+        file.write_bytes(content)
+    else:
+        Disk().replace_file(file, content)
 
 
 def own_place[P: Place](wanted: P, is_own: Callable[[P], bool]) -> P:

@@ -38,6 +38,9 @@ from .own_files import head_of, is_taken
 NAME: Final = re.compile(r"step-(\d{8,15})\Z")
 """If the user has taken a step's name, its checkpoint gets more leading zeros (saver/step_selection.py)."""
 POINTER: Final = "latest"
+ROLLBACK_PREFIX: Final = ".holdfast-rollback-"
+ROLLBACK: Final = re.compile(re.escape(ROLLBACK_PREFIX) + r"(\d{1,15})\Z")
+"""The journal of an unfinished rollback to that step (saver/rollback.py). Later steps do not count meanwhile."""
 ITERATION: Final = "latest_checkpointed_iteration.txt"
 """The equivalent of "latest" in a Megatron run. It contains a number (formats/dcp/megatron.py)."""
 
@@ -73,7 +76,9 @@ def committed_steps(folder: Place | str, newest: int | None = None) -> dict[int,
     The result is empty if the folder is missing. Raises ObjectStoreError if a store does not answer.
     """
     base = place_of(folder)
-    named = [(int(match[1]), name) for name in entry_names(base) if (match := NAME.match(name))]
+    names = entry_names(base)
+    last = min((int(match[1]) for match in map(ROLLBACK.match, names) if match), default=math.inf)
+    named = [(int(match[1]), name) for name in names if (match := NAME.match(name)) and int(match[1]) <= last]
     found = ((step, base / name) for step, name in sorted(named, reverse=True) if committed(base / name))
     return dict(reversed(list(itertools.islice(found, newest))))
 

@@ -30,10 +30,16 @@ class SkipLedger:
 
     def __init__(self, limit: int = 0, requested: str = "") -> None:
         """The arguments are the values of --skip-bad-steps and --skip-steps."""
+        self._added: list[range] = []
         self.limit = limit
         self._option = requested
         self._requested = parse_steps(requested)
         self._skips: set[Skip] = set()
+
+    def request(self, text: str) -> None:
+        """Add the ranges of rollbacks, which neither replace others nor are replaced."""
+        self._added = parse_steps(text)
+        self._requested += [steps for steps in self._added if steps not in self._requested]
 
     def add(self, skips: Iterable[Skip]) -> None:
         """Record the coordinator's decisions."""
@@ -84,4 +90,4 @@ class SkipLedger:
         self._skips = {Skip(*values) for values in stored.get("skips", ())}
         if not self._option:
             ranges = [range(*bounds) for bounds in (stored.get("requested", (0,)), *stored.get("further", ()))]
-            self._requested = [steps for steps in ranges if steps]
+            self._requested = list(dict.fromkeys(filter(None, (*ranges, *self._added))))

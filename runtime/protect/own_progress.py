@@ -5,8 +5,8 @@
 
 The coordinator decides (proto/recovery/resume_step.py). A restarted process reports again, so the script's state also
 wins until the first snapshot is complete. A checkpoint that the user has named with --resume always applies, as do its
-descendants. So does one that a recovery has left behind the script's, because only repeating the undone steps is sure
-to be exact.
+descendants and those after a rollback. So does one that a recovery has left behind the script's, because only repeating
+the undone steps is sure to be exact.
 """
 
 import contextlib
@@ -81,7 +81,12 @@ def _if_complete(saved: Saved, updates: int) -> int | None:
 
 def own_progress(count: UpdateCount, checkpoints: Checkpoints, session: Session) -> OwnProgress:
     """Compare the script's state with the checkpoint that the launch resumes from."""
-    if count.now <= 0 or not checkpoints.resumes or env.RESUME_NAMED in os.environ or course_in(os.environ).has_parent:
+    if (
+        count.now <= 0
+        or not checkpoints.resumes
+        or env.RESUME_NAMED in os.environ
+        or course_in(os.environ).has_left_history
+    ):
         return OwnProgress()
     key = f"updates in the checkpoint of loop {session.trainer}"
     known = setup.recalled(key)

@@ -10,6 +10,7 @@ barrier. step.py computes a step, and rank/session.py forms generations.
 
 import itertools
 import logging
+import os
 import time
 from collections.abc import Callable, Collection
 from dataclasses import replace
@@ -18,6 +19,7 @@ from typing import NoReturn
 from holdfast.proto.errors import DeviceFault, Fenced, PeerLost
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase, StepValues
+from holdfast.proto.lineage import course_in
 from holdfast.proto.messages.bad_device import DeviceFaultRepeated
 from holdfast.proto.messages.bad_steps import StepRedone
 from holdfast.proto.messages.rank import Fetched, Form, HeldBefore, Join, Restored, TrainerJoin
@@ -83,6 +85,7 @@ class Worker:
         self.early_end = EarlyEnd(session)
         config = with_saved_slices(config, identity, session.trainer)
         self.engine = engine = Engine(config, identity, session.lease, session.injector)
+        engine.skips.request(course_in(os.environ).skips_of(session.trainer))
         self.runner = StepRunner(engine, session.lease, self._report_redone)
         if identity.audit_every:
             from .guard.audit import Audit

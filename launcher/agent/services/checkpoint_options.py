@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from holdfast.ckpt.remote.location import Location, Place, locate
+from holdfast.ckpt.saver import rollback
 from holdfast.ckpt.saver.damaged import DAMAGE, damaged_newest, set_aside
 from holdfast.ckpt.saver.experiment import newest_position, stored_in
 from holdfast.ckpt.saver.interval import NEVER, Interval, parse_interval
@@ -31,7 +32,7 @@ from holdfast.ckpt.universal.retention import committed, write_latest
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError, refusal_for
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.lineage import Course, Start, ancestor_of, course_of
+from holdfast.proto.lineage import Course, Lineage, Rollback, Start
 from holdfast.proto.log import job_log
 
 from ...options import GRACE_S
@@ -46,6 +47,7 @@ EXIT_S: Final = 10.0
 SEEN_S: Final = 5.0
 """How long a network file system may take to show a file that another host created."""
 _POLL_S: Final = 0.1
+_EVENT_FIELDS: Final = ("number", "trainer", "step", "from_trainer", "from_step", "skip_steps", "undoes")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -75,6 +77,8 @@ class Saving:
     origin: Start | None = None
     """Where the launch begins. None on a host that cannot know."""
     course: Course = field(default_factory=Course)
+    rollbacks: tuple[Rollback, ...] = ()
+    """Those since the last launch."""
     implied: tuple[str, ...] = ()
     """The options that only --experiment has set."""
     rescue: bool = True
@@ -91,9 +95,14 @@ class Saving:
 
     def lineage_events(self) -> list[dict[str, object]]:
         """The events that say where the launch's state comes from, unless it just continues the last launch."""
-        if not self.course.named or self.resume is None or _is_same(self.resume.parent, self.folder):
-            return []
-        return [{"event": "branched", "parent": self.course.named, "checkpoint": str(self.resume), "step": self.start}]
+        events: list[dict[str, object]] = [
+            {"event": "rolled_back", **{name: getattr(entry, name) for name in _EVENT_FIELDS}}
+            for entry in self.rollbacks
+        ]
+        if self.course.named and self.resume is not None and not _is_same(self.resume.parent, self.folder):
+            where = {"parent": self.course.named, "checkpoint": str(self.resume), "step": self.start}
+            events.append({"event": "branched", **where})
+        return events
 
     def stop_s(self, write_s: float) -> float:
         """How long a stop may take: the ranks exit, a periodic write ends, and the final one follows."""
@@ -141,10 +150,10 @@ class Saving:
         with _reaching("--resume"):
             experiment = stored_in(self.folder) if self.folder is not None and self.folder.is_dir() else None
             newest = newest_position(self.folder) if self.folder is not None and experiment else (1, NO_STEP)
-        starts = experiment.starts if experiment is not None else ()
+        lineage = experiment.lineage if experiment is not None and newest[1] != NO_STEP else Lineage()
         origin = self.origin or Start()
         asked = self.asked
-        if ancestor := ancestor_of(origin, starts, newest):
+        if ancestor := lineage.ancestor_of(origin, newest):
             # Without a step of its own, the script's first trainer had ended in the parent.
             asked = LATEST if there else ancestor.checkpoint
         saving = replace(self, asked=asked, hash_seed=experiment.hash_seed if experiment is not None else 0)
@@ -153,10 +162,10 @@ class Saving:
             saving = replace(saving, resume=resume, start=start, is_checked=False)
         trainer, step = max(newest, (1, saving.start)) if ancestor or not origin.given else (1, saving.start)
         origin = replace(origin, checkpoint=str(saving.resume or ""), trainer=trainer, step=step)
-        course = course_of(origin, starts)
+        course = lineage.course_of(origin)
         if not origin.given and asked not in ("", LATEST):
             course = replace(course, named=str(self.folder))
-        return replace(saving, origin=origin, course=course)
+        return replace(saving, origin=origin, course=course, rollbacks=tuple(lineage.news()))
 
     def once_free(self, launch: str) -> Saving:
         """Wait for a previous job in the folder to end. Raises ConfigError if another job is still training there."""
@@ -164,6 +173,7 @@ class Saving:
             return self
         with _reaching("--checkpoint-dir"):
             await_free(self.folder, launch, "--checkpoint-dir")
+            rollback.finish(self.folder)
         return self.refreshed()
 
     def intact(self) -> Saving:
@@ -238,6 +248,7 @@ def plan_saving(arguments: argparse.Namespace, hosts: int) -> Saving:
     with _reaching("--checkpoint-dir"):
         if folder is not None and hosts == 1 and not (arguments.spare or arguments.join):
             await_free(folder, "", "--checkpoint-dir")
+            rollback.finish(folder)
         if folder is not None:
             store_at(folder).prepare()
         there = committed_steps(folder) if folder is not None else {}

@@ -14,11 +14,12 @@ import os
 import sys
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field, fields
+from dataclasses import asdict, dataclass, field, fields, replace
 from typing import Any, Final
 
 from holdfast.proto import env
 from holdfast.proto.errors import HoldfastError
+from holdfast.proto.lineage import course_in
 
 from . import code
 
@@ -38,6 +39,8 @@ class LaunchRecord:
     """The runs that the rank's trackers have started."""
     training: Mapping[str, Any] = field(default_factory=dict)
     """The training's fingerprint (experiment/fingerprint.py)."""
+    rollback: int = 0
+    """The number of the experiment's last rollback."""
 
     @staticmethod
     def of(origin: Mapping[str, Any]) -> LaunchRecord:
@@ -97,6 +100,7 @@ def origin() -> dict[str, str]:
             libraries=code.libraries(),
             runs=_process.runs,
             training=_process.training,
+            rollback=course_in(os.environ).rollback,
         )
         _process.encoded = key, {"launch": json.dumps(asdict(record), sort_keys=True)}
     return _process.encoded[1] if _process.id else {}
@@ -197,6 +201,8 @@ def _ancestor() -> LaunchRecord | None:
         later = sorted(trainer_folders(folder), key=lambda path: (len(path.name), path.name))
         newest = [path for one in (folder, *later) for path in committed_steps(one, 1).values()]
         record = _record_in(str(newest[-1])) if newest else LaunchRecord()
+        if record.rollback != course_in(os.environ).rollback:  # Its runs have the curves of the abandoned steps.
+            record = replace(record, runs={})
         is_elsewhere = bool(record.folder) and not is_same_place(record.folder, str(folder))
         return None if is_elsewhere and _has_checkpoints(record.folder) else record
     return LaunchRecord()

@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
+from holdfast.proto.lineage import course_in
 from holdfast.proto.rank_options import options_in
 
 from ...base.data.generators import CPU, Generators, of_process
@@ -85,7 +86,7 @@ class Substitutes:
         """The number in its epoch of batch 0."""
         self._dataset = dataset
         options = options_in(os.environ)
-        self._is_enabled = bool(options.skip_bad_steps or options.skip_steps)
+        self._is_enabled = bool(options.skip_bad_steps or options.skip_steps or course_in(os.environ).skip_steps)
         self._spares: dict[int, Spares] = {}
         self._origins: dict[int, Origin] = {}
 

@@ -22,6 +22,7 @@ import torch
 from torch.amp import GradScaler
 
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.lineage import course_in
 from holdfast.proto.messages.bad_steps import StepRedone
 from holdfast.proto.messages.rank import Form
 from holdfast.proto.messages.skips import Skip, StepFailed
@@ -69,6 +70,7 @@ class Omission:
         """Raises ConfigError."""
         identity = session.identity
         self.ledger = SkipLedger(identity.skip_bad_steps, identity.skip_steps)
+        self.ledger.request(course_in(os.environ).skips_of(session.trainer))
         self.is_active = False
         """Whether the current update is omitted."""
         self.is_requested = False

@@ -30,7 +30,7 @@ from holdfast.ckpt.universal.errors import CheckpointError
 from holdfast.proto import env, exit_codes
 from holdfast.proto.errors import ConfigError, refusal_for
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.lineage import Start, course_in, course_of
+from holdfast.proto.lineage import Start, course_in
 from holdfast.proto.linux import ProcessHandle, memory_file
 from holdfast.proto.log import terminal
 from holdfast.proto.slow_storage import answers
@@ -120,13 +120,17 @@ def _on_course(folder: Place, steps: Collection[int], identity: Identity) -> Ide
     """Apply the past of the script's folder, which the launcher has not seen. Raises CheckpointError."""
     if identity.incarnation or not steps or (resumes_in_own_folder() and _start(identity) > max(steps)):
         return identity
+    from holdfast.ckpt.saver.rollback import unfinished  # Most ranks never need it.
+
+    if unfinished(folder):  # The ranks would get in each other's way.
+        raise ConfigError(f"a rollback of checkpoint_dir {folder} was interrupted: run `holdfast ckpt rollback` again")
     if (experiment := stored_in(folder)) is None:
         return identity
     given = course_in(os.environ)
     trainer, step = newest_position(folder)
     choices = tuple(filter(None, given.resume_map.split(",")))
     asked = Start(given=given.named, place=given.named, choices=choices, trainer=trainer, step=step)
-    course = course_of(asked, experiment.starts)
+    course = experiment.lineage.course_of(asked)
     for name in given.environment():
         os.environ.pop(name, None)
     os.environ.update(course.environment())

@@ -51,6 +51,7 @@ MODES = {
         f"{MERGE} --weights loss-exp --metric step",
         f"{MERGE} --weights score-power --values 3,1,1",
     ],
+    "rollback": ["experiment 1"],
     "repair": ["broken", f"broken --from {A}"],
     "prune": [
         f"{A} out",
@@ -65,6 +66,8 @@ OPTIONS = {
     **dict.fromkeys(["--no-verify", "--archive", "--tile", "--tensors", "--quick", "--full", "--digest"], ""),
     **dict.fromkeys(["--masters", "--weights-only", "--tensors-only", "--common", "--all", "--maximize"], ""),
     "--drop-modules": "",
+    "--undo": "",
+    "--skip-steps": "5:6",
     "--abs": "100",
     "--best": "max",
     "--beta": "0.3",
@@ -149,6 +152,8 @@ def inputs(tmp_path_factory):
     (root / "run").mkdir()
     for step, loss in ((1, 3.0), (2, 1.0), (3, 2.0)):
         save(root / "run" / f"step-{step}", step, loss)
+    (root / "experiment").mkdir()
+    shutil.copytree(root / A, root / "experiment/step-00000001")
     save(root / "larger", 4, 1.0, ["extra"])
     shutil.copytree(root / A, root / "broken")
     for path in (root / "broken" / "optim").glob("exp_avg*"):

@@ -341,7 +341,7 @@ def test_a_repeated_command_continues_from_its_descendant_of_the_named_checkpoin
     write(runs, 90)
     for start in (30, 40):
         again = launch(branch, *options, saves=start + 10)
-        assert (again.resume, again.course) == (branch / f"step-{start:08}", Course(has_parent=True))
+        assert (again.resume, again.course) == (branch / f"step-{start:08}", Course(has_parent=True, has_left_history=True))
         assert again.lineage_events() == []
     runs.rename(tmp_path / "archived")
     assert launch(branch, *options).start == 50
@@ -363,7 +363,7 @@ def test_a_branch_continues_a_later_trainer_of_its_script(runs: Path, tmp_path: 
     write(branch / "trainer-2", 5)
     write(runs, 90)
     again = launch(branch, "--resume", str(runs))
-    assert (again.resume, again.course) == (runs / "step-00000020", Course(has_parent=True))
+    assert (again.resume, again.course) == (runs / "step-00000020", Course(has_parent=True, has_left_history=True))
 
 
 @pytest.mark.parametrize("resume", ["latest", "{runs}"])

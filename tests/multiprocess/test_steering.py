@@ -1,0 +1,81 @@
+"""An experiment is branched and rolled back, and its scheduler only ever repeats a command."""
+
+import json
+import re
+
+import pytest
+import torch
+
+from holdfast.ckpt.cli.app import main
+
+from support import jobs
+
+pytestmark = [pytest.mark.long, pytest.mark.slow("several launches")]
+
+SCRIPT = """
+import json, os, sys, torch, holdfast
+from pathlib import Path
+
+api, until = sys.argv[1], int(os.environ["UNTIL"])
+torch.manual_seed(0)
+model = torch.nn.Linear(2, 2)
+data = torch.utils.data.TensorDataset(torch.randn(16, 2), torch.randn(16, 2))
+loss = torch.nn.functional.mse_loss
+if api == "trainer":
+    trainer = holdfast.Trainer(
+        layers=[model], loss=loss, data=data, optimizer=torch.optim.Adam,
+        microbatch_size=1, microbatches=1, shuffle=False,
+    )
+    for step in trainer.steps(until=until):
+        print("trained", step.run().step, flush=True)
+else:
+    optimizer = torch.optim.Adam(model.parameters())
+    if Path("own.pt").exists():
+        for part, state in zip((model, optimizer), torch.load("own.pt")):
+            part.load_state_dict(state)
+    run = holdfast.protect(model, optimizer, **({"checkpoint_dir": os.environ["OWN"]} if api == "folder" else {}))
+    for step, (x, y) in run.batches(torch.utils.data.DataLoader(data), until=until):
+        print("trained", step + 1, flush=True)
+        loss(model(x), y).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    torch.save([model.state_dict(), optimizer.state_dict()], "own.pt")
+Path("seen").write_text(json.dumps({"map": os.environ.get("HOLDFAST_RESUME_MAP"), "weight": model.weight.tolist()}))
+"""
+
+
+def plain_weight(steps):
+    torch.manual_seed(0)
+    model = torch.nn.Linear(2, 2)
+    inputs, targets = torch.randn(16, 2), torch.randn(16, 2)
+    optimizer = torch.optim.Adam(model.parameters())
+    for step in steps:
+        torch.nn.functional.mse_loss(model(inputs[step - 1 : step]), targets[step - 1 : step]).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    return model.weight.tolist()
+
+
+@pytest.mark.parametrize("api", ["trainer", "loop", "folder"])
+def test_a_branch_is_requeued_and_rolled_back_with_a_skip_under_one_command(tmp_path, api):
+    (tmp_path / "train.py").write_text(SCRIPT)
+    suffix = "-own" if api == "folder" else ""
+
+    def launch(name, until, *options, faults=None):
+        variables = {"UNTIL": str(until), "OWN": name + suffix}
+        options = (f"--experiment={name}", *options)
+        ended = jobs.job(tmp_path, 1, tmp_path / "train.py", api, options=options, env=variables, faults=faults)
+        assert (ended.code, "NOT exact" in ended.err) == (0, False), ended.err
+        told = [event["event"] for event in ended.events if event["event"] in ("branched", "rolled_back")]
+        steps = list(map(int, re.findall(r"trained (\d+)", ended.out)))
+        return json.loads((tmp_path / "seen").read_text()) | {"steps": steps}, told
+
+    launch("first", 2)
+    usual = (f"--resume=first{suffix}", "--resume-map=lr=script")
+    seen, told = launch("second", 4, *usual)
+    assert (seen["steps"], seen["map"], told) == ([3, 4], "lr=script", ["branched"])
+    seen, told = launch("second", 8, *usual)
+    assert (seen["steps"], seen["map"], told) == ([5, 6, 7, 8], None, [])
+    assert main(["rollback", str(tmp_path / f"second{suffix}"), "4", "--skip-steps", "5:6"]) == 0
+    seen, told = launch("second", 9, *usual, faults=["rank=0,step=6"])
+    assert (seen["weight"], told) == (plain_weight([1, 2, 3, 4, 7, 8, 9]), ["rolled_back"])
