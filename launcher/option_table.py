@@ -165,6 +165,15 @@ GROUPS: Final = {
             least=0,
         ),
         Option(
+            "--checkpoint-keep-every",
+            "N|TIME",
+            "also write and keep a checkpoint every N steps, or keep the first one in each such time, as milestones to "
+            "go back to; 0 releases them (default: as last given, or 0)",
+            0,
+            least=0,
+            parse=parse_interval,
+        ),
+        Option(
             "--checkpoint-grace",
             "TIME",
             "limit the time for the final checkpoint when a signal stops the run. Without this option, the limit "
@@ -183,6 +192,18 @@ GROUPS: Final = {
             "DIR",
             "after each checkpoint, write a model folder for from_pretrained() to DIR/step-NNNNNNNN in the background, "
             "with the tokenizer; these folders are never pruned",
+        ),
+        Option(
+            "--export-every",
+            "N|TIME",
+            "write a model folder only every N steps, or for the first checkpoint in each such time, and for the last "
+            "checkpoint (default: for every checkpoint)",
+            0,
+            least=0,
+            parse=parse_interval,
+        ),
+        Option(
+            "--export-dtype", ("bf16", "fp16", "fp32"), "convert the weights in model folders (default: as trained)"
         ),
     ),
     "snapshots and recovery": (

@@ -63,6 +63,11 @@ class Rollback:
     def left(self) -> Position:
         return self.from_trainer, self.from_step
 
+    def event(self) -> dict[str, object]:
+        """Its entry in the event log."""
+        names = ("number", "trainer", "step", "from_trainer", "from_step", "skip_steps", "undoes")
+        return {"event": "rolled_back", **{name: getattr(self, name) for name in names}}
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Course:
@@ -80,6 +85,8 @@ class Course:
     """Whether the script's own checkpoints may be of a parent, or of steps that were set aside."""
     skip_steps: dict[str, str] = field(default_factory=dict)
     """By trainer, the ranges that rollbacks have asked to skip."""
+    news: list[dict[str, object]] = field(default_factory=list)
+    """The events of the rollbacks since the last launch."""
 
     def skips_of(self, trainer: int) -> str:
         """The ranges of one trainer, as --skip-steps takes them."""
@@ -129,6 +136,7 @@ class Lineage:
             rollback=max((rollback.number for rollback in self.in_force()), default=0),
             has_left_history=has_parent or bool(self.in_force()) or self._has_trained_aside(),
             skip_steps=self.skip_steps(),
+            news=[rollback.event() for rollback in self.news()],
         )
 
     def _has_trained_aside(self) -> bool:

@@ -26,6 +26,7 @@ from ..universal.saved_names.choice import shapes_of
 from ..universal.tools.diff import TensorDiff, compare, details, file_differences, same_file
 from .arguments import Parser, add_layout
 from .console import Console, table, unchecked_json, unchecked_lines
+from .job_records import MALFORMED, NOTE, are_separate_saves, is_unused_generator, without_record
 from .model_folder import without_wrappers
 from .second_copies import second_copies
 from .source import open_reader, under_same_names
@@ -81,9 +82,7 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
             found = compare(a, b, jobs=arguments.jobs, weights_only=arguments.weights_only)
         if arguments.common:
             found = [d for d in found if not d.kind.startswith("only_")]
-        other: list[str] = []
-        if not arguments.tensors_only:
-            other += details(a.checkpoint, b.checkpoint, weights_only=arguments.weights_only)
+        found, other = _with_details(a, b, found, arguments, console)
         if not (arguments.tensors_only or arguments.weights_only):
             other += file_differences(a, b, common=arguments.common)
         unchecked, lone = _unchecked(a.checkpoint, b.checkpoint, arguments), set()
@@ -117,6 +116,21 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
     caveat = f"; not compared: {some(sorted(lone))}" if same and lone else ""
     console.result(value, [*lines, *unchecked_lines(unchecked), verdict + caveat])
     return 0 if same else 1
+
+
+def _with_details(
+    a: Reader, b: Reader, found: list[TensorDiff], arguments: argparse.Namespace, console: Console
+) -> tuple[list[TensorDiff], list[str]]:
+    """Return the tensors that count, and the differences in ties, groups and metadata."""
+    checkpoints = [a.checkpoint, b.checkpoint]
+    if not arguments.weights_only and are_separate_saves(*checkpoints):
+        with contextlib.suppress(*MALFORMED):  # Everything is compared as it is stored.
+            differing = (d for d in found if d.kind == "differs")
+            unused = {d.key for d in differing if all(is_unused_generator(side, *d.key) for side in (a, b))}
+            checkpoints = [without_record(checkpoint) for checkpoint in checkpoints]
+            found = [d for d in found if d.key not in unused]
+            console.note(NOTE)
+    return found, [] if arguments.tensors_only else list(details(*checkpoints, weights_only=arguments.weights_only))
 
 
 def _needs_model_names(a: Checkpoint, b: Checkpoint) -> bool:

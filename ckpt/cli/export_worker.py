@@ -13,6 +13,7 @@ import contextlib
 import io
 import json
 import os
+import re
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -24,12 +25,13 @@ from holdfast.proto.errors import HoldfastError
 
 from ..saver.disk_space import exceeds_quota, may_not_fit
 from ..saver.experiment import stored_in
+from ..saver.interval import Interval, parse_interval, period_of
 from ..saver.step_selection import name_of
 from ..universal.disk import Disk, refuse_existing
 from ..universal.folder_moves import files_in, is_unfinished, publish, remove_unfinished, withdraw
 from ..universal.manifest import COMMIT
 from ..universal.own_files import is_taken, own_place, read_record
-from ..universal.retention import committed
+from ..universal.retention import committed, entry_names
 from . import app
 
 RECORD: Final = ".holdfast/export.json"
@@ -38,6 +40,8 @@ NO_CONFIG: Final = (
     "it has only weights: from_pretrained() also needs the configuration, which a job records only if a model of "
     "transformers or PEFT has all of its parameters"
 )
+STEP: Final = re.compile(r"step-(\d{8,15})(-\d+)?\Z")
+"""The name of a model folder or a checkpoint."""
 _HIDDEN: Final = ".holdfast-export-"
 
 
@@ -74,17 +78,33 @@ class Worker:
         self._staging: Path | None = None
         self._tidied: set[Path] = set()
 
-    def event_of(self, source: Path, checkpoints: Path, exports: Path, *, was_full: bool = False) -> dict[str, Any]:
-        """Export a checkpoint unless its folder exists. `was_full` says that a checkpoint has found no space."""
+    def event_of(
+        self,
+        source: Path,
+        checkpoints: Path,
+        exports: Path,
+        *,
+        was_full: bool = False,
+        every: str = "0",
+        dtype: str = "",
+    ) -> dict[str, Any]:
+        """Export a checkpoint unless it, or its interval of `every`, has a folder.
+
+        `was_full` says that a checkpoint has found no space.
+        """
         wanted = exports / source.relative_to(checkpoints).with_name(name_of(int(source.name.removeprefix("step-"))))
         target = wanted
         earlier = self._staging
         try:
             origin = Origin.of(checkpoints)
+            if not _is_due(source, wanted, origin, parse_interval(every)):
+                return {}
             self._tidy(wanted)
             if is_taken(wanted):
                 target = own_place(wanted, lambda path: _is_current(source, path) or origin.has_exported(path))
-            event = {} if _is_current(source, target) else self._export(source, target, origin, was_full=was_full)
+            event = (
+                {} if _is_current(source, target) else self._export(source, target, origin, dtype, was_full=was_full)
+            )
         except (HoldfastError, OSError) as error:
             if not committed(source):
                 reason = "its checkpoint was removed first, as happens when the disk is full"
@@ -116,20 +136,22 @@ class Worker:
         if is_unfinished(target):
             remove_unfinished(target, self._disk)
 
-    def _export(self, source: Path, target: Path, origin: Origin, *, was_full: bool) -> dict[str, Any]:
+    def _export(self, source: Path, target: Path, origin: Origin, dtype: str, *, was_full: bool) -> dict[str, Any]:
         started = time.monotonic()
         record: dict[str, Any] = {
             "experiment": origin.id,
             "folder": str(origin.folder),
             "checkpoint": str(source.resolve()),
             "commit": (source / COMMIT).read_bytes().hex(),
+            "time": _time_of(source),
         }
+        options = ["--dtype", dtype, "--allow-lossy"] if dtype else []
         staging = _hidden_in(target.parent)
         staging.mkdir(parents=True)
         self._staging = staging
         model = staging / "new"
-        _check_room(source, model, was_full=was_full)
-        result = _command(source, model)
+        _check_room(source, model, options, was_full=was_full)
+        result = _command(source, model, *options)
         (model / RECORD).parent.mkdir()
         self._disk.write_file(model / RECORD, json.dumps(record | {"files": [*files_in(model), RECORD]}).encode())
         self._disk.fsync_directory((model / RECORD).parent)
@@ -147,6 +169,26 @@ class Worker:
         if not any((target / name).exists() for name in ("config.json", "adapter_config.json")):
             notes.insert(0, NO_CONFIG)
         return {"event": "export_written", "path": str(target), **facts, "notes": notes}
+
+
+def _is_due(source: Path, wanted: Path, origin: Origin, every: Interval) -> bool:
+    """Whether no earlier model folder of this experiment is in the checkpoint's interval."""
+    if not every:
+        return True
+    step = int(source.name.removeprefix("step-"))
+    named = [(int(match[1]), name) for name in entry_names(wanted.parent) if (match := STEP.match(name))]
+    earlier = ((other, wanted.parent / name) for other, name in sorted(named, reverse=True) if other < step)
+    for other, folder in earlier:
+        if origin.has_exported(folder):
+            then_s = _record(folder).get("time")
+            before = period_of(other, then_s if isinstance(then_s, float) else 0.0, every)
+            return period_of(step, _time_of(source), every) > before
+    return period_of(step, _time_of(source), every) > 0
+
+
+def _time_of(source: Path) -> float:
+    time_s = (read_record(source / "state" / "trainer.json") or {}).get("time")
+    return time_s if isinstance(time_s, float) else time.time()
 
 
 def _hidden_in(folder: Path) -> Path:
@@ -181,11 +223,11 @@ def _is_current(source: Path, target: Path) -> bool:
     return False
 
 
-def _check_room(source: Path, model: Path, *, was_full: bool) -> None:
+def _check_room(source: Path, model: Path, options: list[str], *, was_full: bool) -> None:
     """Model folders are never pruned, so they must not take the space or the quota that checkpoints need."""
     if source.stat().st_dev != model.parent.stat().st_dev:
         return
-    nbytes = _command(source, model, "--dry-run")["bytes_written"]
+    nbytes = _command(source, model, "--dry-run", *options)["bytes_written"]
     if may_not_fit(source, beside_bytes=nbytes) or exceeds_quota(source, beside_bytes=nbytes, may_write=was_full):
         raise HoldfastError("the remaining space or quota is needed for the next checkpoint; remove old model folders")
 
@@ -206,8 +248,8 @@ def main() -> NoReturn:
 
     def serve(line: str) -> None:
         try:
-            *paths, was_full = json.loads(line)
-            event = worker.event_of(*map(Path, paths), was_full=was_full)
+            *paths, options = json.loads(line)
+            event = worker.event_of(*map(Path, paths), **options)
         except Exception as error:  # The saver waits for an answer, also after a bug.
             event = {"event": "export_failed", "reason": repr(error)}
         os.write(1, json.dumps(event).encode() + b"\n")

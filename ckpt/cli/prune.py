@@ -15,10 +15,12 @@ from typing import Final
 from holdfast.proto.units import format_size
 
 from ..remote.location import Location, Place
+from ..saver.experiment import stored_in
+from ..saver.interval import milestones, parse_interval
 from ..universal.disk import Disk, explained, place_of
 from ..universal.errors import UsageError
 from ..universal.nan_probe import has_nan_weights
-from ..universal.retention import Candidate, committed, plan_prune, prune
+from ..universal.retention import NAME, Candidate, committed, plan_prune, prune
 from ..universal.spared import spared
 from ..universal.tools.adopt import default_home
 from ..universal.tools.metrics import available, metric_of
@@ -28,7 +30,7 @@ from ..universal.view import View
 from . import transfer
 from .arguments import Parser, add_layout, add_writing
 from .console import Console
-from .run_listing import SavedCheckpoint, list_run
+from .run_listing import RunListing, SavedCheckpoint, list_run
 from .source import open_reader
 from .targets import TO
 
@@ -124,6 +126,7 @@ def _run_folder(arguments: argparse.Namespace, console: Console) -> int:
     unwanted = [name for series in listing.series for name in _unwanted(series, arguments, console)]
     reasons = {name: f"it is referenced by {referrer}" for name, referrer in listing.protected.items()}
     reasons |= spared(folder, unwanted)
+    reasons |= dict.fromkeys(_milestones(folder, listing), "it is a milestone of --checkpoint-keep-every")
     for name in filter(reasons.__contains__, unwanted):
         console.note(f"{name} stays: {reasons[name]}")
     names = [name for name in unwanted if name not in reasons]
@@ -139,6 +142,15 @@ def _run_folder(arguments: argparse.Namespace, console: Console) -> int:
     summary = f"{folder}: {word} {len(names)}, {format_size(freed)}; {len(kept) + len(listing.untouched)} stay"
     console.result({**value, "untouched": list(listing.untouched)}, [*lines, summary])
     return 0
+
+
+def _milestones(folder: Place, listing: RunListing) -> list[str]:
+    experiment = stored_in(folder.parent if folder.name.startswith("trainer-") else folder)
+    if experiment is None or not (every := parse_interval(experiment.keep_every)):
+        return []
+    found = [saved for series in listing.series for saved in series if NAME.match(saved.name)]
+    steps = milestones({saved.step: metric_of(saved.checkpoint, "trainer.time") for saved in found}, every)
+    return [saved.name for saved in found if saved.step in steps]
 
 
 def _unwanted(series: Sequence[SavedCheckpoint], arguments: argparse.Namespace, console: Console) -> list[str]:

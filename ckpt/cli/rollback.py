@@ -35,14 +35,13 @@ from ..universal.own_files import is_taken
 from ..universal.retention import committed, committed_steps, entry_names
 from .arguments import Parser
 from .console import Console
-from .export_worker import Origin
+from .export_worker import STEP, Origin
 
 EXAMPLES: Final = """\
   holdfast ckpt rollback run 12000
   holdfast ckpt rollback run 12000 --skip-steps 12340:12360
   holdfast ckpt rollback s3://bucket/run --undo"""
 _TRAINER: Final = re.compile(r"trainer-(\d{1,9})\Z")
-_STEP: Final = re.compile(r"step-(\d{8,15})(-\d+)?\Z")
 _DISPUTE: Final = re.compile(r"\.holdfast-differs-(\d{1,9})-\d+\.json\Z")
 """The digests of a step that a recovery has computed differently (runtime/base/recovery/judge.py)."""
 
@@ -201,7 +200,7 @@ class _Planner:
             }
             for trainer, prefix in sorted({1: "", **folders}.items()):
                 for name in entry_names(root / prefix):
-                    found = _STEP.match(name)
+                    found = STEP.match(name)
                     if found and (trainer, int(found[1])) > position and is_own(root / prefix / name):
                         yield base, prefix + name
         for name in entry_names(self.folder / aside):

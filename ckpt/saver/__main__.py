@@ -1,14 +1,14 @@
 """Entry point of the checkpoint saver process.
 
     python -m holdfast.ckpt.saver --manager-socket NAME --job ID --page F --dir FOLDER --every N
-                                  [--keep N] [--keep-best N]         otherwise as the folder remembers
+                                  [--keep N] [--keep-best N] [--keep-every N|TIME]   otherwise as the folder remembers
                                   --world-size N --start STEP --token-env VARIABLE [--news-fd N] [--nice N]
                                   [--compression none|zstd] [--grace SECONDS] [--hash-seed N] [--origin JSON]
                                   [--trainer N]                      which of the script's trainers to save
                                   [--host NAME [--run ID]]           this host, in a multi-host job
                                   [--parity-socket NAME]             its parity service
                                   [--launch ID]                      claim the folder for this launch of the job
-                                  [--export-dir FOLDER [--export-missing]]
+                                  [--export-dir FOLDER [--export-missing] [--export-every N|TIME] [--export-dtype D]]
 
 The agent holds the saver's standard input open. End of file means that the job is over or the agent was killed, and the
 saver then writes the newest state. A line starts that write earlier, while the ranks exit. The exit code is 0 if that
@@ -57,6 +57,7 @@ def _arguments(argv: Sequence[str]) -> argparse.Namespace:
     add("--grace", type=float, default="inf", metavar="SECONDS", help="time for the checkpoint of a stopped job")
     add("--keep", type=int, metavar="N")
     add("--keep-best", type=int, metavar="N")
+    add("--keep-every", metavar="N|TIME")
     add("--hash-seed", type=int, default=0, metavar="N", help="the ranks' PYTHONHASHSEED, for the experiment's record")
     add("--origin", type=json.loads, metavar="JSON", help="where the launch has begun, for the same record")
     add("--world-size", required=True, type=int, metavar="N")
@@ -67,6 +68,8 @@ def _arguments(argv: Sequence[str]) -> argparse.Namespace:
     add("--parity-socket", default="", metavar="NAME", help="abstract socket of the parity service")
     add("--launch", default="", metavar="ID", help="claim the folder for this launch of the job")
     add("--export-dir", type=Path, metavar="FOLDER", help="write a model folder there for each checkpoint")
+    add("--export-every", type=parse_interval, default=0, metavar="N|TIME", help="but only this often")
+    add("--export-dtype", default="", metavar="D")
     add("--export-missing", action="store_true", help="complete missing ones without waiting for a checkpoint")
     return parser.parse_args(argv)
 
@@ -139,7 +142,9 @@ def main(argv: Sequence[str]) -> int:
         archive=arguments.compression == "zstd",
         hash_seed=arguments.hash_seed,
         origin=as_type(arguments.origin, Start) if arguments.origin else None,
+        keep_every=arguments.keep_every,
         exports=arguments.export_dir,
+        export_every=arguments.export_every,
         companions=companions_in(Path(arguments.page).parent, arguments.trainer),
     )
 
@@ -173,7 +178,14 @@ def main(argv: Sequence[str]) -> int:
     if arguments.export_dir:
         from .exporter import Exporter
 
-        saver.exporter = Exporter(Path(arguments.dir), arguments.export_dir, arguments.trainer, report)
+        saver.exporter = Exporter(
+            Path(arguments.dir),
+            arguments.export_dir,
+            arguments.trainer,
+            report,
+            every=arguments.export_every,
+            dtype=arguments.export_dtype,
+        )
     return 0 if _run(saver, arguments) else 1
 
 

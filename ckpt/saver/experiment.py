@@ -17,12 +17,14 @@ from pathlib import Path
 from typing import Final
 
 from holdfast.proto.ids import NO_STEP
+from holdfast.proto.inputs.limits import InputError
 from holdfast.proto.inputs.typed import as_type
 from holdfast.proto.lineage import Lineage, Position, Start
 
 from ..remote.location import Place
 from ..universal.disk import explained
 from ..universal.own_files import own_place, read_record, write_record
+from .interval import parse_interval
 from .step_selection import KEEP, committed_steps, trainer_folders
 
 log = logging.getLogger("holdfast.saver")
@@ -40,6 +42,8 @@ class Experiment:
     keep: int = 0
     """The last --checkpoint-keep, or 0 if none was given."""
     keep_best: int = 0
+    keep_every: str = "0"
+    """The last --checkpoint-keep-every."""
     kept_through: Mapping[str, int] = field(default_factory=dict)
     """By trainer, the newest of the checkpoints that an unknown retention has kept. A given `keep` ends this."""
     earlier_path: str = ""
@@ -48,9 +52,9 @@ class Experiment:
     exports: tuple[str, ...] = ()
     """Each --export-dir so far. One inside the folder is relative to it."""
 
-    def chosen(self, *, keep: int | None, keep_best: int | None, hash_seed: int) -> Experiment:
+    def chosen(self, *, keep: int | None, keep_best: int | None, keep_every: str | None, hash_seed: int) -> Experiment:
         """The experiment after a launch with these options, of which None means that one was not given."""
-        found = replace(self, hash_seed=self.hash_seed or hash_seed)
+        found = replace(self, hash_seed=self.hash_seed or hash_seed, keep_every=keep_every or self.keep_every)
         if keep is not None:
             found = replace(found, keep=keep, kept_through={})
         return found if keep_best is None else replace(found, keep_best=keep_best)
@@ -93,11 +97,12 @@ def _place_in(folder: Place) -> Place:
 def _read(file: Place) -> Experiment | None:
     """Fields of later releases are ignored."""
     record = read_record(file) or {}
-    with contextlib.suppress(TypeError, AttributeError, ValueError):
+    with contextlib.suppress(TypeError, AttributeError, ValueError, InputError):
         found = Experiment(**{known.name: record[known.name] for known in fields(Experiment) if known.name in record})
         numbers = (found.hash_seed, found.keep, found.keep_best, *found.kept_through.values())
         are_counts = all(type(number) is int and number >= 0 for number in numbers) and found.hash_seed < 1 << 32
         if are_counts and isinstance(found.id, str) and isinstance(found.earlier_path, str) and "keep" in record:
+            parse_interval(as_type(found.keep_every, str))
             exports = as_type(record.get("exports", []), tuple[str, ...])
             return replace(found, lineage=as_type(record.get("lineage", {}), Lineage), exports=exports)
     return None
@@ -112,6 +117,7 @@ class ExperimentRecord:
     keep: int | None
     keep_best: int | None
     hash_seed: int
+    keep_every: str | None = None
     start: Start | None = None
     """None on a host that does not know where its launch has begun."""
     exports: Path | None = None
@@ -130,7 +136,9 @@ class ExperimentRecord:
         found = replace(found, lineage=replace(lineage, launched=len(lineage.rollbacks)))
         if self.exports is not None:
             found = replace(found, exports=tuple(dict.fromkeys((*found.exports, _relative(self.exports, folder)))))
-        found = found.chosen(keep=self.keep, keep_best=self.keep_best, hash_seed=self.hash_seed)
+        found = found.chosen(
+            keep=self.keep, keep_best=self.keep_best, keep_every=self.keep_every, hash_seed=self.hash_seed
+        )
         self.known = None if is_new else found
         if found != stored:
             try:

@@ -23,7 +23,8 @@ from typing import Any, Final
 
 from ..remote.location import Place
 from ..universal.errors import CheckpointError
-from .interval import Interval
+from ..universal.retention import newest_step
+from .interval import Interval, interval_text
 from .step_selection import committed_steps, folder_of, next_due
 
 WORKER: Final = (sys.executable, "-m", "holdfast.ckpt.cli.export_worker")
@@ -49,7 +50,11 @@ class Exporter:
     exports: Path
     trainer: int
     report: Callable[[dict[str, Any]], None]
+    every: Interval = 0
+    """The interval between model folders, or 0 for one per checkpoint. Each trainer's last checkpoint gets one too."""
+    dtype: str = ""
     has_written: bool = False
+    _lasts: set[Path] = field(default_factory=set)
     _queue: Queue[Path] = field(default_factory=Queue)
     _pending: list[Path] = field(default_factory=list)
     """The queue's checkpoints, after the one that is being exported."""
@@ -71,9 +76,11 @@ class Exporter:
         threading.Thread(target=self._serve, name="saver-export", daemon=True).start()
         for trainer in range(1, self.trainer + 1):
             with contextlib.suppress(CheckpointError):
-                for path in committed_steps(folder_of(self.checkpoints, trainer)).values():
-                    self._newest = Path(str(path))
-                    self._put(self._newest)
+                paths = [Path(str(path)) for path in committed_steps(folder_of(self.checkpoints, trainer)).values()]
+                self._lasts.update(paths[-1:] if trainer < self.trainer else ())
+                for path in paths:
+                    self._newest = path
+                    self._put(path)
 
     def add(self, step: int, path: Path, *, start: int, every: Interval) -> None:
         """Queue the checkpoint that this host has just committed, in a job that began at step `start`."""
@@ -85,7 +92,7 @@ class Exporter:
             self.begin()
         with contextlib.suppress(CheckpointError):
             previous = max([start, *(saved for saved in committed_steps(path.parent, newest=2) if saved < step)])
-            if skipped := passed_over(previous, step, every):
+            if skipped := passed_over(previous, step, self.every or every):
                 reason = f"it has no checkpoint, and the next one is of step {step}"
                 self.report({"event": "export_skipped", "step": skipped[0], "count": len(skipped), "reason": reason})
 
@@ -106,6 +113,10 @@ class Exporter:
         """Complete the exports. Returns which model folder is missing and why, or an empty string."""
         self._may_run.set()
         self.wait()
+        with contextlib.suppress(CheckpointError):
+            if self.every and self._newest is not None and self._newest == newest_step(self._newest.parent):
+                self._lasts.add(self._newest)
+                self._put(self._newest)
         self._resume()
         self.wait()
         if not self._failed:
@@ -175,7 +186,9 @@ class Exporter:
         """Return the child's event for one export, or _DIED."""
         if self._is_closed:
             return _DIED
-        request = json.dumps([str(source), str(self.checkpoints), str(self.exports), self._was_full])
+        every = interval_text(0 if source in self._lasts else self.every)
+        options = {"was_full": self._was_full, "every": every, "dtype": self.dtype}
+        request = json.dumps([str(source), str(self.checkpoints), str(self.exports), options])
         variables = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}  # The saver has left its directory.
         try:
             child = self._child or subprocess.Popen(WORKER, bufsize=0, stdin=PIPE, stdout=PIPE, env=variables)

@@ -7,6 +7,7 @@ A time counts from the end of the previous write.
 """
 
 import re
+from collections.abc import Mapping, Sequence
 from datetime import timedelta
 from typing import Final
 
@@ -36,18 +37,39 @@ def interval_text(every: Interval | str) -> str:
     return f"{every.total_seconds():f}s" if isinstance(every, timedelta) else str(every)
 
 
-class DueStep:
-    """The first step at which the next checkpoint is due, given that `saved` is the newest one."""
+def period_of(step: int, time_s: float, every: Interval) -> int:
+    """The number of complete intervals before a checkpoint, counted from step 0 or from the epoch."""
+    return step // every if isinstance(every, int) else int(time_s // every.total_seconds())
 
-    def __init__(self, every: Interval, saved: int) -> None:
+
+def milestones(times_s: Mapping[int, float | None], every: Interval) -> set[int]:
+    """Of these steps with their times, the first in each interval, and those whose time is needed but unknown.
+
+    Removing any other step does not change the result.
+    """
+    unknown = {step for step, time_s in times_s.items() if time_s is None and not isinstance(every, int)}
+    newest_first = sorted(times_s.keys() - unknown, reverse=True)
+    first = {period_of(step, times_s[step] or 0.0, every): step for step in newest_first}
+    return unknown | {step for period, step in first.items() if period > 0}
+
+
+class DueStep:
+    """The first step at which the next checkpoint is due, given that `saved` is the newest one.
+
+    The multiples of the numbers in `further` are due too.
+    """
+
+    def __init__(self, every: Interval, saved: int, further: Sequence[Interval] = ()) -> None:
         self._every = every
+        self._further = further
         self._saved = max(saved, 0)
         self._first: tuple[int, float] | None = None  # the step and the time from which the clock runs
-        self.step = next_due(saved, every) if isinstance(every, int) else NEVER
+        counts = [count for count in (every, *further) if isinstance(count, int) and count]
+        self.step = min((next_due(saved, count) for count in counts), default=NEVER)
 
     def after(self, saved: int) -> DueStep:
         """Start a new interval if `saved`, which another host may have committed, is a newer checkpoint."""
-        return DueStep(self._every, saved) if saved > self._saved else self
+        return DueStep(self._every, saved, self._further) if saved > self._saved else self
 
     def observe(self, newest: int, now_s: float) -> None:
         """Note the step of the host's newest snapshot. Once the time is up, the step after it is due."""

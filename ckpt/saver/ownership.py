@@ -34,6 +34,8 @@ from ..remote.retry import within
 from ..universal.errors import CheckpointError, StorageError
 from ..universal.own_files import head_of, parse_record
 from .experiment import stored_in
+from .mailbox import requests_among
+from .save_requests import KIND as SAVE
 from .step_selection import BRIEF_S, committed_steps
 
 log = logging.getLogger("holdfast.saver")
@@ -214,6 +216,8 @@ class Claim:
         """Why this job must not write to the folder; empty while it may."""
         self.experiment = ""
         """The identity of this job's experiment, once that has a checkpoint."""
+        self.save_requests: list[str] = []
+        """Those of `holdfast save` in the newest listing of the folder."""
         self._folder = folder
         self._launch = launch
         self._on_lost = on_lost
@@ -275,10 +279,11 @@ class Claim:
         if self._renewed_s is None:  # Of two jobs that start at once, at least one sees the other.
             self._write()
         try:
-            names = _names(self._folder)
+            entries = [path.name for path in self._folder.iterdir()]
         except FileNotFoundError:  # Whoever takes a folder leaves it in place.
             self._renewed_s = None
             return
+        names = list(filter(_NAME.fullmatch, entries))
         if why := self._why_lost(names):
             self.lost = f"{self._folder} {why}, so this job writes no more checkpoints there"
             _remove(self._folder / self._name)
@@ -286,6 +291,7 @@ class Claim:
             return
         self._write()
         self._renewed_s = time.monotonic()
+        self.save_requests = requests_among(self._folder, entries, SAVE)
         if not self._has_tidied:
             self._has_tidied = True
             self._remove_predecessors(names)

@@ -46,11 +46,12 @@ from ..universal.write.writer import Details
 from .companions import companions
 from .compose import Composed, compose
 from .disk_space import is_disk_full, plan_early_prune
-from .experiment import Experiment, ExperimentRecord
-from .interval import DueStep, Interval
+from .experiment import Experiment, ExperimentRecord, stored_in
+from .interval import DueStep, Interval, milestones, parse_interval
 from .local_share import Overwritten, Reading, Taken, ranks_of, take
 from .ownership import Claim
 from .replica_gate import ReplicaGate
+from .save_requests import SaveRequests
 from .shared_page import SaverPage
 from .step_selection import (
     BRIEF_S,
@@ -93,7 +94,8 @@ class Options:
     every: Interval
     keep: int | None
     keep_best: int | None
-    """None leaves each of the two as the folder remembers it."""
+    keep_every: str | None = None
+    """None leaves each of the three as the folder remembers it."""
     world_size: int
     start: int
     """Step that the job starts from."""
@@ -109,6 +111,7 @@ class Options:
     """Where the launch has begun, for the experiment's record."""
     exports: Path | None = None
     """The folder of --export-dir, for the same record."""
+    export_every: Interval = 0
     companions: Path | None = None
     """The folder in which a rank saves the files that each checkpoint carries."""
 
@@ -148,11 +151,15 @@ class Saver:
             keep=options.keep,
             keep_best=options.keep_best,
             hash_seed=options.hash_seed,
+            keep_every=options.keep_every,
             start=options.origin,
             exports=options.exports,
         )
         self._saved = self._newest_saved()
-        self._due = DueStep(options.every, self._saved)
+        self._further = (self._keep_every(), options.export_every)
+        self._due = DueStep(options.every, self._saved, self._further)
+        self._requests = SaveRequests(self._record.folder)
+        self._times_s: dict[Place, float | None] = {}
         self._last_reason = ""
         self._was_full = False
         self._overwrites = 0
@@ -214,6 +221,8 @@ class Saver:
         """Update the due step. If a write may outlast the grace period, the first is early, in order to measure it."""
         newest = self._newest_of(buffers)
         self._due.observe(newest, time.monotonic())
+        if self.claim is not None:
+            self._requests.note(self.claim.save_requests, self._due, newest)
         duty = self._page.duty
         if duty is SaveDuty.HANDED_OVER and duty is not self._duty:
             self._due.bring_forward(newest)
@@ -360,7 +369,7 @@ class Saver:
     def _written(self, step: int, checkpoint: Checkpoint, *, started: float) -> None:
         self._overwrites = 0
         self._saved = max(self._saved, step)
-        self._due = DueStep(self._options.every, max(self._saved, self._newest()))
+        self._due = DueStep(self._options.every, max(self._saved, self._newest()), self._further)
         self._last_reason, self._page.failed = "", False
         self._page.write_s = time.monotonic() - started
         path, nbytes = checkpoint.root, sum(facts.nbytes for facts in checkpoint.files.values())
@@ -369,6 +378,7 @@ class Saver:
             "copy_seconds": round(self._released_s - started, 3),
         }
         self._report({"event": "checkpoint_written", "step": step, "path": str(path), "bytes": nbytes, **seconds})
+        self._requests.written(step, path, is_last=self._stopping.is_set())
         if self.exporter is not None and isinstance(path, Path):
             self.exporter.add(step, path, start=self._options.start, every=self._options.every)
         self._tidy(step)
@@ -424,7 +434,7 @@ class Saver:
             self._overwrites += isinstance(error, Overwritten)
             return False
         self._page.due, self._page.failed = NO_STEP, True
-        self._due = DueStep(self._options.every, max(step, self._newest()))
+        self._due = DueStep(self._options.every, max(step, self._newest()), self._further)
         reason = str(error)
         first = reason.partition("[")[0] != self._last_reason
         self._last_reason = reason.partition("[")[0]
@@ -432,12 +442,29 @@ class Saver:
         if is_disk_full(error) and len(self._store.steps()) == 1:
             reason += "; the only checkpoint is not removed to make room, so the disk must hold two"
         self._report({"event": "checkpoint_failed", "step": step, "reason": reason, "first": first, "storage": storage})
+        self._requests.failed(reason)
         return False
 
     # ---- the folder -----------------------------------------------------------------------------------
 
     def _newest_saved(self) -> int:
         return max([self._options.start, *self._store.steps()])
+
+    def _keep_every(self) -> Interval:
+        """If the record cannot be read now, the first checkpoint after each multiple is retained instead."""
+        text = self._options.keep_every
+        with contextlib.suppress(CheckpointError), within(BRIEF_S):
+            if text is None and (stored := stored_in(self._record.folder)) is not None:
+                text = stored.keep_every
+        return parse_interval(text or "0")
+
+    def _milestones(self, experiment: Experiment, found: list[Candidate]) -> set[int]:
+        if not (every := parse_interval(experiment.keep_every)):
+            return set()
+        paths = {candidate.step: self._options.folder / candidate.name for candidate in found}
+        if not isinstance(every, int):
+            self._times_s = {path: self._times_s.get(path) or _recorded(path, "time") for path in paths.values()}
+        return milestones({step: self._times_s.get(path) for step, path in paths.items()}, every)
 
     def _publish_saved_time(self) -> None:
         """Read when an earlier job wrote the newest checkpoint. The page notes the time of each later one."""
@@ -501,7 +528,9 @@ class Saver:
     def _prune(self, experiment: Experiment, found: list[Candidate], unwanted: list[str]) -> bool:
         """Remove those of the unwanted checkpoints that no user may want. Returns whether there were any."""
         kept_through = experiment.kept_through.get(str(self._options.trainer), NO_STEP)
-        names = [candidate.name for candidate in found if candidate.name in unwanted and candidate.step > kept_through]
+        retained = self._milestones(experiment, found)
+        older = [candidate for candidate in found if candidate.name in unwanted and candidate.step not in retained]
+        names = [candidate.name for candidate in older if candidate.step > kept_through]
         for name, reason in spared(self._options.folder, names).items():
             log.info("%s stays: %s", name, reason)
             names.remove(name)

@@ -29,6 +29,8 @@ MANIFEST: Final = "MANIFEST.json"
 COMMIT: Final = "COMMIT"
 MARK: Final = "DAMAGED"
 """A rank adds this file to a checkpoint whose bytes are wrong (saver/damage_mark.py)."""
+RETAINED: Final = "RETAINED"
+"""`holdfast save` adds this file. Like any addition, it keeps the checkpoint from being pruned (spared.py)."""
 FORMAT: Final = "holdfast-checkpoint"
 VERSION: Final = 1
 MANIFEST_BYTES_MAX: Final = 1 << 30

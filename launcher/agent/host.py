@@ -10,10 +10,12 @@ import os
 import secrets
 import socket
 import time
+from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
+from holdfast.ckpt.remote.location import Place, locate
 from holdfast.ckpt.saver.shared_page import newest_checkpoint
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError, HoldfastError, PeerLost
@@ -27,7 +29,8 @@ from holdfast.runtime import registry
 
 from .. import job_registry
 from ..coordinator_client import ControlClient
-from ..event_log import EventLog, claim
+from ..event_log import claim
+from ..job_requests import Desk, perform
 from ..messages import Host
 from ..processes import become_subreaper
 from .control.client import CoordinatorSession, Hooks
@@ -265,8 +268,7 @@ class HostServices:
         # A folder named after the job belongs to it, even while a network file system does not show its first line.
         if site.leads or not self.run.default_folder:
             claim(daemons.events, self.job, fresh=site.leads)
-        for event in daemons.saving.lineage_events() if site.leads else ():
-            EventLog(daemons.events, stays_open=False).write({**event, "job": self.job})
+        daemons.log_lineage(daemons.saving.lineage_events())
         daemons.coordinator.child.start()
         cleanup = []
         with contextlib.suppress(ConfigError):  # _register() warns
@@ -372,10 +374,28 @@ class HostServices:
             is_ending=lambda: self.ending,
         ).start(parts.loop, run.signals)
         self.session.start(self._first_leader)
+        parts.desk = Desk(self._desk_folders, self._reply)
+        parts.desk.start()
         parts.loop.later(1.0, self._restore_directory)
         if self.site.several:
             parts.loop.later(DUTY_S, partial(self._pass_save_duty, time.monotonic()))
         parts.loop.start()
+
+    # ---- requests from other machines (the desk's thread) ---------------------------------------------
+
+    def _desk_folders(self) -> set[Place]:
+        daemons, experiment = self._parts.daemons, self.run.options.experiment
+        if self.session.address != daemons.coordinator.address or self.is_cut_off():
+            return set()
+        folders = (daemons.saving.folder, self.run.folder, locate(experiment).absolute() if experiment else None)
+        return {folder for folder in folders if folder is not None}
+
+    def _reply(self, request: Mapping[str, Any]) -> dict[str, Any]:
+        daemons = self._parts.daemons
+        with ControlClient(daemons.coordinator.address, self.token) as client:
+            reply = perform(client, request, daemons.local.saver_page)
+        places = {"events": str(self.run.events or ""), "checkpoint_dir": str(daemons.saving.folder or "")}
+        return {**reply, "job": self.job, **places}
 
     # ---- callbacks (loop thread) ----------------------------------------------------------------------
 

@@ -20,7 +20,7 @@ from holdfast.proto.lineage import course_in
 from holdfast.proto.net.address import join
 from holdfast.proto.net.tls.credentials import check_tls, encrypts_transfers
 
-from ..event_log import add_late_events
+from ..event_log import EventLog, add_late_events
 from ..options import JobOptions
 from .event_loop import Loop
 from .host_spec import Site
@@ -187,12 +187,19 @@ class HostDaemons:
         """Start or redirect the saver for the arguments that the script has passed to protect() (loop thread)."""
         before = self.saving
         self.saving = before.for_script(folder, interval, compression, resume, course_in({env.COURSE: course}))
+        if self.saving.folder != before.folder:
+            self.log_lineage(self.saving.course.news)
         if self.saver is not None and self.saving != before:
             self.saver.change(self.saving)
         elif self.saver is None:
             self.saver = self.make_saver(self.saving)
             self.saver.child.start()
             self.saver.child.watch(loop)
+
+    def log_lineage(self, events: Sequence[Mapping[str, object]]) -> None:
+        """On the first host, record where the launch's state comes from."""
+        for event in events if self._site.leads else ():
+            EventLog(self.events, stays_open=False).write({**event, "job": self.local.job})
 
     def stop_s(self) -> float:
         """How long a stop may take, given the time that the last checkpoint took (any thread)."""

@@ -24,6 +24,7 @@ from holdfast.proto.log import job_log
 from holdfast.proto.messages.rank import PlannedEnd
 
 from .. import job_registry
+from ..job_requests import Desk
 from ..options import GRACE_S
 from ..processes import kill_leaders
 from .control.client import CoordinatorSession
@@ -58,6 +59,7 @@ class HostComponents:
     session: CoordinatorSession | None = None
     supervisor: Supervisor | None = None
     recorder: Recorder | None = None
+    desk: Desk | None = None
 
 
 class HostShutdown:
@@ -171,7 +173,7 @@ class HostShutdown:
             stopped = self._deadline is not None
             if not stopped:
                 stack.callback(self._save_snapshot, finished=finished, idle=idle)
-            for part in (daemons.coordinator, parts.liveness_port, parts.preemption, session):
+            for part in (daemons.coordinator, parts.liveness_port, parts.preemption, parts.desk, session):
                 if part is not None:
                     stack.callback(part.close)
             if finished and session is not None and session.address == daemons.coordinator.address:

@@ -276,9 +276,11 @@ def unused_run_options(arguments: argparse.Namespace, hosts: int) -> list[str]:
     standbys = arguments.standbys and not arguments.no_python
     neighbours = arguments.recovery.startswith("neighbours") and not arguments.checkpoint_dir
     rules = {
-        "--checkpoint-every --checkpoint-keep --checkpoint-keep-best --checkpoint-compression": (
+        "--checkpoint-every --checkpoint-keep --checkpoint-keep-best --checkpoint-keep-every "
+        "--checkpoint-compression": (
             None if folder else "without --checkpoint-dir, unless the script passes checkpoint_dir to protect()"
         ),
+        "--export-every --export-dtype": None if arguments.export_dir else "without --export-dir",
         "--rdzv-file --failure-domain --lost-host --host-wait --host-lease": "on one host (--nnodes)"
         if alone
         else None,

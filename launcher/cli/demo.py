@@ -26,6 +26,7 @@ from holdfast.proto.units import format_duration
 from .. import job_registry as registry
 from ..coordinator_client import client_of
 from ..event_log import claim
+from ..job_requests import ANSWER_S
 from ..observe.report import write_report
 from ..observe.screen import GREEN, GREY, RED, dashboard, progress
 from ..records.files import RunRecords
@@ -34,7 +35,6 @@ from ..records.summary import number, summarize
 from ..trial.comparison import has_same_bits
 from ..trial.faults import scripted
 from ..trial.runner import RUN_COMMAND, read_run, recording
-from .drain import ANSWER_S
 from .values import OneLineParser
 
 SCRIPT = Path(__file__).parents[2] / "examples" / "pretrain.py"

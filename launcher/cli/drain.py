@@ -3,14 +3,11 @@
 from collections.abc import Sequence
 from typing import Final
 
-from holdfast.proto.errors import ConfigError, PeerLost
 from holdfast.proto.inputs.terminal import printable
 
-from .. import job_registry as registry
-from ..coordinator_client import client_of
+from ..job_requests import ask
 from .values import OneLineParser
 
-ANSWER_S: Final = 5.0
 EXAMPLES: Final = """\
 examples:
   holdfast drain 3               rank 3 hands over its state and exits
@@ -28,15 +25,9 @@ def main(argv: Sequence[str]) -> int:
     parser = OneLineParser("holdfast drain", about, EXAMPLES)
     parser.add_argument("target", metavar="RANK|HOST", help="rank number or host name, as shown by `holdfast status`")
     parser.add_argument("--undo", action="store_true", help="use a drained rank or host, or an excluded device, again")
-    parser.add_argument("--job", help="job name or experiment; required if several jobs are running")
+    parser.add_argument(
+        "--job", help="job name or experiment; required if several jobs are running, or on another machine"
+    )
     arguments = parser.parse_args(list(argv))
-    job = registry.find(arguments.job)
-    with client_of(job) as client:
-        try:
-            refused, message = client.drain(arguments.target, ANSWER_S, undo=arguments.undo)
-        except PeerLost as error:
-            raise ConfigError(f"the coordinator of {job.job} is not responding: {error}") from None
-    if refused:
-        raise ConfigError(refused)
-    print(printable(message))
+    print(printable(ask(arguments.job, {"target": arguments.target, "undo": arguments.undo})["message"]))
     return 0

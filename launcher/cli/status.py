@@ -4,40 +4,35 @@ import json
 import math
 from collections import Counter
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Any
 
-from holdfast.ckpt.saver.shared_page import newest_checkpoint
-from holdfast.proto.errors import ConfigError, PeerLost
 from holdfast.proto.inputs.terminal import printable
 from holdfast.proto.log import without_secrets
 from holdfast.proto.messages.slow_ranks import COMPUTE, PHASES
 
-from .. import job_registry as registry
-from ..coordinator_client import client_of
+from ..job_requests import ask
 from .values import OneLineParser
-
-ANSWER_S: Final = 5.0
 
 
 def main(argv: Sequence[str]) -> int:
     """Entry point of `holdfast status`; returns the exit code."""
     parser = OneLineParser("holdfast status", "Show the current state of a running job.")
     which = parser.add_mutually_exclusive_group()
-    which.add_argument("run", nargs="?", metavar="RUN", help="the job's experiment, run folder or name")
+    which.add_argument(
+        "run",
+        nargs="?",
+        metavar="RUN",
+        help="the job's experiment, run folder or name; a folder also works from another machine",
+    )
     which.add_argument("--job", help="the same as RUN; either is required if several jobs are running")
     parser.add_argument(
         "--json", action="store_true", help="print the complete status as JSON (see docs/reference/events.md)"
     )
     arguments = parser.parse_args(list(argv))
-    job = registry.find(arguments.run or arguments.job)
-    with client_of(job) as client:
-        try:
-            state = client.status(ANSWER_S)
-        except PeerLost as error:
-            raise ConfigError(f"the coordinator of {job.job} is not responding: {error}") from None
-    state["checkpoint"] = newest_checkpoint(job.saver_page)
-    lines = [] if arguments.json else describe(job.job, job.events, state)
-    print(as_json(job.events, state) if arguments.json else "\n".join(map(printable, lines)))
+    reply = ask(arguments.run or arguments.job, {})
+    events, state = reply["events"], reply["state"]
+    lines = [] if arguments.json else describe(reply["job"], events, state)
+    print(as_json(events, state) if arguments.json else "\n".join(map(printable, lines)))
     return 0
 
 

@@ -7,8 +7,12 @@ import pytest
 import torch
 
 from holdfast.ckpt.cli.app import main
+from holdfast.ckpt.saver.step_selection import committed_steps
+from holdfast.launcher.cli import drain, save, status
 
 from support import jobs
+from support.loopback import LoopbackJob
+from support.waiting import wait_for
 
 pytestmark = [pytest.mark.long, pytest.mark.slow("several launches")]
 
@@ -79,3 +83,53 @@ def test_a_branch_is_requeued_and_rolled_back_with_a_skip_under_one_command(tmp_
     assert main(["rollback", str(tmp_path / f"second{suffix}"), "4", "--skip-steps", "5:6"]) == 0
     seen, told = launch("second", 9, *usual, faults=["rank=0,step=6"])
     assert (seen["weight"], told) == (plain_weight([1, 2, 3, 4, 7, 8, 9]), ["rolled_back"])
+
+
+@pytest.mark.parametrize("api", ["trainer", "loop"])
+def test_two_identical_trainings_are_equal_although_one_was_interrupted(tmp_path, api, capsys):
+    for name, untils, faults in (("calm", [6], None), ("rough", [2, 6], ["rank=0,step=5"])):
+        (tmp_path / name).mkdir()
+        (script := tmp_path / name / "train.py").write_text(SCRIPT)
+        for until in untils:
+            options = ("--experiment=run", "--checkpoint-keep-every=2")
+            ended = jobs.job(script.parent, 1, script, api, options=options, env={"UNTIL": str(until)}, faults=faults)
+            assert ended.code == 0, ended.err
+    assert main(["diff", str(tmp_path / "calm/run"), str(tmp_path / "rough/run")]) == 0, capsys.readouterr().out
+    assert main(["diff", str(tmp_path / "calm/run"), str(tmp_path / "rough/run/step-00000002")]) == 1
+
+
+ENDLESS = """
+import os, time, torch, holdfast
+data = torch.utils.data.TensorDataset(torch.ones(64, 2), torch.ones(64, 2))
+trainer = holdfast.Trainer(
+    layers=[torch.nn.Linear(2, 2)], loss=torch.nn.functional.mse_loss, data=data, optimizer=torch.optim.Adam,
+    microbatch_size=1, microbatches=2, stages=1,
+)
+for step in trainer.steps(until=100_000):
+    step.run()
+    time.sleep(0.1)
+"""
+
+
+def test_a_login_node_saves_and_drains_a_job_on_two_hosts_through_its_folder(tmp_path, monkeypatch, capsys):
+    (tmp_path / "train.py").write_text(ENDLESS)
+    (tmp_path / "login").mkdir()
+    run = tmp_path / "run"
+    with LoopbackJob(tmp_path, 2) as job:
+        for host in range(2):
+            job.start(host, f"--experiment={run}", "--min-ranks=1", "--checkpoint-keep=1", str(tmp_path / "train.py"))
+        wait_for(lambda: list(run.glob(".owner-*")), jobs.DEADLINE_S, job.output, process=job.agents[0])
+        monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path / "login"))
+
+        def reply(command, *words):
+            assert command.main([*words, "--json"]) == 0
+            return json.loads(capsys.readouterr().out.splitlines()[-1])
+
+        first = reply(save, str(run))["step"]
+        state = reply(status, str(run))
+        assert (len(state["ranks"]), state["checkpoint"]["step"]) == (2, first)
+        assert drain.main(["1", "--job", str(run)]) == 0
+        wait_for(lambda: reply(status, str(run))["generation"] > state["generation"], jobs.DEADLINE_S, job.output)
+        second = reply(save, str(run))["step"]
+        assert second > state["step"]
+        assert {first, second} <= committed_steps(run).keys()

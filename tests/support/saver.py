@@ -81,7 +81,9 @@ class Run:
         self.page = page
         self.saver = Saver(fake_manager.connect, page, Options(folder=folder, **chosen), self.news.append, disk)  # type: ignore[arg-type, return-value]
         if exports is not None:
-            self.saver.exporter = Exporter(Path(folder), exports, trainer=1, report=self.news.append)
+            self.saver.exporter = Exporter(
+                Path(folder), exports, trainer=1, report=self.news.append, every=options.get("export_every", 0)
+            )
             fake_manager.savers.callback(self.saver.exporter.close)
         self.saved: list[bool] = []
         self.thread = threading.Thread(target=lambda: self.saved.append(self.saver.run()))

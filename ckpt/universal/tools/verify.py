@@ -26,7 +26,7 @@ from ..errors import CheckpointError, CorruptError, ObjectStoreError
 from ..files import AnyFiles, open_files, probe
 from ..geometry import validate
 from ..inventory import fates, object_sizes
-from ..manifest import COMMIT, MANIFEST
+from ..manifest import COMMIT, MANIFEST, RETAINED
 from ..model import Checkpoint, FileFacts, Slab, TensorState
 from ..objects import REQUESTS_IN_FLIGHT
 from ..open import check_file, load
@@ -140,7 +140,7 @@ def _from_error(error: CheckpointError, file: str) -> FileFault:
 def _unexpected(checkpoint: Checkpoint) -> list[FileFault]:
     home = checkpoint.home or checkpoint.root
     listed = checkpoint.own_files if checkpoint.home is not None else checkpoint.files
-    known = {MANIFEST, COMMIT, JOURNAL, *listed}
+    known = {MANIFEST, COMMIT, JOURNAL, RETAINED, *listed}
     if isinstance(home, Location):
         paths = list(object_sizes(home))
     else:

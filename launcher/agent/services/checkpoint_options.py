@@ -32,7 +32,7 @@ from holdfast.ckpt.universal.retention import committed, write_latest
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError, refusal_for
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.lineage import Course, Lineage, Rollback, Start
+from holdfast.proto.lineage import Course, Lineage, Start
 from holdfast.proto.log import job_log
 
 from ...options import GRACE_S
@@ -47,7 +47,6 @@ EXIT_S: Final = 10.0
 SEEN_S: Final = 5.0
 """How long a network file system may take to show a file that another host created."""
 _POLL_S: Final = 0.1
-_EVENT_FIELDS: Final = ("number", "trainer", "step", "from_trainer", "from_step", "skip_steps", "undoes")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -58,12 +57,15 @@ class Saving:
     every: Interval = EVERY
     keep: int | None = None
     keep_best: int | None = None
-    """None leaves each of the two as the folder remembers it."""
+    keep_every: Interval | None = None
+    """None leaves each of the three as the folder remembers it."""
     hash_seed: int = 0
     """The seed in the folder's record, if any."""
     compression: str = "none"
     exports: Path | None = None
     """The folder of --export-dir."""
+    export_every: Interval = 0
+    export_dtype: str = ""
     grace_s: float = GRACE_S
     is_grace_given: bool = False
     """Whether the user has set the grace period, which then also ends a write that makes progress."""
@@ -77,8 +79,8 @@ class Saving:
     origin: Start | None = None
     """Where the launch begins. None on a host that cannot know."""
     course: Course = field(default_factory=Course)
-    rollbacks: tuple[Rollback, ...] = ()
-    """Those since the last launch."""
+    is_branching: bool = False
+    """Whether the launch is the first to start from a checkpoint outside its folder."""
     implied: tuple[str, ...] = ()
     """The options that only --experiment has set."""
     rescue: bool = True
@@ -95,14 +97,8 @@ class Saving:
 
     def lineage_events(self) -> list[dict[str, object]]:
         """The events that say where the launch's state comes from, unless it just continues the last launch."""
-        events: list[dict[str, object]] = [
-            {"event": "rolled_back", **{name: getattr(entry, name) for name in _EVENT_FIELDS}}
-            for entry in self.rollbacks
-        ]
-        if self.course.named and self.resume is not None and not _is_same(self.resume.parent, self.folder):
-            where = {"parent": self.course.named, "checkpoint": str(self.resume), "step": self.start}
-            events.append({"event": "branched", **where})
-        return events
+        where = {"parent": self.course.named, "checkpoint": str(self.resume), "step": self.start}
+        return [*self.course.news, *([{"event": "branched", **where}] if self.is_branching else [])]
 
     def stop_s(self, write_s: float) -> float:
         """How long a stop may take: the ranks exit, a periodic write ends, and the final one follows."""
@@ -165,7 +161,11 @@ class Saving:
         course = lineage.course_of(origin)
         if not origin.given and asked not in ("", LATEST):
             course = replace(course, named=str(self.folder))
-        return replace(saving, origin=origin, course=course, rollbacks=tuple(lineage.news()))
+        is_outside = (
+            bool(course.named) and saving.resume is not None and not _is_same(saving.resume.parent, self.folder)
+        )
+        is_recorded = experiment is not None and origin in experiment.lineage.starts
+        return replace(saving, origin=origin, course=course, is_branching=is_outside and not is_recorded)
 
     def once_free(self, launch: str) -> Saving:
         """Wait for a previous job in the folder to end. Raises ConfigError if another job is still training there."""
@@ -258,7 +258,10 @@ def plan_saving(arguments: argparse.Namespace, hosts: int) -> Saving:
         keep=arguments.checkpoint_keep if "--checkpoint-keep" in arguments.given else None,
         keep_best=arguments.checkpoint_keep_best if "--checkpoint-keep-best" in arguments.given else None,
         compression=arguments.checkpoint_compression,
+        keep_every=arguments.checkpoint_keep_every if "--checkpoint-keep-every" in arguments.given else None,
         exports=exports,
+        export_every=arguments.export_every,
+        export_dtype=arguments.export_dtype,
         grace_s=arguments.checkpoint_grace,
         is_grace_given="--checkpoint-grace" in arguments.given,
         asked=arguments.resume,

@@ -385,6 +385,10 @@ class SaverProcess(Service):
         own = ["--trainer", str(self._running), "--start", str(start), "--compression", self._saving.compression]
         if self._saving.exports is not None:
             own += ["--export-dir", str(self._saving.exports), *["--export-missing"] * self._exports_missing]
+            own += ["--export-every", interval_text(self._saving.export_every)]
+            own += ["--export-dtype", self._saving.export_dtype]
+        if self._saving.keep_every is not None:
+            own += ["--keep-every", interval_text(self._saving.keep_every)]
         if self._saving.origin is not None:
             own += ["--origin", json.dumps(asdict(self._saving.origin))]
         fixed = self._arguments(folder=str(self._saving.folder), every=interval_text(self._saving.every))

@@ -2,16 +2,20 @@
 
 import json
 import shutil
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 
 import pytest
 
 from holdfast.ckpt.cli.app import main
 from holdfast.ckpt.saver.experiment import RECORD, stored_in
+from holdfast.ckpt.saver.interval import milestones
 from holdfast.ckpt.saver.ownership import Claim
 from holdfast.ckpt.saver.step_selection import committed_steps, name_of, still_exists, stored_at
 from holdfast.ckpt.saver.store import store_at
 from holdfast.ckpt.universal.errors import StorageError
 from holdfast.ckpt.universal.tools.verify import verify
+from holdfast.launcher.cli import save
 
 from support import saver_hosts
 from support.object_store import s3  # noqa: F401
@@ -145,3 +149,39 @@ def test_several_hosts_agree_on_the_name_of_a_step_that_the_user_has_taken(team,
     saver_hosts.await_(lambda: hosts[0].news, hosts[0].news)
     assert [host.end() for host in hosts] == [["checkpoint_written 10"], []]
     saver_hosts.check(runs / "step-000000010", 10, ["0.w", "1.w"])
+
+
+def test_milestones_are_written_and_retained_until_they_are_released(tmp_path, launch):
+    assert launch(run := tmp_path / "run", 20, 30, 40, keep=1, every=20, keep_every="30") == [30, 40]
+    assert launch(run, 50, 60, 70) == [30, 60, 70]
+    assert (main(["prune", str(run), "--keep-last", "1"]), list(committed_steps(run))) == (0, [30, 60, 70])
+    assert launch(run, 80, keep_every="0") == [80]
+
+
+def test_the_checkpoints_of_two_jobs_are_equal_if_their_states_are(tmp_path, launch):
+    launch(tmp_path / "a", 10, job="a")
+    launch(tmp_path / "b", 10, 20, job="b")
+    assert [main(["diff", str(tmp_path / "a"), str(tmp_path / "b" / name_of(step))]) for step in (10, 20)] == [0, 1]
+
+
+def test_a_milestone_is_the_first_checkpoint_of_its_interval_whatever_else_is_pruned():
+    times_s = {7: 3000.0, 1030: 3700.0, 1500: 7100.0, 1700: None, 3001: 7300.0}
+    for every, expected in ((1000, {1030, 3001}), (timedelta(hours=1), {1030, 1700, 3001})):
+        assert milestones(times_s, every) == milestones({step: times_s[step] for step in expected}, every) == expected
+
+
+def test_a_requested_checkpoint_is_of_a_later_step_and_is_never_pruned(fake_manager, page, tmp_path, launch, capsys):
+    fill(fake_manager, 0, 3)
+    saver = Run(fake_manager, page, run := tmp_path / "run", every=100)
+    saver.saver.claim = claim = Claim(run, "a", "job", lambda reason: None)
+    claim.check()
+    with ThreadPoolExecutor() as pool:
+        command = pool.submit(save.main, [str(run), "--json", "--timeout", "120"])
+        saver.await_(lambda: claim._renew() or page.due == 4)
+        fill(fake_manager, 1, 5)
+        assert command.result() == 0
+    assert json.loads(capsys.readouterr().out) == {"step": 5, "path": str(run / name_of(5))}
+    assert (saver.end(), list(run.glob(".holdfast-request*"))) == (["checkpoint_written 5"], [])
+    claim.release()
+    assert launch(run, 10, 20, keep=1) == [5, 20]
+    assert (verify(run / name_of(5)), main(["diff", *[str(run / name_of(5))] * 2])) == ([], 0)

@@ -10,6 +10,8 @@ from pathlib import Path
 from subprocess import PIPE
 
 import pytest
+import safetensors.torch
+import torch
 from safetensors.numpy import load_file
 
 from holdfast.ckpt.cli.export_worker import Worker
@@ -19,6 +21,7 @@ from holdfast.ckpt.saver.step_selection import committed_steps, companions_in, n
 from holdfast.ckpt.universal.disk import Disk
 from holdfast.ckpt.universal.tools.verify import verify
 from holdfast.ckpt.universal.write.save import Part, save_universal
+from holdfast.ckpt.universal.write.writer import Details
 from holdfast.proto import env
 from holdfast.runtime.base.state.model_configs import for_export
 
@@ -33,7 +36,7 @@ def checkpoint(folder: Path, step: int, value: int = 1) -> Path:
     return folder / name_of(step)
 
 
-def export(source: Path, **options: bool) -> dict:
+def export(source: Path, **options: object) -> dict:
     """Export as a job does, whose saver has stored the experiment's record."""
     ExperimentRecord(folder=source.parent, keep=None, keep_best=None, hash_seed=0).update()
     return Worker().event_of(source, source.parent, source.parent.with_name("models"), **options)
@@ -273,3 +276,24 @@ def test_a_tokenizer_is_saved_as_a_copy_and_its_failure_only_warns(tmp_path, mon
     assert not companions_in(tmp_path, 1).exists()
     for_export([tokenizer := Tokenizer()], 1)
     assert (os.listdir(companions_in(tmp_path, 1)), tokenizer.saves) == (["tokenizer.json"], 0)
+
+
+def test_model_folders_have_an_interval_of_their_own_and_the_last_step_gets_one(fake_manager, page, tmp_path):
+    run = Run(fake_manager, page, tmp_path / "run", exports=tmp_path / "models", every=20, export_every=30, keep=1)
+    save(run, fake_manager, 20, 30, 40)
+    fill(fake_manager, 1, 45)
+    run.end()
+    assert (run.saver.finish_exports(), events(run.news, "export_written")) == ("", [30, 45])
+    assert events(run.news, "export_skipped") == []
+
+
+def test_model_folders_have_their_own_dtype_and_may_follow_the_clock(tmp_path):
+    weights = torch.tensor([1.001, 2.5])
+    (tmp_path / "run").mkdir()
+    for step, time_s in ((1, 3600.0), (2, 7199.0), (3, 7200.0)):
+        part = Part("w", "weight", "F32", (2,), 0, 2, weights.numpy().tobytes())
+        details = Details(metadata={"trainer": {"time": time_s}})
+        save_universal(source := tmp_path / "run" / name_of(step), [part], details)
+        assert export(source, every="1h", dtype="bf16").get("event") == (None if step == 2 else "export_written")
+    stored = safetensors.torch.load_file(tmp_path / "models" / name_of(3) / "model.safetensors")["w"]
+    assert (stored.dtype, stored.tolist()) == (torch.bfloat16, weights.bfloat16().tolist())

@@ -11,7 +11,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from holdfast.ckpt.saver import damaged
+from holdfast.ckpt.cli import app as ckpt
+from holdfast.ckpt.saver import damaged, rollback
 from holdfast.ckpt.saver.damage_mark import mark_damaged
 from holdfast.ckpt.saver.experiment import ExperimentRecord
 from holdfast.ckpt.saver.shared_page import SaverPage, newest_checkpoint
@@ -335,13 +336,15 @@ def test_a_repeated_command_continues_from_its_descendant_of_the_named_checkpoin
     for saves in (0, 30):  # The first launch is killed before its first checkpoint.
         first = launch(branch, *options, saves=saves)
         assert (first.resume, first.course) == (runs / "step-00000020", Course(named=str(runs), resume_map="lr=script"))
-        assert first.lineage_events() == [
-            {"event": "branched", "parent": str(runs), "checkpoint": str(first.resume), "step": 20}
-        ]
+        event = {"event": "branched", "parent": str(runs), "checkpoint": str(first.resume), "step": 20}
+        assert first.lineage_events() == ([] if saves else [event])
     write(runs, 90)
     for start in (30, 40):
         again = launch(branch, *options, saves=start + 10)
-        assert (again.resume, again.course) == (branch / f"step-{start:08}", Course(has_parent=True, has_left_history=True))
+        assert (again.resume, again.course) == (
+            branch / f"step-{start:08}",
+            Course(has_parent=True, has_left_history=True),
+        )
         assert again.lineage_events() == []
     runs.rename(tmp_path / "archived")
     assert launch(branch, *options).start == 50
@@ -386,3 +389,15 @@ def test_a_host_that_arrives_after_the_first_checkpoint_takes_the_first_hosts_co
     adopted = late.with_resume(first.encoded_resume(), first.course)
     assert (adopted.resume, adopted.course, adopted.origin) == (first.resume, first.course, first.origin)
     assert first.refreshed().resume == branch / "step-00000030"
+
+
+def test_the_usual_command_completes_an_interrupted_rollback_and_logs_it_once(runs: Path, monkeypatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(rollback, "finish", lambda folder: None)
+        assert ckpt.main(["rollback", str(runs), "10", "--skip-steps", "12:13"]) == 0
+    first = launch(runs, "--resume", "latest", saves=20)
+    assert (first.start, first.course.skips_of(1), first.course.has_left_history) == (10, "12:13", True)
+    (event,) = first.lineage_events()
+    assert (event["event"], event["step"], event["from_step"]) == ("rolled_back", 10, 20)
+    again = launch(runs, "--resume", "latest")
+    assert (again.start, again.course.skips_of(1), again.lineage_events()) == (20, "12:13", [])
