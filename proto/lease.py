@@ -20,6 +20,8 @@ import zlib
 from enum import IntEnum, unique
 from typing import Final, NamedTuple
 
+from .scalars import NAME_BYTES
+
 
 class StepCommit(NamedTuple):
     """One committed step of one rank."""
@@ -51,6 +53,20 @@ VALUES: Final = struct.Struct("<iqddQ")
 """StepValues in their ring, and in their record on disk."""
 
 
+class StepScalar(NamedTuple):
+    """One of a step's numbers in scalars.py."""
+
+    value: float
+    step: int
+    generation: int
+    trainer: int
+    name: bytes
+
+
+SCALAR: Final = struct.Struct(f"<dqii{NAME_BYTES}s")
+"""A StepScalar in its ring, and in its record on disk."""
+
+
 class StepNote(NamedTuple):
     """The digest of one part of a step, with which the rank's next process compares its own."""
 
@@ -63,13 +79,15 @@ NOTE: Final = struct.Struct("<QQq")
 RING: Final = 256
 NOTE_RING: Final = 2048
 """Enough for the losses of the longest interval between automatic snapshots, and for their repetition."""
+SCALAR_RING: Final = 4 * RING
 _RING_AT: Final = 1024
 _VALUES_AT: Final = _RING_AT + RING * COMMIT.size
 _NUMERICS_AT: Final = _VALUES_AT + RING * VALUES.size
 _STACK_AT: Final = _NUMERICS_AT + 512
 _WHEREABOUTS_AT: Final = 7 * 4096
 _NOTES_AT: Final = _WHEREABOUTS_AT + (128 << 10)
-PAGE_BYTES: Final = _NOTES_AT + NOTE_RING * NOTE.size
+_SCALARS_AT: Final = _NOTES_AT + NOTE_RING * NOTE.size
+PAGE_BYTES: Final = _SCALARS_AT + SCALAR_RING * SCALAR.size
 
 
 class Phase(IntEnum):
@@ -155,6 +173,7 @@ class Word(IntEnum):
     EPOCH_END = 57
     POSSIBLE_EPOCH_END = 58
     HAS_LOSS = 59  # 1: the rank may have a loss that rank 0 lacks, as a pipeline's last stage does
+    SCALARS = 70  # number of StepScalars written to their ring
     REJOINING = 118  # 1: the rank is recovering, or has only waited for peers since it was
     EXIT_LOCKED = 119  # 1: the monitor thread holds EXIT_LOCK
     EXIT_LOCK = 120  # the first of 8 words that hold a mutex (exit_lock.py)
@@ -253,6 +272,14 @@ class LeasePage:
         """Like commits(), for the steps' values."""
         return self._entries(Word.VALUES, _VALUES_AT, VALUES.size, since)
 
+    def add_scalar(self, scalar: StepScalar) -> None:
+        """Like add_commit(), for a scalar."""
+        self._add(Word.SCALARS, _SCALARS_AT, SCALAR, scalar, SCALAR_RING)
+
+    def scalars(self, since: int) -> tuple[int, bytes]:
+        """Like commits(), for the scalars."""
+        return self._entries(Word.SCALARS, _SCALARS_AT, SCALAR.size, since, SCALAR_RING)
+
     def add_note(self, note: StepNote) -> None:
         """Like add_commit(), for a note."""
         self._add(Word.NOTES, _NOTES_AT, NOTE, note, NOTE_RING)
@@ -262,7 +289,7 @@ class LeasePage:
         _, packed = self._entries(Word.NOTES, _NOTES_AT, NOTE.size, 0, NOTE_RING)
         return [StepNote(*fields) for fields in NOTE.iter_unpack(packed)]
 
-    def _add(self, counter: Word, at: int, form: struct.Struct, entry: tuple[float, ...], length: int = RING) -> None:
+    def _add(self, counter: Word, at: int, form: struct.Struct, entry: tuple[object, ...], length: int = RING) -> None:
         count = self._words[counter]
         form.pack_into(self._bytes, at + count % length * form.size, *entry)
         self._words[counter] = count + 1

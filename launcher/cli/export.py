@@ -5,6 +5,7 @@ import re
 import sys
 import time
 from collections.abc import Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -16,7 +17,7 @@ from holdfast.proto.inputs.terminal import printable
 from holdfast.proto.inputs.values import path_argument
 from holdfast.proto.log import job_log
 
-from ..observe.exports import ScalarWriter, write_csv, write_trace
+from ..observe.exports import ScalarWriter, within, write_csv, write_trace
 from ..records.experiment import launches_of
 from ..records.files import PORTION, RUN_HELP, RunRecords, open_run, replacing
 from ..records.steps import Commits
@@ -50,17 +51,17 @@ def _chosen(run: RunRecords, steps: range, read: dict[Path, int]) -> Iterator[Co
     with Progress(console=Console(stderr=True, quiet=quiet), transient=True, disable=quiet) as progress:
         task = progress.add_task("steps", total=run.model.steps.count)
         for commits in run.commits(read):
-            at = run.model.steps.positions(commits)
-            yield commits[(at >= steps.start) & (at < steps.stop) & ((at - steps.start) % steps.step == 0)]
+            yield commits[within(run.model.steps.positions(commits), steps)]
             progress.advance(task, len(commits))
 
 
 def _scalars(run: RunRecords, steps: range, folder: Path, *, follow: bool) -> None:
     read: dict[Path, int] = {}
-    with contextlib.closing(ScalarWriter(folder)) as writer:
+    with contextlib.closing(ScalarWriter(folder, steps)) as writer:
         while True:
             now = time.time()  # taken before reading, so that export time does not count as silence of the job
-            writer.add(run.refresh(), _chosen(run, steps, read))
+            run.refresh()
+            writer.add(run, _chosen(run, steps, read))
             if not follow or run.model.outcome(now - PATIENCE_S) not in LIVE:
                 return
             time.sleep(FOLLOW_S)
@@ -103,10 +104,11 @@ def main(argv: Sequence[str]) -> int:
         if path:
             _scalars(run, steps, path, follow=arguments.follow)
             print(printable(f"wrote {path}"), file=sys.stderr)
-        for path, write in ((arguments.trace, write_trace), (arguments.csv, write_csv)):
+        writers = (arguments.trace, partial(write_trace, run.model)), (arguments.csv, partial(write_csv, run))
+        for path, write in writers:
             if path:
                 with contextlib.suppress(BrokenPipeError), replacing(path) as file:  # --csv /dev/stdout | head
-                    write(run.model, _chosen(run, steps, {}), file)
+                    write(_chosen(run, steps, {}), file)
                 print(printable(f"wrote {path}"), file=sys.stderr)
     except OSError as error:
         raise ConfigError(f"cannot write {path}: {error.strerror}") from None

@@ -38,7 +38,9 @@ def main(argv: Sequence[str]) -> int:
 
 def as_json(events: str, state: dict[str, Any]) -> str:
     """Format a status reply as JSON (see docs/reference/events.md). JSON has no NaN, so a non-finite loss is null."""
-    unknown = {} if math.isfinite(state.get("loss", 0.0)) else {"loss": None}
+    unknown: dict[str, Any] = {} if math.isfinite(state.get("loss", 0.0)) else {"loss": None}
+    if scalars := state.get("scalars"):
+        unknown["scalars"] = {name: value if math.isfinite(value) else None for name, value in scalars.items()}
     return json.dumps(without_secrets(state) | unknown | {"events": events or None})
 
 

@@ -66,6 +66,7 @@ def on_rank_message(  # noqa: C901
             actions = rank_events.on_committed(job, rank, generation, step, committed_ns, loss, first)
             actions += job.parity.on_protected(message.protected_placement, message.protected_step)
             job.parity.monitor.note_obstacle(rank, message)
+            job.membership.scalars.update(message.scalars)
             if rank == 0:
                 actions += [*job.parity.on_progress(now_ns, message), *job.recoveries.on_interval(message)]
             return actions
@@ -233,6 +234,7 @@ def status(job: Job) -> dict[str, Any]:
         "trainer": membership.trainer,
         "step": membership.step,
         "loss": membership.loss,
+        "scalars": dict(membership.scalars),
         "recoveries": job.recoveries.count,
         "exactness": job.recoveries.exactness.status(),
         "ranks": rank_rows(job.ranks, membership.joins, hosts)[:shown],

@@ -1,7 +1,7 @@
 """Exports a run as TensorBoard scalars, a Perfetto trace, or CSV.
 
-Each writer takes the model and batches of commits and streams its output, so memory does not grow with the length of
-the run. The trace uses the JSON Trace Event Format, which ui.perfetto.dev and chrome://tracing can open.
+Each writer takes batches of commits and streams its output, so memory does not grow with the length of the run.
+The trace uses the JSON Trace Event Format, which ui.perfetto.dev and chrome://tracing can open.
 
 A trace has no slices within a step. Scalars that are written while the job runs cannot be taken back, so rolled-back
 steps then appear twice.
@@ -10,14 +10,20 @@ steps then appear twice.
 import csv
 import json
 import math
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final, TextIO
 
-from holdfast.proto.errors import ConfigError
-from holdfast.proto.lease import StepCommit
-from holdfast.proto.log import own_redactor
+import numpy as np
+from numpy.typing import NDArray
 
+from holdfast.proto.errors import ConfigError
+from holdfast.proto.lease import StepCommit, StepScalar
+from holdfast.proto.log import own_redactor
+from holdfast.proto.scalars import GRAD_NORM, LEARNING_RATE, in_order
+
+from ..records.files import RunRecords
 from ..records.model import SPANS, RunModel
 from ..records.steps import Commits
 
@@ -28,17 +34,39 @@ STEPS, OUTAGES, NOTICES = 4, 5, 6
 THREADS: Final = 1_000_000
 
 
+def within(positions: NDArray[np.int64], steps: range) -> NDArray[np.bool_]:
+    """Return a mask of the positions that are in `steps`."""
+    return (positions >= steps.start) & (positions < steps.stop) & ((positions - steps.start) % steps.step == 0)
+
+
 def _each(model: RunModel, portions: Iterable[Commits]) -> Iterator[tuple[StepCommit, bool]]:
     """Yield every commit with a flag that is false if it was rolled back."""
     for commits in portions:
         yield from zip(map(StepCommit._make, commits.tolist()), model.steps.kept(commits).tolist(), strict=True)
 
 
-def write_csv(model: RunModel, portions: Iterable[Commits], file: TextIO) -> None:
-    """One row for each commit; `kept` is 0 for a step that was rolled back."""
+def _with_scalars(run: RunRecords, portions: Iterable[Commits]) -> Iterator[tuple[StepCommit, bool, dict[str, float]]]:
+    """Like _each(), with the commit's scalars. A later generation may have validated a step that was kept."""
+    for commits in filter(len, portions):
+        own = defaultdict[tuple[int, int, int], dict[str, float]](dict)
+        of_kept = defaultdict[tuple[int, int], dict[str, float]](dict)
+        for scalars in run.scalars(range(commits["step"].min(), commits["step"].max() + 1)):
+            wanted = scalars[np.isin(scalars["step"], commits["step"])]
+            for one, kept in zip(map(StepScalar._make, wanted.tolist()), run.model.steps.kept(wanted), strict=True):
+                values = of_kept[one.trainer, one.step] if kept else own[one.generation, one.trainer, one.step]
+                values[one.name.decode(errors="replace")] = one.value
+        for commit, kept in _each(run.model, [commits]):
+            place = commit.trainer, commit.step
+            yield commit, kept, of_kept[place] if kept else own[commit.generation, *place]
+
+
+def write_csv(run: RunRecords, portions: Iterable[Commits], file: TextIO) -> None:
+    """One row for each commit; `kept` is 0 for a step that was rolled back. A scalar that it lacks is empty."""
     writer = csv.writer(file, lineterminator="\n")
-    writer.writerow([*StepCommit._fields, "kept"])
-    writer.writerows([*commit, int(kept)] for commit, kept in _each(model, portions))
+    names = in_order(run.model.steps.newest)
+    writer.writerow([*StepCommit._fields, "kept", *names])
+    for commit, kept, scalars in _with_scalars(run, portions):
+        writer.writerow([*commit, int(kept), *map(scalars.get, names)])
 
 
 def write_trace(model: RunModel, portions: Iterable[Commits], file: TextIO) -> None:
@@ -119,7 +147,7 @@ class _Trace:
 class ScalarWriter:
     """Writes a new TensorBoard event file in `folder`. Raises OSError, or ConfigError if tensorboard is missing."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, steps: range) -> None:
         try:
             from tensorboard.compat.proto.event_pb2 import Event
             from tensorboard.summary.writer.event_file_writer import EventFileWriter
@@ -127,11 +155,21 @@ class ScalarWriter:
             raise ConfigError("--tensorboard needs TensorBoard: pip install tensorboard") from None
         self._event = Event
         self._writer = EventFileWriter(str(folder.absolute()), max_queue_size=4096, filename_suffix=".holdfast")
+        self._steps = steps
+        self._read: dict[Path, int] = {}
         self._outages = 0
         self._counts = {"redone_steps": 0, "excluded_devices": 0}
 
-    def add(self, model: RunModel, portions: Iterable[Commits]) -> None:
+    def add(self, run: RunRecords, portions: Iterable[Commits]) -> None:
         """Write these commits, unless they were rolled back, and the recoveries that are new since the last call."""
+        model = run.model
+        for scalars in run.scalars(read=self._read):  # A validation may end long after its step has been written.
+            positions = model.steps.positions(scalars)
+            is_wanted = model.steps.kept(scalars) & within(positions, self._steps)
+            for one, position in zip(scalars[is_wanted], positions[is_wanted].tolist(), strict=True):
+                name = one["name"].decode(errors="replace")
+                tag = f"train/{name}" if name in (GRAD_NORM, LEARNING_RATE) else name
+                self._write(model.end, position, {tag: float(one["value"])})
         for commit, kept in _each(model, portions):
             values = {"train/step_seconds": commit.seconds}
             if not math.isnan(commit.loss):

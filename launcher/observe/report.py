@@ -23,6 +23,7 @@ from holdfast.ckpt.universal.own_files import head_of, own_place
 from holdfast.proto.log import own_redactor
 from holdfast.proto.units import format_duration
 
+from ..records.buckets import Column
 from ..records.files import EVENTS, replacing
 from ..records.model import KEPT, SPANS, Lane, RunModel
 from ..records.summary import counted, number, summarize, verdicts
@@ -31,6 +32,7 @@ LANES: Final = 64
 HOST_LANES: Final = 16
 MARKS: Final = 3000
 CURVE: Final = ("position", "loss", "loss_min", "loss_max", "seconds", "seconds_min", "seconds_max")
+SCALAR_CURVE: Final = ("position", "value", "value_min", "value_max")
 
 
 def report_path(events: Path, model: RunModel) -> Path:
@@ -105,7 +107,7 @@ def _losses(model: RunModel) -> dict[int, float]:
     curve, recent = steps.curve(), steps.recent[steps.kept(steps.recent)]
     columns = (curve["position"], curve["loss"]) if steps.width == 1 else (steps.positions(recent), recent["loss"])
     # A non-finite loss differs from every finite one, unless the script reports no loss at all.
-    pairs = zip(*columns, strict=True) if curve["losses"].any() else ()
+    pairs = zip(*columns, strict=True) if curve["loss_count"].any() else ()
     return {int(step): float(loss) if math.isfinite(loss) else math.inf for step, loss in pairs}
 
 
@@ -118,10 +120,14 @@ def _tables(model: RunModel, now: float) -> dict[str, Any]:
         "model": model,
         "summary": summarize(model, now),
         "began": _date(model.launches[0].start if model.launches else model.start),
-        "has_loss": bool(model.steps.curve()["losses"].any()),
+        "has_loss": bool(model.steps.curve()["loss_count"].any()),
         "outages": list(enumerate(model.outages, 1))[-KEPT:],
         "log": sorted([*model.log, *model.checkpoints], key=lambda line: line.time),
     }
+
+
+def _points(columns: Mapping[str, Column], names: Sequence[str]) -> dict[str, list[float | None]]:
+    return {name: [float(f"{value:.10g}") if np.isfinite(value) else None for value in columns[name]] for name in names}
 
 
 def _figures(model: RunModel) -> dict[str, Any]:
@@ -152,7 +158,8 @@ def _figures(model: RunModel) -> dict[str, Any]:
         "job": model.job,
         "wall": model.wall_s,
         "width": steps.width,
-        "curve": {name: [float(f"{v:.10g}") if np.isfinite(v) else None for v in curve[name]] for name in CURVE},
+        "curve": _points(curve, CURVE),
+        "scalars": [[name, _points(columns, SCALAR_CURVE)] for name, columns in steps.scalar_curves().items()],
         "outages": outages,
         "unrecovered": [{"step": last_step(one.generation), "kind": one.kind, "cause": one.cause} for one in fatal],
         "incidents": [

@@ -16,10 +16,11 @@ from rich.panel import Panel
 from rich.table import Table
 from rich.text import Text
 
+from holdfast.proto.scalars import GRAD_NORM, LEARNING_RATE, VALIDATION_LOSS
 from holdfast.proto.units import NONE, format_duration
 
+from ..records.buckets import Column
 from ..records.model import SPANS, Outage, RankState, RunModel
-from ..records.steps import Column
 from ..records.summary import LIVE, RunSummary, counted, number, summarize
 
 GREEN, RED, AMBER, BLUE, VIOLET, GREY = (f"color({n})" for n in (35, 197, 172, 33, 135, 244))
@@ -143,7 +144,17 @@ def heading(model: RunModel, summary: RunSummary, width: int) -> list[Text]:
         notes = [f"protection missing: {model.lapse}"]
     if bad := _bad_steps_and_devices(model, summary):
         notes.append(bad)
-    return [*first, progress(summary, width), *(line((f" {note}", AMBER)) for note in notes)]
+    return [*first, progress(summary, width), *_scalars(summary), *(line((f" {note}", AMBER)) for note in notes)]
+
+
+def _scalars(summary: RunSummary) -> list[Text]:
+    """One line. The validation losses come last, because a narrow terminal cuts off its end."""
+    labels = {GRAD_NORM: "grad norm", LEARNING_RATE: "lr"}
+    parts: list[str | tuple[str, str]] = []
+    for name in sorted(summary.scalars, key=lambda name: name not in labels):
+        label = labels.get(name, name.replace(VALIDATION_LOSS, "validation"))
+        parts += [(f" {label} ", GREY), f"{number(summary.scalars[name], '.4g')} "]
+    return [line(*parts)] if parts else []
 
 
 def _bad_steps_and_devices(model: RunModel, summary: RunSummary) -> str:

@@ -59,6 +59,9 @@ def _append(whole: RunModel, records: RunRecords, *, shift_s: float) -> None:
         commits["generation"] += generations
         commits["time"] += shift_s
         whole.add_commits(commits)
+    for scalars in records.scalars():
+        scalars["generation"] += generations
+        whole.steps.add_scalars(scalars)
     for event in RunRecords(records.events).new_events():
         event["time"] += shift_s
         if isinstance(event.get("generation"), int):

@@ -3,6 +3,7 @@
     events.jsonl                events; the leading coordinator appends to it
     events.d/steps-N.bin        commits (proto/lease.py) of incarnation N of rank 0; its agent appends to it
     events.d/losses-R-N.bin     the same of rank R, if it may have a loss that rank 0 lacks
+    events.d/scalars-N.bin      the scalars (proto/scalars.py) of that incarnation of rank 0
     events.d/host-N.json        a HostState; the host's agent replaces it
     events.d/host-N.stack       a request for the stacks of that host's ranks; the host's agent removes it
 
@@ -33,7 +34,7 @@ from .. import job_registry as registry
 from ..event_log import records_folder
 from .losses import awaited, mapped, with_losses
 from .model import HostState, RunModel
-from .steps import STEP, Commits
+from .steps import SCALAR, STEP, Commits, Scalars
 
 EVENTS: Final = "events.jsonl"
 LOGS: Final = "holdfast-logs"
@@ -57,10 +58,12 @@ class RunRecords:
         self.model = RunModel()
         self._read: dict[Path, int] = {}  # bytes read from each event record
         self._steps: dict[Path, int] = {}  # commits read from each step record
+        self._scalars: dict[Path, int] = {}
 
     def refresh(self) -> RunModel:
         """Read new records and return the model. Raises ConfigError if a file cannot be read."""
         try:
+            scalars = {path: path.stat().st_size // SCALAR.itemsize for path in self.files("scalars-*.bin")}
             there = {path: path.stat().st_size // STEP.itemsize for path in self.files("steps-*.bin")}
             if there and self._read:  # A reader that follows the job gets another chance.
                 last = next(reversed(there))
@@ -69,6 +72,8 @@ class RunRecords:
             for commits in _portions(self._steps, there):
                 self.model.add_commits(valid := self._completed(commits))
                 self.model.damaged += len(commits) - len(valid)
+            for portion in _portions(self._scalars, scalars, SCALAR):
+                self.model.steps.add_scalars(portion[portion["step"] > 0])
             for event in self.new_events():
                 self.model.add_event(event)
             for path in self.files("host-*.json"):
@@ -88,6 +93,11 @@ class RunRecords:
     def commits(self, read: dict[Path, int]) -> Iterator[Commits]:
         """Yield the model's commits in batches, and advance `read` (file -> commits read). Pass {} to get all."""
         return map(self._completed, _portions(read, self._steps))
+
+    def scalars(self, steps: range = range(1, 1 << 62), read: dict[Path, int] | None = None) -> Iterator[Scalars]:
+        """Like commits(), for the model's scalars that belong to these steps. Raises OSError."""
+        for portion in _portions({} if read is None else read, self._scalars, SCALAR):
+            yield portion[(portion["step"] >= steps.start) & (portion["step"] < steps.stop)]
 
     def _completed(self, commits: Commits) -> Commits:
         return with_losses(_valid(commits), self.files("losses-*.bin"))
@@ -127,11 +137,11 @@ class RunRecords:
                     self.model.damaged += 1
 
 
-def _portions(read: dict[Path, int], until: dict[Path, int]) -> Iterator[Commits]:
+def _portions(read: dict[Path, int], until: dict[Path, int], form: np.dtype[Any] = STEP) -> Iterator[Commits]:
     for path, count in until.items():
         for first in range(read.get(path, 0), count, PORTION):
             read[path] = min(count, first + PORTION)
-            yield np.fromfile(path, STEP, read[path] - first, offset=first * STEP.itemsize)
+            yield np.fromfile(path, form, read[path] - first, offset=first * form.itemsize)
 
 
 def _valid(commits: Commits) -> Commits:

@@ -301,6 +301,7 @@ class RunModel:
             lane.end(self.end, "retired")
         self._tolerate(self.end, 0)
         self.states.clear()
+        self.steps.launch += 1
         self.stop_reason = self.exit_reason = self.stall = self.lapse = ""
         return max([self.generation, self._fenced, *(segment.generation for segment in self.steps.segments[-1:])])
 

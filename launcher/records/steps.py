@@ -1,6 +1,6 @@
 """The step history of a run, in memory that does not grow with the number of steps. No I/O.
 
-    commits, in order ─┬─▶ buckets with mean, minimum and maximum; their width doubles when there are too many
+    commits, in order ─┬─▶ buckets (buckets.py), as for each scalar
                        ├─▶ one segment per generation
                        └─▶ the most recent commits, unchanged
 
@@ -9,24 +9,24 @@ on how the commits are batched.
 """
 
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final
 
 import numpy as np
 from numpy.typing import NDArray
 
-from holdfast.proto.lease import COMMIT, StepCommit
+from holdfast.proto.lease import COMMIT, StepCommit, StepScalar
+from holdfast.proto.scalars import NAME_BYTES, in_order
+
+from .buckets import Buckets, Column, where, without_repeated
 
 STEP: Final = np.dtype([(name, f"<{code}") for name, code in zip(StepCommit._fields, COMMIT.format[1:], strict=True)])
 Commits = NDArray[np.void]
-Column = NDArray[np.float64]
+SCALAR: Final = np.dtype(list(zip(StepScalar._fields, ("<d", "<q", "<i", "<i", f"S{NAME_BYTES}"), strict=True)))
+Scalars = NDArray[np.void]
 
-BUCKETS: Final = 2000
 RECENT: Final = 240
-_MERGE: Final[dict[str, np.ufunc]] = {
-    **dict.fromkeys(("count", "losses", "loss", "seconds", "tokens"), np.add),
-    **dict.fromkeys(("index", "loss_min", "seconds_min"), np.fmin),
-    **dict.fromkeys(("position", "time", "loss_max", "seconds_max"), np.fmax),
-}
+NAMES: Final = 64
+"""The most scalars that get a curve."""
 
 
 @dataclass(slots=True)
@@ -50,10 +50,12 @@ class StepHistory:
     def __init__(self) -> None:
         self.segments: list[Segment] = []
         self.recent: Commits = np.empty(0, STEP)
-        self.count = 0
-        self.width = 1
-        """Number of commits per bucket."""
-        self._buckets: dict[str, Column] = {name: np.empty(0) for name in _MERGE}
+        self.launch = 0
+        """The launch of an experiment whose records are being added."""
+        self.newest: dict[str, float] = {}
+        """The last value of each scalar."""
+        self._buckets = Buckets("loss", "seconds", "tokens")
+        self._scalars: dict[str, Buckets] = {}
         self._offsets: dict[int, int] = {}
 
     def add(self, commits: Commits) -> None:
@@ -70,26 +72,26 @@ class StepHistory:
             segment.count += len(part)
             segment.seconds += float(part["seconds"].sum())
         self.recent = np.concatenate([self.recent, commits[-RECENT:]])[-RECENT:]
-        self._merge(commits)
+        self._buckets.add(self.positions(commits), commits, self.launch)
 
-    def _merge(self, commits: Commits) -> None:
-        finite = np.isfinite(commits["loss"])
-        new = {
-            "index": self.count + np.arange(len(commits)),
-            "count": np.ones(len(commits)),
-            "position": self.positions(commits),
-            "losses": finite,
-            "loss": np.where(finite, commits["loss"], 0.0),
-            **dict.fromkeys(("loss_min", "loss_max"), np.where(finite, commits["loss"], np.nan)),
-            **dict.fromkeys(("seconds", "seconds_min", "seconds_max"), commits["seconds"]),
-            **{name: commits[name] for name in ("time", "tokens")},
-        }
-        self.count += len(commits)
-        while self.count > self.width * BUCKETS:
-            self.width *= 2
-        both = {name: np.concatenate([old, new[name]]) for name, old in self._buckets.items()}
-        starts = np.flatnonzero(np.diff(both["index"].astype(np.int64) // self.width, prepend=-1))
-        self._buckets = {name: merge.reduceat(both[name], starts) for name, merge in _MERGE.items()}
+    def add_scalars(self, scalars: Scalars) -> None:
+        """Add the next scalars of the record, after their commits."""
+        for stored in dict.fromkeys(scalars["name"].tolist()):
+            name = stored.decode(errors="replace")
+            if name in self._scalars or len(self._scalars) < NAMES:
+                own = scalars[scalars["name"] == stored]
+                self._scalars.setdefault(name, Buckets("value")).add(self.positions(own), own, self.launch)
+                self.newest[name] = float(own["value"][-1])
+
+    @property
+    def count(self) -> int:
+        """Number of commits."""
+        return self._buckets.count
+
+    @property
+    def width(self) -> int:
+        """Number of commits per bucket."""
+        return self._buckets.width
 
     def position(self, trainer: int, step: int) -> int:
         """Return the position of a trainer's step within the entire run."""
@@ -112,19 +114,24 @@ class StepHistory:
         return found
 
     def kept(self, commits: Commits) -> NDArray[np.bool_]:
-        """Return a mask of the commits that were not rolled back."""
+        """Return a mask of the commits or scalars that were not rolled back."""
+        return self._kept(commits["generation"], self.positions(commits))
+
+    def _kept(self, generations: NDArray[Any], positions: NDArray[Any]) -> NDArray[np.bool_]:
         until = self.kept_until()
-        generations, where = np.unique(commits["generation"], return_inverse=True)
-        limits = np.array([until.get(int(generation), -1) for generation in generations])
-        kept: NDArray[np.bool_] = self.positions(commits) <= limits[where]
+        distinct, places = np.unique(generations, return_inverse=True)
+        limits = np.array([until.get(int(generation), -1) for generation in distinct])
+        kept: NDArray[np.bool_] = positions <= limits[places]
         return kept
 
     def curve(self) -> dict[str, Column]:
         """Return columns by position, without rolled-back buckets. Loss, seconds and tokens are means."""
-        position = self._buckets["position"]
-        later = np.minimum.accumulate(np.append(position, np.inf)[::-1])[::-1][1:]
-        found = {name: column[position < later] for name, column in self._buckets.items()}
-        found["loss"] /= np.where(found["losses"] > 0, found["losses"], np.nan)
-        found["seconds"] /= found["count"]
-        found["tokens"] /= found["count"]
-        return found
+        return without_repeated(self._buckets.columns())
+
+    def scalar_curves(self) -> dict[str, dict[str, Column]]:
+        """Like curve(), with a column "value" for each scalar."""
+        every = {name: self._scalars[name].columns() for name in in_order(self._scalars)}
+        return {
+            name: without_repeated(where(columns, self._kept(columns["generation"], columns["position"])))
+            for name, columns in every.items()
+        }

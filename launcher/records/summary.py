@@ -9,6 +9,7 @@ from typing import Final
 
 import numpy as np
 
+from holdfast.proto.scalars import in_order
 from holdfast.proto.units import NONE
 
 from .goodput import USEFUL, time_spent
@@ -52,6 +53,8 @@ class RunSummary:
     """What --audit-every has checked: "steps", "products", "recomputed_steps" and "unchecked_steps"."""
     replicas_differ: bool = False
     launches: list[Launch] = field(default_factory=list)
+    scalars: dict[str, float | None] = field(default_factory=dict)
+    """The newest of each validation loss, and of the gradient norm and the learning rate."""
 
     @property
     def audit(self) -> str:
@@ -108,7 +111,7 @@ def summarize(model: RunModel, now: float) -> RunSummary:
         hosts=len(model.names),
         step=step,
         until=until,
-        loss=loss if loss is not None and math.isfinite(loss) else None,
+        loss=_finite(loss),
         step_s=step_s,
         tokens_per_s=rate,
         left_s=left_s,
@@ -128,10 +131,15 @@ def summarize(model: RunModel, now: float) -> RunSummary:
         audited=dict(model.audited),
         replicas_differ=model.has_unequal_replicas,
         launches=model.launches,
+        scalars={name: _finite(model.steps.newest[name]) for name in in_order(model.steps.newest)},
         excluded_devices=[
             {"host": one.host, "device": one.device, "reason": one.reason} for one in model.excluded.values()
         ],
     )
+
+
+def _finite(value: float | None) -> float | None:
+    return value if value is not None and math.isfinite(value) else None
 
 
 def verdicts(outages: Iterable[Outage]) -> str:

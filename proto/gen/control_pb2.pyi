@@ -442,7 +442,14 @@ class Restored(_message.Message):
     def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., sources: _Optional[_Iterable[_Union[Fetched, _Mapping]]] = ..., note: _Optional[str] = ..., inexact_since: _Optional[int] = ..., restored_ns: _Optional[int] = ..., doubt: _Optional[str] = ..., choice: _Optional[_Union[RebuildChoice, _Mapping]] = ..., unprotected: _Optional[_Iterable[str]] = ..., compares: bool = ..., lost: _Optional[_Iterable[str]] = ..., data_changes: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Committed(_message.Message):
-    __slots__ = ("generation", "step", "loss", "first", "protected_placement", "protected_step", "committed_ns", "sealed_step", "due_step", "snapshot_every", "obstacle")
+    __slots__ = ("generation", "step", "loss", "first", "protected_placement", "protected_step", "committed_ns", "sealed_step", "due_step", "snapshot_every", "obstacle", "scalars")
+    class ScalarsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: float
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[float] = ...) -> None: ...
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     LOSS_FIELD_NUMBER: _ClassVar[int]
@@ -454,6 +461,7 @@ class Committed(_message.Message):
     DUE_STEP_FIELD_NUMBER: _ClassVar[int]
     SNAPSHOT_EVERY_FIELD_NUMBER: _ClassVar[int]
     OBSTACLE_FIELD_NUMBER: _ClassVar[int]
+    SCALARS_FIELD_NUMBER: _ClassVar[int]
     generation: int
     step: int
     loss: float
@@ -465,7 +473,8 @@ class Committed(_message.Message):
     due_step: int
     snapshot_every: int
     obstacle: str
-    def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., loss: _Optional[float] = ..., first: bool = ..., protected_placement: _Optional[int] = ..., protected_step: _Optional[int] = ..., committed_ns: _Optional[int] = ..., sealed_step: _Optional[int] = ..., due_step: _Optional[int] = ..., snapshot_every: _Optional[int] = ..., obstacle: _Optional[str] = ...) -> None: ...
+    scalars: _containers.ScalarMap[str, float]
+    def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., loss: _Optional[float] = ..., first: bool = ..., protected_placement: _Optional[int] = ..., protected_step: _Optional[int] = ..., committed_ns: _Optional[int] = ..., sealed_step: _Optional[int] = ..., due_step: _Optional[int] = ..., snapshot_every: _Optional[int] = ..., obstacle: _Optional[str] = ..., scalars: _Optional[_Mapping[str, float]] = ...) -> None: ...
 
 class StepRedone(_message.Message):
     __slots__ = ("generation", "step", "trigger", "cause", "action", "rank", "microbatch", "layer", "samples", "operator")
@@ -1540,7 +1549,14 @@ class Lapse(_message.Message):
     def __init__(self, cause: _Optional[str] = ..., reason: _Optional[str] = ..., seconds: _Optional[float] = ..., protected_step: _Optional[int] = ...) -> None: ...
 
 class StatusReply(_message.Message):
-    __slots__ = ("job", "standby", "generation", "state", "world_size", "max_ranks", "trainer", "step", "loss", "recoveries", "exactness", "ranks", "hosts", "waiting", "redundancy", "stages", "stragglers", "bad_devices", "stall", "lapse", "tls_options", "seed")
+    __slots__ = ("job", "standby", "generation", "state", "world_size", "max_ranks", "trainer", "step", "loss", "scalars", "recoveries", "exactness", "ranks", "hosts", "waiting", "redundancy", "stages", "stragglers", "bad_devices", "stall", "lapse", "tls_options", "seed")
+    class ScalarsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: float
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[float] = ...) -> None: ...
     JOB_FIELD_NUMBER: _ClassVar[int]
     STANDBY_FIELD_NUMBER: _ClassVar[int]
     GENERATION_FIELD_NUMBER: _ClassVar[int]
@@ -1550,6 +1566,7 @@ class StatusReply(_message.Message):
     TRAINER_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     LOSS_FIELD_NUMBER: _ClassVar[int]
+    SCALARS_FIELD_NUMBER: _ClassVar[int]
     RECOVERIES_FIELD_NUMBER: _ClassVar[int]
     EXACTNESS_FIELD_NUMBER: _ClassVar[int]
     RANKS_FIELD_NUMBER: _ClassVar[int]
@@ -1572,6 +1589,7 @@ class StatusReply(_message.Message):
     trainer: int
     step: int
     loss: float
+    scalars: _containers.ScalarMap[str, float]
     recoveries: int
     exactness: Exactness
     ranks: _containers.RepeatedCompositeFieldContainer[RankRow]
@@ -1585,7 +1603,7 @@ class StatusReply(_message.Message):
     lapse: Lapse
     tls_options: str
     seed: str
-    def __init__(self, job: _Optional[str] = ..., standby: bool = ..., generation: _Optional[int] = ..., state: _Optional[str] = ..., world_size: _Optional[int] = ..., max_ranks: _Optional[int] = ..., trainer: _Optional[int] = ..., step: _Optional[int] = ..., loss: _Optional[float] = ..., recoveries: _Optional[int] = ..., exactness: _Optional[_Union[Exactness, _Mapping]] = ..., ranks: _Optional[_Iterable[_Union[RankRow, _Mapping]]] = ..., hosts: _Optional[_Iterable[_Union[HostRow, _Mapping]]] = ..., waiting: _Optional[_Iterable[int]] = ..., redundancy: _Optional[_Union[RedundancyRow, _Mapping]] = ..., stages: _Optional[_Iterable[_Union[StageRow, _Mapping]]] = ..., stragglers: _Optional[_Iterable[_Union[StragglerRow, _Mapping]]] = ..., bad_devices: _Optional[_Iterable[_Union[DeviceRow, _Mapping]]] = ..., stall: _Optional[_Union[StallRow, _Mapping]] = ..., lapse: _Optional[_Union[Lapse, _Mapping]] = ..., tls_options: _Optional[str] = ..., seed: _Optional[str] = ...) -> None: ...
+    def __init__(self, job: _Optional[str] = ..., standby: bool = ..., generation: _Optional[int] = ..., state: _Optional[str] = ..., world_size: _Optional[int] = ..., max_ranks: _Optional[int] = ..., trainer: _Optional[int] = ..., step: _Optional[int] = ..., loss: _Optional[float] = ..., scalars: _Optional[_Mapping[str, float]] = ..., recoveries: _Optional[int] = ..., exactness: _Optional[_Union[Exactness, _Mapping]] = ..., ranks: _Optional[_Iterable[_Union[RankRow, _Mapping]]] = ..., hosts: _Optional[_Iterable[_Union[HostRow, _Mapping]]] = ..., waiting: _Optional[_Iterable[int]] = ..., redundancy: _Optional[_Union[RedundancyRow, _Mapping]] = ..., stages: _Optional[_Iterable[_Union[StageRow, _Mapping]]] = ..., stragglers: _Optional[_Iterable[_Union[StragglerRow, _Mapping]]] = ..., bad_devices: _Optional[_Iterable[_Union[DeviceRow, _Mapping]]] = ..., stall: _Optional[_Union[StallRow, _Mapping]] = ..., lapse: _Optional[_Union[Lapse, _Mapping]] = ..., tls_options: _Optional[str] = ..., seed: _Optional[str] = ...) -> None: ...
 
 class StallRow(_message.Message):
     __slots__ = ("step", "seconds", "diagnosis", "suspects", "links", "groups")

@@ -299,6 +299,8 @@ class Committed:
     """The interval between snapshots that the ranks have chosen; 0 if it is fixed."""
     obstacle: str = ""
     """What keeps this rank's snapshots or its host's parity from completing."""
+    scalars: Mapping[str, float] = field(default_factory=dict)
+    """From rank 0: the newest of each of the numbers in proto/scalars.py."""
 
 
 @dataclass(frozen=True, slots=True)

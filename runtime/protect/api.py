@@ -138,6 +138,8 @@ class Protected:
             loss: The loss to show in `holdfast status`, `holdfast top` and `holdfast report`.
             metrics: Scores of the weights after this step, such as `{"val_loss": 1.9}`. A checkpoint of this step
                 records them for `holdfast ckpt merge` and `prune`. If ranks differ, the lowest rank's value counts.
+                The report shows rank 0's "grad_norm", its "lr" in place of the optimizer's, and each loss with a word
+                such as "val" or "eval" in its name.
 
         Raises:
             ConfigError: The state contains something that cannot be snapshotted, or a metric is not a single number.

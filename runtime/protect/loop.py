@@ -304,14 +304,14 @@ class ProtectedLoop:
         for observer in self._observers:
             observer.resumed()
 
-    def wait_for_copy(self, *_: Any) -> None:
+    def wait_for_copy(self, optimizer: object = None) -> None:
         """Wait until the snapshot copy is complete, because an optimizer is about to change the state."""
         self._updated = True
         self._counter.pause()
         self._snapshotter.wait_before_update()
         self._guard.updating()
         self._checks.before_update(in_loop=not self._counter.is_first or self.progress.announces_start)
-        self._counter.updating()
+        self._counter.updating(optimizer)
         if self._counter.is_first and self.restorer.has_variables:
             self.restorer.first_step_ends(is_committing=False)
 

@@ -6,6 +6,7 @@ from typing import Any
 
 from holdfast.proto.lease import Phase, Word
 from holdfast.proto.messages.slow_ranks import OPTIMIZER, SCRIPT
+from holdfast.proto.scalars import LEARNING_RATE, scalars_in
 
 from ..base.rank.session import Session
 from ..base.snapshot.writer import Snapshots
@@ -29,6 +30,7 @@ class StepCounter:
         self._comparison = comparison
         self._pace = pace
         self._began_s = 0.0
+        self._rate: dict[str, float] = {}  # of the first update in this step
 
     def start(self) -> None:
         """Call when a generation hands control to the script."""
@@ -61,8 +63,12 @@ class StepCounter:
         pipeline = self._state.pipeline
         return self._pace.phases.reading(batches, str(pipeline.place.stages) if pipeline and has_workers else "")
 
-    def updating(self) -> None:
+    def updating(self, optimizer: object = None) -> None:
         """Call when an optimizer's step begins."""
+        if not self._rate and (groups := getattr(optimizer, "param_groups", None)):
+            rate = groups[0].get("lr")
+            if isinstance(rate, int | float):  # Reading a tensor could wait for the device.
+                self._rate = {LEARNING_RATE: rate}
         self._comparison.updating()
         self._pace.enter(OPTIMIZER)
 
@@ -86,6 +92,11 @@ class StepCounter:
         state.born = session.generation
         now_s = time.monotonic()
         self._lease.committed(state.step, loss, now_s - self._began_s, 0, session.trainer)
+        step, metrics = state.metrics
+        self._lease.measured(
+            state.step, self._rate | scalars_in(metrics if step == state.step else {}), session.trainer
+        )
+        self._rate = {}
         self._pace.committed(now_s - self._began_s)
         self._began_s = now_s
         session.committed(state.step, loss, self._snapshots.durability, first=self.is_first)

@@ -13,7 +13,8 @@ class UpdateHooks:
     """Create it before any other optimizer hook that may change the state, so that it runs first."""
 
     def __init__(self, state: ScriptState, objects: Iterable[object]) -> None:
-        self.before_update: Callable[[], None] = lambda: None
+        self.before_update: Callable[[object], None] = lambda _: None
+        """Gets the optimizer, if that is known."""
         self.after_update: Callable[[], None] = lambda: None
         layers = [layer for value in objects if isinstance(value, Optimizer) for layer in layers_of(value)]
         # An optimizer wrapper may have no hooks, or never call them.
@@ -22,5 +23,5 @@ class UpdateHooks:
         self.post_handles = [after_step(layer, lambda *_: self.after_update()) for layer in hookable]
         self.handles += state.hook_updates(self._on_step)
 
-    def _on_step(self, *_: object) -> None:
-        self.before_update()
+    def _on_step(self, optimizer: object = None, *_: object) -> None:
+        self.before_update(optimizer)

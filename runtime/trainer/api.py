@@ -64,7 +64,8 @@ class StepResult:
     loss: float
     """Mean loss over the global batch; NaN if the total count is 0 (for example, if all targets are padding)."""
     validation_loss: float | None
-    """Mean loss over the validated samples, weighted by their targets, or None if no validation was due."""
+    """Mean loss over the validated samples, weighted by their targets, or None if no validation was due. With
+    several validation sets, it is the first one's."""
     tokens: int
     """Number of elements in all targets of the global batch."""
     seconds: float
@@ -86,7 +87,10 @@ class StepResult:
     metrics: dict[str, float] = field(default_factory=dict, hash=False)
     """The values returned by `Trainer(metrics=...)`, averaged over the global batch like the loss."""
     validation_metrics: dict[str, float] = field(default_factory=dict, hash=False)
-    """The same metrics on the validation data; empty if no validation was due at this step."""
+    """The same metrics on the validation data, as "SET/METRIC" if the sets have names; empty if no validation was due
+    at this step."""
+    validation_losses: dict[str, float] = field(default_factory=dict, hash=False)
+    """The loss of each named validation set; empty if no validation was due at this step."""
 
 
 class Step:
@@ -185,7 +189,8 @@ class Trainer:
             the masters from float32 gradients and has float32 state, and the weights are the rounded masters. With
             `dtype`, the masters start from the model's unrounded values. Snapshots and checkpoints store them as the
             state "fp32", and ZeRO-1 shards them. The next update overwrites any other change to such a weight.
-        validation: Validation data, in any form that `data` accepts. It is evaluated inside `step.run()`.
+        validation: Validation data, in any form that `data` accepts, or a dictionary of such sets by name. It is
+            evaluated inside `step.run()`. The first set's loss ranks the checkpoints.
         validate_every: Steps between validations; 0 disables validation.
         validation_microbatches: A number scores at most that many microbatches, and the job warns once if that leaves
             samples out. An endless stream needs one. By default, each sample of `validation` is scored once. "all"
@@ -574,6 +579,7 @@ class Trainer:
             ledger=report.ledger,
             metrics=dict(report.metrics),
             validation_metrics=dict(validation_metrics),
+            validation_losses=dict(validation.losses) if validation is not None and validation_loss is not None else {},
         )
 
 

@@ -97,8 +97,7 @@ class TrainerConfig:
             raise ConfigError("shadows=True applies only to swapped stages: also pass swap=True")
         if self.clip_norm is not None and not self.clip_norm > 0:
             raise ConfigError(f"clip_norm must be above 0, got {self.clip_norm}")
-        if self.validate_every and self.validation is None:
-            raise ConfigError("validate_every is set but no validation data is given")
+        self._check_validation()
         if self.autocast not in (None, torch.bfloat16, torch.float16):
             raise ConfigError(f"autocast must be torch.bfloat16 or torch.float16, got {self.autocast!r}")
         scale = self.loss_scale
@@ -115,6 +114,16 @@ class TrainerConfig:
         if _has_own_buffers(self.loss) and all(kept is not self.loss for kept in self.state.values()):
             name = "loss" if "loss" not in self.state else "loss function"
             object.__setattr__(self, "state", {**self.state, name: self.loss})
+
+    def _check_validation(self) -> None:
+        sets = self.validation_sets
+        if self.validate_every and self.validation is None:
+            raise ConfigError("validate_every is set but no validation data is given")
+        if _has_names(self.validation) and (not sets or "" in sets or any(data is None for data in sets.values())):
+            raise ConfigError("a dictionary as validation needs at least one entry, each with a name and with data")
+        streams = [id(data) for data in sets.values() if not has_random_access(data)]
+        if len(set(streams)) < len(streams):
+            raise ConfigError("two validation sets are the same stream, which has only one position: create another")
 
     def _check_sharding(self) -> None:
         if self.zero not in (None, 0, 1, 2, 3) or isinstance(self.zero, bool):
@@ -229,6 +238,13 @@ class TrainerConfig:
         return self.batch_size // self.microbatch_size
 
     @property
+    def validation_sets(self) -> Mapping[str, Any]:
+        """The validation data by name. Data that was passed without a name has an empty one."""
+        if _has_names(self.validation):
+            return dict(self.validation)
+        return {} if self.validation is None else {"": self.validation}
+
+    @property
     def validation_limit(self) -> int | None:
         """The most microbatches that a validation scores; None for all."""
         if isinstance(self.validation_microbatches, str):
@@ -243,6 +259,11 @@ class TrainerConfig:
     def validation_round(self) -> int:
         """How many microbatches of a validation run together."""
         return min(self.step_microbatches, self.validation_limit or self.step_microbatches)
+
+
+def _has_names(data: object) -> bool:
+    """A dictionary with other keys is a map-style dataset."""
+    return isinstance(data, Mapping) and all(isinstance(key, str) for key in data)
 
 
 def _has_own_buffers(loss: object) -> bool:

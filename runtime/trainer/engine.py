@@ -322,7 +322,7 @@ class Engine:
         """Close the data sources after training."""
         self.prefetcher.source.close()
         if self.validation is not None:
-            self.validation.data.close()
+            self.validation.close()
 
     @property
     def group(self) -> Group:

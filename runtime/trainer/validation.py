@@ -8,6 +8,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
+from dataclasses import replace
 
 import torch
 
@@ -15,6 +16,7 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.lease import Phase
 from holdfast.proto.log import terminal
 from holdfast.proto.planning.plan import Partition, Plan
+from holdfast.proto.scalars import VALIDATION_LOSS
 
 from ..base.data.microbatch import Batch
 from ..base.rank.config import Identity
@@ -32,21 +34,20 @@ from .validation_weights import CountedLoss, ValidationTargets, size_of
 
 
 class Validation:
-    """A job's validation data and its latest result."""
+    """A job's validation sets and their latest results."""
 
     def __init__(self, config: TrainerConfig, layout: Layout | None, identity: Identity, lease: Lease) -> None:
         """Open the data and fork its worker processes. `layout` is None until a model is traced. Raises ConfigError."""
         self._config = config
         self._rank = identity.rank
         self._lease = lease
-        self.data: ValidationDataset | ValidationStream
-        if has_random_access(config.validation):
-            own = wanted(layout.validation(config.validation_round), self._rank) if layout is not None else {0: 1}
-            self.data = ValidationDataset(config, own)
-        else:
-            self.data = ValidationStream(config, is_first_process=not identity.incarnation, notifies=not identity.rank)
+        self._sets = {
+            name: _opened(replace(config, validation=data), layout, identity)
+            for name, data in config.validation_sets.items()
+        }
+        self._data = next(iter(self._sets.values()))  # the set that is being scored
         self._warns = not (identity.rank or identity.incarnation)
-        if self.data.is_partial and config.validate_every and self._warns:
+        if any(data.is_partial for data in self._sets.values()) and config.validate_every and self._warns:
             terminal.warning(
                 f"validation scores only the first {config.validation_limit} of its data's microbatches: omit "
                 "validation_microbatches to score every sample"
@@ -57,9 +58,11 @@ class Validation:
         self._model: SplitModel | None = None
         self._scored: list[int] = []  # the microbatches of a round whose loss this rank reports
         self._sizes: dict[int, int] = {}  # of the current round's microbatches
-        self._targets: ValidationTargets | None = None
+        self._targets: dict[str, ValidationTargets] = {}
         self.newest: tuple[int, float] | None = None
-        """Step and loss of the latest validation in this generation."""
+        """Step of the latest validation in this generation, and the loss of its first set."""
+        self.losses: dict[str, float] = {}
+        """The latest loss of each set that has a name."""
         self.metrics: dict[str, float] = {}
         """Metrics of the latest validation."""
 
@@ -73,7 +76,8 @@ class Validation:
     ) -> None:
         """Set up validation after the layers of a partition are built. For `names`, see DataSource."""
         plan = layout.validation(self._config.validation_round, division)  # has at least one path per replica
-        self.data.follow(wanted(plan, self._rank, every_hop=model is not None), names)
+        for data in self._sets.values():
+            data.follow(wanted(plan, self._rank, every_hop=model is not None), names)
         self._executor = make_executor(plan)
         self._model = model
         ending = [at for at, path in enumerate(plan.paths) if path.hops[-1].rank == self._rank]
@@ -84,7 +88,19 @@ class Validation:
         assert self._executor is not None
         self._executor.attach(group)
         self.newest = None
-        self._targets = None
+        self._targets = {}
+
+    def close(self) -> None:
+        """Stop the data's workers."""
+        for data in self._sets.values():
+            data.close()
+
+    @property
+    def scalars(self) -> dict[str, float]:
+        """The latest losses, by their names in the run's records."""
+        assert self.newest is not None
+        named = {f"{VALIDATION_LOSS}/{name}": loss for name, loss in self.losses.items()}
+        return named or {VALIDATION_LOSS: self.newest[1]}
 
     def is_due(self, step: int) -> bool:
         """Whether the state after `step` has yet to be validated."""
@@ -97,33 +113,45 @@ class Validation:
 
     def run(self, group: Group, step: int) -> tuple[int, float]:
         """Validate the state after `step`. Raises Fenced, PeerLost or ConfigError."""
+        scores = {name: self._score(group, name) for name in self._sets}
+        self.losses = {name: loss for name, (loss, _) in scores.items() if name}
+        self.metrics = {
+            f"{name}/{metric}" if name else metric: value
+            for name, (_, metrics) in scores.items()
+            for metric, value in metrics.items()
+        }
+        self.newest = (step, next(iter(scores.values()))[0])
+        return self.newest
+
+    def _score(self, group: Group, name: str) -> tuple[float, dict[str, float]]:
+        """Return the loss and the metrics of one set."""
         assert self._executor is not None
-        if self._targets is None and self._model is not None and self._model.ignore_indices:
-            self._targets = self._count_targets(group, self._model.ignore_indices)
+        self._data = self._sets[name]
+        if name not in self._targets and self._model is not None and self._model.ignore_indices:
+            self._targets[name] = self._count_targets(group, self._model.ignore_indices)
+        targets = self._targets.get(name)
         losses = Sums()
         metrics = Sums()
         with self.loss.validating() if self.loss is not None else nullcontext():
             for part in self._rounds(group):
                 outcome = self._executor.run(
-                    part.number, self, None, first=part.microbatches, targets=self._targets, mean_count=math.nan
+                    part.number, self, None, first=part.microbatches, targets=targets, mean_count=math.nan
                 )
                 self._add(outcome, losses, metrics)
         self._lease.renew(Phase.WAITING)
         loss = losses.gather(group)["loss"]
-        self.metrics = metrics.gather(group) if self._config.metrics is not None else {}
-        self.newest = (step, loss)
-        return self.newest
+        return loss, metrics.gather(group) if self._config.metrics is not None else {}
 
     def microbatch(self, step: int, microbatch: int) -> Batch:
         """Read a microbatch of the current round for the executor, and note its size."""
-        batch = self.data.microbatch(step, microbatch)
+        batch = self._data.microbatch(step, microbatch)
         self._sizes[microbatch] = size_of(batch)
         return batch
 
     def _rounds(self, group: Group) -> Iterator[Round]:
         """Yield each round once all ranks have it, which also keeps a first stage from running far ahead."""
         self._lease.renew(Phase.USER)
-        for part in self.data.rounds():
+        for part in self._data.rounds():
             self._lease.renew(Phase.WAITING)
             rows = group.allgather(torch.tensor(part, dtype=torch.int64))
             for rank in (rank for rank, row in zip(group.ranks, rows, strict=True) if not row.equal(rows[0])):
@@ -141,7 +169,7 @@ class Validation:
             f"ranks {group.ranks[0]} and {rank} have different validation data. Pass the same data on every rank: do "
             "not shard it by rank or draw it from a generator with a rank-dependent seed"
         )
-        if self._config.validation_limit is None:
+        if self._data.limit is None:
             raise ConfigError(message)
         if self._warns:
             self._warns = False
@@ -152,7 +180,7 @@ class Validation:
         counts: Counter[str] = Counter()
         size = 0
         for part in self._rounds(group):
-            batches = [self.data.microbatch(part.number, at) for at in self._scored if at < part.microbatches]
+            batches = [self._data.microbatch(part.number, at) for at in self._scored if at < part.microbatches]
             counts.update(count_targets((inputs for inputs, _ in batches), ignore_indices))
             size += sum(map(size_of, batches))
         rows = allgather_json(group, [counts, size]).values()
@@ -169,6 +197,14 @@ class Validation:
             weight = size if has_class_weights else count
             own = outcome.metrics.get(microbatch, {})
             metrics.add({name: _counted(*metric, weight=weight) for name, metric in own.items()})
+
+
+def _opened(config: TrainerConfig, layout: Layout | None, identity: Identity) -> ValidationDataset | ValidationStream:
+    """`config.validation` is one set."""
+    if not has_random_access(config.validation):
+        return ValidationStream(config, is_first_process=not identity.incarnation, notifies=not identity.rank)
+    own = wanted(layout.validation(config.validation_round), identity.rank) if layout is not None else {0: 1}
+    return ValidationDataset(config, own)
 
 
 def _counted(value: Scalar, count: Scalar, *, weight: float) -> tuple[float, float]:

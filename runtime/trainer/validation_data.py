@@ -49,6 +49,7 @@ class ValidationDataset:
 
     def __init__(self, config: TrainerConfig, wanted: Mapping[int, int]) -> None:
         data = config.validation
+        self.limit = config.validation_limit
         self._order = single_pass(
             data,
             size=config.microbatch_size,
@@ -88,6 +89,7 @@ class ValidationStream:
     def __init__(self, config: TrainerConfig, *, is_first_process: bool, notifies: bool) -> None:
         """Read and retain a limited number of microbatches. Without a limit, each pass rewinds the stream instead."""
         self._stream = _rewindable(in_microbatches(config.validation, config.microbatch_size))
+        self.limit = config.validation_limit
         self._seed = config.seed
         self._items_max = ENDLESS_FROM + (length_of(config.validation) or 0)
         self._width = config.validation_round

@@ -26,6 +26,7 @@ from holdfast.proto.messages.rank import Fetched, Form, HeldBefore, Join, Restor
 from holdfast.proto.messages.slow_ranks import SCRIPT
 from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition
 from holdfast.proto.recovery.durability import Holdings
+from holdfast.proto.scalars import GRAD_NORM, LEARNING_RATE
 
 from .. import registry
 from ..base.device.determinism import is_repeatable
@@ -225,7 +226,8 @@ class Worker:
     def _protection(self) -> Protection:
         engine = self.engine
         objects = [*engine.state.modules.values(), *engine.state.user.values(), engine.loop, engine.prefetcher]
-        objects += [engine.state.optimizer, engine.state.scheduler, engine.config.data, engine.config.validation]
+        objects += [engine.state.optimizer, engine.state.scheduler, engine.config.data]
+        objects += engine.config.validation_sets.values()
         objects += [engine.model.module] if engine.model is not None else []
         optimizers = [layer for member in members_of(engine.state.optimizer) for layer in layers_of(member)]
         return Protection(
@@ -250,10 +252,13 @@ class Worker:
             self.session.fail(reason)
 
     def _record_values(self) -> None:
-        """Pass the newest step's values to the agent, which records them for `holdfast replay`."""
+        """Pass the newest step's values to the agent, which records them for `holdfast replay` and the report."""
         if (report := self.engine.report) is not None:
             values = StepValues(self.session.trainer, report.step, report.loss, report.grad_norm, report.ledger)
             self.session.lease.page.add_values(values)
+            self.session.lease.measured(
+                report.step, {GRAD_NORM: report.grad_norm, LEARNING_RATE: report.lr}, self.session.trainer
+            )
 
     def _ready(self, *, redo: bool) -> Holdings:
         """Wait until the optimizer may modify the state: any migration and the previous snapshot are complete."""
@@ -305,6 +310,7 @@ class Worker:
             step, loss = validation.run(self.engine.group, self.step)
             if self.engine.rank == 0:
                 self.snapshots.saver.validated(step, loss, self.session.trainer)
+                self.session.lease.measured(step, validation.scalars, self.session.trainer)
 
     # ---- generations --------------------------------------------------------------------------------
 

@@ -18,6 +18,7 @@ import pytest
 import torch
 
 from holdfast.benchmarks.testing.ranks import Rank, run_ranks
+from holdfast.launcher.records.files import open_run
 
 from support import (
     jobs,
@@ -134,6 +135,11 @@ def test_tied_bf16_checkpointed_interleaved_chunks_end_as_one_process_does(tmp_p
     assert_survived(run, faults)
     assert [event["outcome"] for event in run.events if event["event"] == "recovery"] == ["exact"] * 2, run.err
     assert_equal(run, reference)
+    curves = open_run(str(folder)).model.steps.scalar_curves()
+    assert curves["validation_loss"]["position"].tolist() == [4, 8]
+    last = {name: curve["value"][-1] for name, curve in curves.items()}
+    assert f"validation {last['validation_loss']:.4f}" in reference.out.splitlines()[-2]
+    assert f"grad norm {last['grad_norm']:.3f}  lr {last['learning_rate']:.2e}" in reference.out.splitlines()[-1]
 
 
 @pytest.mark.long

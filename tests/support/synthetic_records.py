@@ -6,6 +6,9 @@ from typing import Any
 
 import numpy as np
 
+from holdfast.proto.lease import SCALAR, StepScalar
+from holdfast.proto.scalars import stored_name
+
 
 class SyntheticRecords:
     """Writes the records of a simulated run with 8 ranks per host. `now` is the simulated time.
@@ -42,6 +45,11 @@ class SyntheticRecords:
         with self.steps.open("ab") as file:
             file.write(commits.tobytes())
         self.step, self.now = self.step + count, self.now + count * seconds
+
+    def measure(self, step: int, **scalars: float) -> None:
+        with self.steps.with_name("scalars-00000000.bin").open("ab") as file:
+            for name, value in scalars.items():
+                file.write(SCALAR.pack(*StepScalar(value, step, self.generation, 1, stored_name(name))))
 
     def fail(self, rank: int, reason: str = "SIGKILL", back: int = 0, reform_s: float = 2.0) -> None:
         """Lose a rank 0.5 s into a step. Detection takes 0.25 s; the restore and the next step take 1 s each."""

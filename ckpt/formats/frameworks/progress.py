@@ -9,11 +9,12 @@ from collections.abc import Mapping
 from pathlib import Path, PureWindowsPath
 from typing import Any, Final
 
+from holdfast.proto.scalars import VALIDATION
+
 from ..torch_files.read import number
 
 _MID_EPOCH: Final = r"'every_n_train_steps': [1-9]|'train_time_interval': (?!None)"
 """Matches the key under which Lightning stores the state of such a ModelCheckpoint."""
-_VALIDATION: Final = r"(?i)(?<![a-z])(e?val|valid|validation|dev|test)(?![a-z])"
 
 
 def trainer_progress(state: Any) -> dict[str, Any]:
@@ -54,7 +55,7 @@ def lightning_progress(path: Path, value: Mapping[str, Any]) -> dict[str, Any]:
             in_place = saved[key].parent.name == path.absolute().parent.name
             is_own = saved[key].name == path.name and (in_place or len(namesakes) == 1)
         # A callback that saves in the middle of an epoch does so before that step's validation.
-        lags = re.search(_MID_EPOCH, str(key)) and re.search(_VALIDATION, monitor)
+        lags = re.search(_MID_EPOCH, str(key)) and re.search(VALIDATION, monitor)
         (current if is_own and not lags else earlier)[monitor] = number(path.parent, state.get("current_score"))
     earlier = _numbers({key: score for key, score in earlier.items() if key not in current})
     own = _numbers({**current, "epoch": value.get("epoch"), "step": step})

@@ -9,6 +9,7 @@ queries the coordinator once.
 """
 
 import contextlib
+import json
 import math
 import socket
 import socketserver
@@ -19,7 +20,9 @@ from http.server import BaseHTTPRequestHandler
 from typing import Any, Final
 
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.inputs.terminal import printable
 from holdfast.proto.net.address import split
+from holdfast.proto.scalars import GRAD_NORM, LEARNING_RATE
 
 Status = Mapping[str, Any]
 """The coordinator's answer to a status request (coordinator_client.py)."""
@@ -41,6 +44,11 @@ METRICS: Final[Mapping[str, tuple[str, Callable[[Status], float]]]] = {
     ),
     "step": ("Last committed step, -1 before the first", lambda s: s["step"]),
     "loss": ("Loss of the last committed step", lambda s: s["loss"]),
+    GRAD_NORM: ("Newest gradient norm, NaN if there is none", lambda s: s["scalars"].get(GRAD_NORM, math.nan)),
+    LEARNING_RATE: (
+        "Newest learning rate, NaN if there is none",
+        lambda s: s["scalars"].get(LEARNING_RATE, math.nan),
+    ),
     "checkpoint_step": (
         "Step of the newest checkpoint, -1 before the first",
         lambda s: (s.get("checkpoint") or {}).get("step", -1),
@@ -89,6 +97,11 @@ def exposition(status: Status | None, waited_s: float = 0.0) -> str:
         text += f"# HELP {name} 1 while protection is missing for this cause\n# TYPE {name} gauge\n"
         for cause in ("snapshots", "parity", "hosts"):
             text += f'{name}{{cause="{cause}"}} {float(cause == found)}\n'
+        name = "holdfast_validation_loss"
+        text += f"# HELP {name} Newest validation loss of this name\n# TYPE {name} gauge\n"
+        for label, value in status["scalars"].items():
+            if label not in METRICS:
+                text += f"{name}{{name={json.dumps(printable(label), ensure_ascii=False)}}} {value}\n"
     return text
 
 

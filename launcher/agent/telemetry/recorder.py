@@ -2,6 +2,7 @@
 
     rank 0's ring of commits ──▶ steps-N.bin         every rank's state ──▶ host-N.json         (records/files.py)
     rank 0's ring of values ───▶ values-N.bin        rank 0's program ────▶ command.json    (records/replay_record.py)
+    rank 0's ring of scalars ──▶ scalars-N.bin
     a last stage's commits ────▶ losses-R-N.bin                                         (records/losses.py)
 
 The recorder has its own thread and mappings, and takes no lock. Neither a rank nor the agent's loop ever waits for it,
@@ -21,7 +22,7 @@ from pathlib import Path
 from typing import Final
 
 from holdfast.proto import env
-from holdfast.proto.lease import COMMIT, PAGE_BYTES, RING, VALUES, LeasePage, Word
+from holdfast.proto.lease import COMMIT, PAGE_BYTES, RING, SCALAR, VALUES, LeasePage, Word
 from holdfast.proto.log import job_log, without_secrets
 from holdfast.proto.slow_storage import StorageQueue, paused_s
 
@@ -71,6 +72,7 @@ class _Followed:
     program: Program
     taken: int = 0
     values_taken: int = 0
+    scalars_taken: int = 0
     described: int = 0  # the newest trainer whose numerics identity is on disk
     layers: tuple[int, ...] = ()  # those of the previous process, until this one reports its own
 
@@ -105,6 +107,7 @@ class _Entries:
     source: _Followed
     commits: bytes
     values: bytes
+    scalars: bytes
 
 
 class Recorder:
@@ -167,7 +170,7 @@ class Recorder:
             with_state = closing or (time.monotonic() >= self._state_due and not self._writes.is_behind)
             if entries or with_state:
                 write = partial(self._write, entries, with_state=with_state)
-                if not self._writes.submit(write, sum(len(one.commits) + len(one.values) for one in entries)):
+                if not self._writes.submit(write, sum(len(one.commits + one.values + one.scalars) for one in entries)):
                     self._warn("its storage has paused for too long")
             self._report_pause()
         self._writes.flush()
@@ -204,10 +207,11 @@ class Recorder:
             sources.append(new)
         entries = []
         for source in (one for one in sources if one.is_recorded):
+            source.scalars_taken, scalars = source.page.scalars(source.scalars_taken)  # First: they follow a commit.
             source.taken, commits = source.page.commits(source.taken)
             source.values_taken, values = source.page.values(source.values_taken)
-            if commits or values or source.page.numerics[0] > source.described:
-                entries.append(_Entries(source, commits, values))
+            if commits or values or scalars or source.page.numerics[0] > source.described:
+                entries.append(_Entries(source, commits, values, scalars))
         return entries
 
     def _write(self, entries: list[_Entries], *, with_state: bool) -> None:
@@ -218,6 +222,7 @@ class Recorder:
                     continue
                 self._append(f"steps-{one.source.incarnation:08}.bin", one.commits, COMMIT.size)
                 self._append(f"values-{one.source.incarnation:08}.bin", one.values, VALUES.size)
+                self._append(f"scalars-{one.source.incarnation:08}.bin", one.scalars, SCALAR.size)
                 self._describe(one.source)
             if with_state:
                 self._write_state()

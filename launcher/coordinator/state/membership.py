@@ -69,6 +69,7 @@ class Membership:
         """Number of the newest trainer for which a generation was formed."""
         self.step = NO_STEP
         self.loss = float("nan")
+        self.scalars: dict[str, float] = {}
         self._rank_0_has_loss = False
         self._awaited = NO_RANK  # a rank that had not joined at the last check; saves a scan of all ranks per join
         self._addresses = AddressBook(generation, {})

@@ -7,6 +7,8 @@ const SYMBOLS = {
   killed: "x", crashed: "diamond", hung: "square", "host lost": "star", "device gone": "triangle-down",
   "out of memory": "hexagon", other: "circle", planned: "triangle-up",
 };
+const SCORES = ["#1fa97c", "#9c6ade", "#c9a227", "#2bb5cf", "#a87b52", "#8fb356"];
+const PANELS = {grad_norm: "y4", learning_rate: "y5"};
 const HOSTS = ["#5b8def", "#35b394", "#9d86e9", "#d1a54a", "#4db5d6", "#8fb356", "#d98aa8", "#8a97ad"];
 
 const color = name => getComputedStyle(root).getPropertyValue("--" + name.replaceAll(" ", "-")).trim();
@@ -40,32 +42,56 @@ function marks(points, yaxis) {
   }).filter(trace => trace.x.length);
 }
 
-function curve(run, index, column, yaxis, scale, showlegend) {
-  const x = run.curve.position, own = color("run" + index);
-  const values = name => run.curve[name].map(value => value === null ? null : value * scale);
-  const edge = {x, yaxis, mode: "lines", line: {width: 0}, hoverinfo: "skip", showlegend: false, legendgroup: own};
+// The line of one column, over a band with its range where a point stands for several steps.
+function curve(columns, column, own, scale, more) {
+  const x = columns.position, {yaxis} = more;
+  const values = name => columns[name].map(value => value === null ? null : value * scale);
+  const edge = {x, yaxis, mode: "lines", line: {width: 0}, hoverinfo: "skip", showlegend: false, legendgroup: more.name};
   const band = [
     {...edge, y: values(column + "_min")},
     {...edge, y: values(column + "_max"), fill: "tonexty", fillcolor: own + "30"},
   ];
-  const isLoss = column === "loss";
-  return [...(run.width > 1 ? band : []), {
-    x, y: values(column), yaxis, mode: x.length > 1 ? "lines" : "markers", showlegend, legendgroup: own,
-    name: `${"AB"[index]}: ${plain(run.job)}`, hovertemplate: "step %{x:,}: %{y:.5~g}<extra></extra>",
-    fill: isLoss || run.width > 1 ? "none" : "tozeroy", fillcolor: own + "1c",
-    // Dotted, so that an identical second curve does not hide the first one.
-    line: {color: own, width: isLoss ? 2.2 : 1.4, dash: index && isLoss ? "4px,4px" : "solid"},
+  return [...(band[0].y.some((value, at) => value !== band[1].y[at]) ? band : []), {
+    x, y: values(column), mode: x.length > 1 ? "lines" : "markers", legendgroup: more.name, fillcolor: own + "1c",
+    hovertemplate: "step %{x:,}: %{y:.5~g}<extra></extra>", marker: {color: own, size: 5}, ...more,
+    line: {color: own, width: 1.4, ...more.line},
   }];
 }
 
+// The y axes of the panels that have data, from the bottom up, each with a height in pixels.
+function stack(panels, top) {
+  const gap = 26, height = panels.reduce((sum, [, pixels]) => sum + pixels + gap, -gap), layout = {height: height + 68};
+  let below = 0;
+  for (const [name, pixels, options] of panels) {
+    layout[name] = {...options, domain: [top * below / height, top * (below + pixels) / height]};
+    below += pixels + gap;
+  }
+  return layout;
+}
+
 function drawSteps() {
-  const hasLoss = runs.some(run => run.curve.loss.some(value => value !== null)), two = runs.length > 1;
+  const known = values => values.some(value => value !== null), two = runs.length > 1;
+  const hasLoss = runs.some(run => known(run.curve.loss));
   const inSeconds = runs.every(run => run.curve.seconds.some(value => value >= 2)), scale = inSeconds ? 1 : 1000;
   const traces = [], points = [], shapes = [];
   runs.forEach((run, index) => {
-    const {position, loss, seconds} = run.curve;
-    if (hasLoss) traces.push(...curve(run, index, "loss", "y2", 1, two));
-    traces.push(...curve(run, index, "seconds", "y", scale, two && !hasLoss));
+    const {position, loss, seconds} = run.curve, own = color("run" + index), letter = two ? "AB"[index] + ": " : "";
+    // Dotted, so that an identical second curve does not hide the first one.
+    const name = two ? letter + plain(run.job) : "loss", dash = index ? "4px,4px" : "solid";
+    const scalars = run.scalars.filter(([, columns]) => known(columns.value));
+    const scores = scalars.filter(([label]) => !Object.hasOwn(PANELS, label));
+    if (hasLoss) traces.push(...curve(run.curve, "loss", own, 1, {
+      name, yaxis: "y2", showlegend: two || scores.length > 0, line: {width: 2.2, dash},
+    }));
+    scores.forEach(([label, columns], at) => traces.push(...curve(columns, "value", SCORES[at % SCORES.length], 1, {
+      name: letter + plain(label), yaxis: "y2", line: {dash}, mode: columns.position.length > 60 ? "lines" : "lines+markers",
+    })));
+    for (const [label, columns] of scalars.filter(([label]) => Object.hasOwn(PANELS, label))) {
+      traces.push(...curve(columns, "value", own, 1, {name, yaxis: PANELS[label], showlegend: false, line: {dash}}));
+    }
+    traces.push(...curve(run.curve, "seconds", own, scale, {
+      name, yaxis: "y", showlegend: two && !hasLoss, fill: run.width > 1 ? "none" : "tozeroy",
+    }));
     for (const {step, kind, cause} of [...run.outages, ...run.unrecovered]) {
       const near = position.findIndex(value => value >= step);
       const y = hasLoss ? loss.at(near) : seconds.at(near) * scale;
@@ -87,10 +113,14 @@ function drawSteps() {
   else shapes.push(...points.map(({x, kind}) => ({
     type: "line", x0: x, x1: x, yref: "paper", y0: 0, y1: 1, layer: "below", line: {color: color(kind) + "55", width: 1},
   })));
+  const panels = [
+    ["yaxis", hasLoss ? 80 : 190, axis(`step time (${inSeconds ? "s" : "ms"})`, {rangemode: "tozero"})],
+    ["yaxis5", 80, axis("learning rate", {rangemode: "tozero", exponentformat: "e"})],
+    ["yaxis4", 80, axis("gradient norm", {rangemode: "tozero"})],
+    ["yaxis2", 250, axis("loss")],
+  ].filter(([name]) => traces.some(trace => trace.yaxis === name.replace("axis", "")));
   plot("steps", [...traces, ...marks(points, strip ? "y3" : hasLoss ? "y2" : "y")], {
-    height: hasLoss ? 400 : 260, shapes, xaxis: axis("step", {showgrid: false}),
-    yaxis: axis(`step time (${inSeconds ? "s" : "ms"})`, {domain: [0, hasLoss ? .25 : top], rangemode: "tozero"}),
-    yaxis2: axis("loss", {domain: [.35, top], visible: hasLoss}),
+    ...stack(panels, top), shapes, xaxis: axis("step", {showgrid: false}),
     yaxis3: {domain: [.88, 1], type: "category", visible: false, fixedrange: true},
   });
 }

@@ -9,7 +9,7 @@ import threading
 import time
 import traceback
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from types import FrameType
 
 import torch
@@ -17,9 +17,10 @@ import torch.distributed as dist
 
 from holdfast.proto.faults import FaultKind
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.lease import MUST_WAIT, ON_CPU, ON_GPU, LeasePage, Phase, StepCommit, Word
+from holdfast.proto.lease import MUST_WAIT, ON_CPU, ON_GPU, LeasePage, Phase, StepCommit, StepScalar, Word
 from holdfast.proto.net.codec import to_proto
 from holdfast.proto.recovery.slow_phases import SLOW_NS, SlowPhases
+from holdfast.proto.scalars import stored_name
 
 from .batch_watch import BatchWatch
 from .collective_marks import CollectiveMarks
@@ -51,6 +52,8 @@ class Lease:
         self.on_planned_end: Callable[[], None] = lambda: None
         self.on_stop_request: Callable[[], None] = lambda: None
         """Called on every heartbeat while the job is being stopped."""
+        self.scalars: dict[str, float] = {}
+        """The newest value of each name that measured() has got."""
         self._read_groups()
 
     def _read_groups(self) -> None:
@@ -111,6 +114,13 @@ class Lease:
         self._commits += 1
         if self._commits.bit_count() == 1:  # A framework may shorten its timeouts after the first steps.
             self._read_groups()
+
+    def measured(self, step: int, scalars: Mapping[str, float], trainer: int = 1) -> None:
+        """Record numbers of a committed step (proto/scalars.py)."""
+        generation = self.page.get(Word.GENERATION)
+        for name, value in scalars.items():
+            self.page.add_scalar(StepScalar(value, step, generation, trainer, stored_name(name)))
+        self.scalars.update(scalars)
 
     def describe(self, until: int, layers: Sequence[int] = ()) -> None:
         """Record, for the display, the script's last step and the layers that this rank runs."""

@@ -327,9 +327,8 @@ class Session:
             self._reported_every = every
             protected = (durability.protected_under(), durability.protected)
             snapshots = {"sealed_step": durability.sealed, "due_step": self.snapshot_due, "snapshot_every": every}
-            self._member.committed(
-                Committed(self.generation, step, loss, first, *protected, obstacle=self.obstacle, **snapshots)
-            )
+            report = Committed(self.generation, step, loss, first, *protected, obstacle=self.obstacle, **snapshots)
+            self._member.committed(report if self.identity.rank else replace(report, scalars=dict(self.lease.scalars)))
 
     def _is_quiet(self, step: int, durability: Durability) -> bool:
         """Whether the last automatic snapshot has long been protected, in a job that plans no change of its size."""

@@ -269,6 +269,14 @@ def test_liveness_follows_the_agent_and_only_the_leader_has_the_jobs_metrics() -
         assert get("/healthz") == (200, "stalled\nwaiting for a host\n")
         assert get("/metrics")[1].endswith("\nholdfast_stall_seconds 31.0\n")
     assert "\nholdfast_step -1.0\n" in exposition(dispatch.status(Job(2)))
+    job = Job(2)
+    job.membership.scalars.update({"grad_norm": 2.5, "learning_rate": 0.5, 'val_"loss': 3.0})
+    lines = {
+        "holdfast_grad_norm 2.5",
+        "holdfast_learning_rate 0.5",
+        r'holdfast_validation_loss{name="val_\"loss"} 3.0',
+    }
+    assert lines <= set(exposition(dispatch.status(job)).splitlines())
 
 
 @pytest.mark.parametrize(("left_s", "has_state", "stops"), [(10, False, False), (10, True, True), (600, True, False)])

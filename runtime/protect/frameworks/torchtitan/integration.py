@@ -18,6 +18,7 @@ from torchtitan.components.checkpointer import DATALOADER, EMA, LR_SCHEDULER, MO
 from torchtitan.tools import filesystem
 
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.scalars import scalars_in
 
 from ....base import torch_compat
 from ....base.compat import features
@@ -119,6 +120,8 @@ class _Integration(Integration):
         self._save = replace_until(undo, self._engine, "save_checkpoint", self._save_checkpoint)
         self._continues = replace_until(undo, trainer, "should_continue_training", self._between_steps)
         self._microbatches = replace_until(undo, trainer, "microbatch_generator", self._read)
+        self._log = replace_until(undo, trainer.metrics_processor.logger, "log", self._note_scalars)
+        self._scalars: dict[str, float] = {}  # What the Trainer has logged since the last commit.
         self._undo = undo
         self._saved_step = 0  # Of the last asynchronous save.
 
@@ -164,7 +167,13 @@ class _Integration(Integration):
         ema = self._engine.optim.ema
         if ema is not None and ema.offload_to_cpu:  # Another stream copies the averages to the host.
             torch.accelerator.synchronize()
-        return StepResult(self._logged_loss())
+        scalars = self._scalars
+        self._scalars = {}
+        return StepResult(self._logged_loss(), scalars)
+
+    def _note_scalars(self, metrics: dict[str, Any], step: int) -> None:
+        self._scalars |= {name: float(value) for name, value in scalars_in(metrics).items()}
+        self._log(metrics, step)
 
     def _logged_loss(self) -> float:
         """The rank's loss, if the Trainer has just waited for the device to log it. Other stages have a placeholder."""

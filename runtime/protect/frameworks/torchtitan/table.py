@@ -28,7 +28,7 @@ TORCHTITAN: Final = Library(
         Use(_TRAINER, "torchtitan.trainer:TrainingEngine", "self.loss self.pp_has_last_stage"),
         Use(_TRAINER, "torchtitan.components.checkpointer.base:BaseCheckpointManager", "_find_load_step"),
         Use(_TRAINER, "torchtitan.trainer:Trainer", "self.metrics_processor"),
-        Use(_TRAINER, "torchtitan.trainer:MetricsProcessor", "self.step_last_log"),
+        Use(_TRAINER, "torchtitan.trainer:MetricsProcessor", "self.step_last_log self.logger"),
         Use(_TRAINER, "torchtitan.components.optim:Optim.Config", "self.enable_cuda_graph"),
     ),
 )
@@ -43,8 +43,8 @@ PATCHES: Final = (
     Patch(
         "runtime/protect/frameworks/torchtitan/integration.py",
         "Trainer.should_continue_training Trainer.microbatch_generator TrainingEngine.load_checkpoint "
-        "TrainingEngine.save_checkpoint Optim.step",
-        "Restore instead of loading, commit between steps, wait before a replay, and notice asynchronous saves.",
+        "TrainingEngine.save_checkpoint Optim.step BaseLogger.log",
+        "Restore instead of loading, commit between steps, wait before a replay, and notice saves and logged values.",
         "titan/test_titan_resume.py",
     ),
 )

@@ -8,6 +8,7 @@ import re
 from dataclasses import fields
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 
 import numpy as np
 import pytest
@@ -20,12 +21,14 @@ from holdfast.launcher.cli.top import Selection
 from holdfast.launcher.event_log import claim
 from holdfast.launcher.observe.report import compare_losses, write_report
 from holdfast.launcher.observe.screen import dashboard, ranks_now
+from holdfast.launcher.records.buckets import BUCKETS
 from holdfast.launcher.records.experiment import joined
 from holdfast.launcher.records.files import LOGS, RunRecords, open_run
 from holdfast.launcher.records.model import LIVES, HostState, RankState, RunModel, kind_of
-from holdfast.launcher.records.steps import BUCKETS, STEP, StepHistory
+from holdfast.launcher.records.steps import STEP, StepHistory
 from holdfast.launcher.records.summary import RunSummary, summarize
 from holdfast.proto.gen import control_pb2 as pb
+from holdfast.proto.scalars import NAME_BYTES, scalars_in, stored_name
 
 from support.synthetic_run import SyntheticRun
 
@@ -48,6 +51,12 @@ def model_of(run: SyntheticRun) -> RunModel:
 
 def summary_of(run: SyntheticRun) -> RunSummary:
     return summarize(model_of(run), run.now)
+
+
+def figures_of(model: RunModel, folder: Path) -> dict[str, Any]:
+    """What the report's charts draw."""
+    write_report([model], folder / "figures.html", model.end)
+    return json.loads(re.findall(r'id="figures">(.*?)</script>', (folder / "figures.html").read_text())[0])[0]
 
 
 def test_every_second_of_wall_time_is_counted_once(run: SyntheticRun) -> None:
@@ -238,6 +247,46 @@ def test_trace_and_csv_have_the_chosen_steps_and_mark_those_rolled_back(run: Syn
     assert expected.items() <= slices.items()
 
 
+def test_every_view_has_the_scalars_and_gives_each_commit_its_own(tmp_path: Path) -> None:
+    from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+
+    run = SyntheticRun(tmp_path / "run")
+    run.train(3)
+    for step in (1, 2, 3):
+        run.measure(step, grad_norm=step, learning_rate=0.5)
+    run.measure(3, val_loss=9.0)
+    run.fail(1, back=1)
+    run.measure(2, val_loss=4.0)  # The failure had interrupted this validation.
+    run.measure(3, grad_norm=7.0, learning_rate=0.25)
+    outputs = ["--csv", str(tmp_path / "a.csv"), "--tensorboard", str(tmp_path / "tb")]
+    assert main(["export", str(run.events), *outputs]) == 0
+    rows = [line.split(",") for line in (tmp_path / "a.csv").read_text().splitlines()]
+    assert [[row[3], *row[7:]] for row in rows] == [
+        ["step", "kept", "val_loss", "grad_norm", "learning_rate"],
+        ["1", "1", "", "1.0", "0.5"],
+        ["2", "1", "4.0", "2.0", "0.5"],
+        ["3", "0", "9.0", "3.0", "0.5"],
+        ["3", "1", "", "7.0", "0.25"],
+    ]
+    expected = {"val_loss": {2: 4}, "grad_norm": {1: 1, 2: 2, 3: 7}, "learning_rate": {1: 0.5, 2: 0.5, 3: 0.25}}
+    curves = dict(figures_of(model_of(run), tmp_path)["scalars"])
+    assert {name: dict(zip(one["position"], one["value"], strict=True)) for name, one in curves.items()} == expected
+    read = EventAccumulator(str(tmp_path / "tb")).Reload()
+    tags = ("val_loss", "train/grad_norm", "train/learning_rate")
+    assert [{one.step: one.value for one in read.Scalars(tag)} for tag in tags] == list(expected.values())
+    Console(file=(screen := io.StringIO()), width=80).print(dashboard(model_of(run), run.now, 80, 23))
+    assert "grad norm 7  lr 0.25  val_loss 4" in screen.getvalue()
+    assert len(screen.getvalue().splitlines()) <= 23
+
+
+def test_only_validation_losses_the_norm_and_the_rate_are_scalars_and_long_names_stay_distinct() -> None:
+    wanted = ["eval_loss", "eval_web_loss", "val/loss/dataloader_idx_1", "validation_metrics/loss", "grad_norm"]
+    logged = dict.fromkeys([*wanted, "loss", "train_loss", "eval_runtime", "value_loss", "lr"], 1.0)
+    assert list(scalars_in(logged)) == [*wanted, "learning_rate"]
+    names = {stored_name(f"val_loss/{'é' * 30}{number}") for number in range(2)}
+    assert [len(name.decode().encode()) <= NAME_BYTES for name in names] == [True, True]
+
+
 @pytest.mark.parametrize(
     ("command", "said"),
     [
@@ -265,6 +314,7 @@ def test_bad_input_is_one_line(
 
 def test_status_is_strict_json_and_every_field_is_documented() -> None:
     assert json.loads(as_json("", {"loss": math.nan})) == {"loss": None, "events": None}
+    assert json.loads(as_json("", {"scalars": {"grad_norm": math.inf}}))["scalars"] == {"grad_norm": None}
     messages = (pb.StatusReply, pb.Exactness, pb.RankRow, pb.HostRow, pb.RedundancyRow, pb.StageRow)
     names = {one.name for message in messages for one in message.DESCRIPTOR.fields}
     names |= {one.name for one in fields(RunSummary)}

@@ -34,6 +34,7 @@ PUBLIC = {
 }
 SETUP = """
 import torch, holdfast
+from holdfast.proto.lease import SCALAR
 model, data = torch.nn.Linear(1, 1), ["a", "b"]
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 """
@@ -66,7 +67,11 @@ def test_the_public_members_work(tmp_path):
                 run.memory["seen"].append((step, run.epoch, run.batch, batch))
         assert run.memory["seen"] == [(0, 0, 0, "a"), (1, 0, 1, "b"), (2, 1, 0, "a"), (3, 1, 1, "b")]
         assert list(run.steps(until=5)) == [4]
-        run.commit(0.5)
+        run.commit(0.5, metrics={"val_loss": 2, "accuracy": 1})
+        page = run._implementation._session.lease.page
+        found = SCALAR.iter_unpack(page.scalars(0)[1])
+        scalars = [(step, name.rstrip(bytes(1)), value) for value, step, *_, name in found]
+        assert scalars == [*((step, b"learning_rate", 0.1) for step in (1, 2, 3, 4)), (6, b"val_loss", 2)], scalars
         run.end()
         assert (type(run), run.step, run.source, run.safe_step) == (holdfast.Protected, 6, "fresh", -1)
         assert not hasattr(run, "no_such_member")

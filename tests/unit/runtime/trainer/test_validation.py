@@ -141,6 +141,26 @@ def test_every_layout_scores_each_sample_once_with_the_bits_of_one_rank(ranks, l
         assert found == validate(job_of(1, data, metrics=metrics))
 
 
+def test_each_named_set_is_scored_as_if_it_were_the_only_one():
+    sets = {"web": samples(9), "code": samples(3)}
+    model = Model(entropy)
+    job = job_of(2, sets, listed=False, model=model, loss=None, stages=2)
+    assert validate(job) == plain(sets["web"])
+    validation = job.workers[0].engine.validation
+    for name, data in sets.items():
+        assert {"loss": validation.losses[name]} == plain(data)
+    assert list(validation.scalars) == ["validation_loss/web", "validation_loss/code"]
+    alone = validate(job_of(1, sets["code"], metrics=metrics))
+    named = validate(job_of(1, sets, metrics=metrics))
+    assert (named["code/mean"], named["code/counted"]) == (alone["mean"], alone["counted"])
+
+
+@pytest.mark.parametrize("sets", [{}, {"": samples(2)}, {"web": None}, dict.fromkeys("ab", iter(()))], ids=len)
+def test_named_sets_without_a_name_or_their_own_data_are_refused(sets):
+    with pytest.raises(ConfigError, match=r"each with a name and with data|the same stream"):
+        job_of(1, sets)
+
+
 def test_a_repartitioned_job_scores_each_sample_once():
     data = samples(21)
     job = job_of(4, data, stages=2)

@@ -36,6 +36,7 @@ def live_and_die(recorder: Recorder, incarnation: int, steps: range) -> None:
     lease.joined(incarnation + 1, steps.start - 1)
     for step in steps:
         lease.committed(step, 1 / step, 0.1, 8)
+        lease.measured(step, {"grad_norm": 2 * step})
     slot.page.close()
 
 
@@ -133,6 +134,7 @@ def test_steps_of_short_lived_processes_are_recorded_after_a_partial_record(reco
     live_and_die(recorder, 1, range(3, 6))
     recorder.close("failed", leads=False, deadline=None)
     assert list(open_run(str(tmp_path)).model.steps.curve()["loss"]) == [1 / step for step in range(1, 6)]
+    assert list(open_run(str(tmp_path)).model.steps.scalar_curves()["grad_norm"]["value"]) == [2, 4, 6, 8, 10]
     assert ">failed<" in (tmp_path / "report.html").read_text()
 
 
