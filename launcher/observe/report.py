@@ -31,7 +31,9 @@ from ..records.summary import counted, number, summarize, verdicts
 LANES: Final = 64
 HOST_LANES: Final = 16
 MARKS: Final = 3000
-CURVE: Final = ("position", "loss", "loss_min", "loss_max", "seconds", "seconds_min", "seconds_max")
+ABANDONED: Final = 8
+LOSS_CURVE: Final = ("position", "loss", "loss_min", "loss_max")
+CURVE: Final = (*LOSS_CURVE, "seconds", "seconds_min", "seconds_max")
 SCALAR_CURVE: Final = ("position", "value", "value_min", "value_max")
 
 
@@ -61,6 +63,7 @@ def write_report(models: Sequence[RunModel], path: Path, now: float) -> None:
         lanes=LANES,
         host_lanes=HOST_LANES,
         marks=MARKS,
+        abandoned=ABANDONED,
     )
 
 
@@ -146,7 +149,8 @@ def _figures(model: RunModel) -> dict[str, Any]:
     def last_step(generation: int) -> int:
         return next((one.last for one in reversed(steps.segments) if one.generation <= generation), 0)
 
-    steps, curve = model.steps, model.steps.curve()
+    steps, lineage = model.steps, model.lineage.steps
+    turns = [(turn, lineage.position(turn.trainer, turn.step)) for turn in model.lineage.story.turns][-LANES:]
     outages = [
         {"number": i, "step": steps.position(one.trainer, one.resume_step), "spans": one.spans}
         | {"kind": one.kind, "cause": one.cause}
@@ -157,9 +161,15 @@ def _figures(model: RunModel) -> dict[str, Any]:
     return {
         "job": model.job,
         "wall": model.wall_s,
-        "width": steps.width,
-        "curve": _points(curve, CURVE),
-        "scalars": [[name, _points(columns, SCALAR_CURVE)] for name, columns in steps.scalar_curves().items()],
+        "width": lineage.width,
+        "curve": _points(lineage.curve(), CURVE),
+        "scalars": [[name, _points(columns, SCALAR_CURVE)] for name, columns in lineage.scalar_curves().items()],
+        "turns": [{"kind": turn.kind, "step": step} for turn, step in turns if turn.kind != "not exact"],
+        "abandoned": [
+            _points(lineage.abandoned(turn.launch, step), LOSS_CURVE)
+            for turn, step in turns
+            if turn.kind in ("branch", "rollback")
+        ][-ABANDONED:],
         "outages": outages,
         "unrecovered": [{"step": last_step(one.generation), "kind": one.kind, "cause": one.cause} for one in fatal],
         "incidents": [

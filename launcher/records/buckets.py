@@ -12,7 +12,8 @@ from numpy.typing import NDArray
 
 Column = NDArray[np.float64]
 BUCKETS: Final = 2000
-_MERGE: Final[dict[str, np.ufunc]] = {"": np.add, "count": np.add, "min": np.fmin, "max": np.fmax}
+_PLACE: Final[dict[str, np.ufunc]] = {"index": np.fmin, "position": np.fmax, "generation": np.fmax, "launch": np.fmax}
+_VALUE: Final[dict[str, np.ufunc]] = {"": np.add, "_count": np.add, "_min": np.fmin, "_max": np.fmax}
 
 
 class Buckets:
@@ -23,8 +24,7 @@ class Buckets:
         self.width = 1
         """Number of entries per bucket."""
         self._names = names
-        self._merges = {"index": np.fmin, "position": np.fmax, "generation": np.fmax, "launch": np.fmax}
-        self._merges |= {f"{name}_{part}".rstrip("_"): merge for name in names for part, merge in _MERGE.items()}
+        self._merges = _PLACE | {name + part: merge for name in names for part, merge in _VALUE.items()}
         self._columns: dict[str, Column] = {name: np.empty(0) for name in self._merges}
 
     def add(self, positions: NDArray[Any], entries: Mapping[str, Any] | NDArray[np.void], launch: int) -> None:

@@ -2,16 +2,18 @@
 
 Generations are numbered through, so the steps that a later launch repeats count as rolled back. Earlier launches are
 moved in time to close the gaps, so a wait in a queue is not wall time, and the newest launch keeps its clock.
+A branch's ancestors count only for its curves and its story.
 """
 
 import math
 import re
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
 from holdfast.proto.errors import ConfigError
 
-from .files import EVENTS, LOGS, RunRecords
+from .files import EVENTS, LOGS, RunRecords, logs_of
 from .model import Launch, RunModel
 
 
@@ -50,7 +52,27 @@ def joined(newest: RunRecords, now: float) -> RunModel:
         start += records.model.wall_s
     whole.job = folder.resolve().name
     whole.damaged = sum(records.model.damaged for records in launches)
+    if ancestors := _ancestors(launches):
+        whole.with_ancestors = RunModel()
+        for records in (*ancestors, *launches):
+            _append(whole.with_ancestors, records, shift_s=0.0)
     return whole
+
+
+def _ancestors(launches: Sequence[RunRecords]) -> list[RunRecords]:
+    """The launches that had led to the checkpoint from which these have branched, as far as they are readable."""
+    first = launches[0].model
+    if not first.story.parent_checkpoint:
+        return []
+    checkpoint = Path(first.story.parent_checkpoint)
+    folder = checkpoint.parent.parent if re.fullmatch(r"trainer-\d+", checkpoint.parent.name) else checkpoint.parent
+    try:
+        parent = RunRecords([logs_of(folder) / EVENTS])
+        parent.refresh()
+        earlier = [records for records in launches_of(parent) if records.model.start < first.start]
+    except ConfigError, ValueError:  # The parent may belong to another user.
+        return []
+    return [*_ancestors(earlier), *earlier] if earlier else []
 
 
 def _append(whole: RunModel, records: RunRecords, *, shift_s: float) -> None:

@@ -16,6 +16,7 @@ from holdfast.proto.messages.slow_ranks import describe_straggler
 from holdfast.proto.units import format_size
 
 from .steps import Commits, StepHistory
+from .story import Story
 
 SPANS: Final = ("detect", "reform", "restore", "resume")
 NO_HOST: Final = -1
@@ -243,6 +244,9 @@ class RunModel:
         self.job = ""
         self.start, self.end = math.inf, -math.inf
         self.steps = StepHistory()
+        self.story = Story()
+        self.with_ancestors: RunModel | None = None
+        """For a branch: the model that begins with the launches of the experiments that it descends from."""
         self.states: dict[int, HostState] = {}
         self.ranks: dict[int, Lane] = {}
         self.hosts: dict[int, Lane] = {}
@@ -323,6 +327,7 @@ class RunModel:
             time = float(event["time"])
             for part in (self._membership, self._training, self._stalls, self._protection, self._hardware):
                 part(event["event"], time, event)
+            self.story.add_event(event, self.steps.launch)
             self._saw(time)
         except KeyError, TypeError, ValueError, AttributeError, OverflowError:
             self.damaged += 1
@@ -575,6 +580,11 @@ class RunModel:
     def inexact_since(self) -> int | None:
         """Position of the first step that was not exact."""
         return min((self.steps.position(*first) for first in self.inexact.items()), default=None)
+
+    @property
+    def lineage(self) -> RunModel:
+        """The model whose curves and story begin earliest."""
+        return self.with_ancestors or self
 
     @property
     def wall_s(self) -> float:

@@ -128,6 +128,12 @@ class StepHistory:
         """Return columns by position, without rolled-back buckets. Loss, seconds and tokens are means."""
         return without_repeated(self._buckets.columns())
 
+    def abandoned(self, launch: int, position: int) -> dict[str, Column]:
+        """Like curve(), for the steps after `position` as they were before `launch`."""
+        columns = self._buckets.columns()
+        earlier = without_repeated(where(columns, columns["launch"] < launch))
+        return where(earlier, earlier["position"] >= position)
+
     def scalar_curves(self) -> dict[str, dict[str, Column]]:
         """Like curve(), with a column "value" for each scalar."""
         every = {name: self._scalars[name].columns() for name in in_order(self._scalars)}

@@ -55,6 +55,9 @@ class RunSummary:
     launches: list[Launch] = field(default_factory=list)
     scalars: dict[str, float | None] = field(default_factory=dict)
     """The newest of each validation loss, and of the gradient norm and the learning rate."""
+    story: list[dict[str, int | str]] = field(default_factory=list)
+    """The "kind", "step" and "text" of each turn, also of the run's ancestors."""
+    inexact_reason: str = ""
 
     @property
     def audit(self) -> str:
@@ -131,6 +134,11 @@ def summarize(model: RunModel, now: float) -> RunSummary:
         audited=dict(model.audited),
         replicas_differ=model.has_unequal_replicas,
         launches=model.launches,
+        story=[
+            {"kind": turn.kind, "step": model.lineage.steps.position(turn.trainer, turn.step), "text": turn.text}
+            for turn in model.lineage.story.turns
+        ],
+        inexact_reason=model.lineage.story.why_inexact(*min(model.inexact.items())) if model.inexact else "",
         scalars={name: _finite(model.steps.newest[name]) for name in in_order(model.steps.newest)},
         excluded_devices=[
             {"host": one.host, "device": one.device, "reason": one.reason} for one in model.excluded.values()

@@ -414,7 +414,7 @@ class Fetched(_message.Message):
     def __init__(self, kind: _Optional[str] = ..., nbytes: _Optional[int] = ..., pieces: _Optional[int] = ...) -> None: ...
 
 class Restored(_message.Message):
-    __slots__ = ("generation", "step", "sources", "note", "inexact_since", "restored_ns", "doubt", "choice", "unprotected", "compares", "lost", "data_changes")
+    __slots__ = ("generation", "step", "sources", "note", "inexact_since", "restored_ns", "doubt", "choice", "unprotected", "compares", "lost", "data_changes", "setting_changes")
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     SOURCES_FIELD_NUMBER: _ClassVar[int]
@@ -427,6 +427,7 @@ class Restored(_message.Message):
     COMPARES_FIELD_NUMBER: _ClassVar[int]
     LOST_FIELD_NUMBER: _ClassVar[int]
     DATA_CHANGES_FIELD_NUMBER: _ClassVar[int]
+    SETTING_CHANGES_FIELD_NUMBER: _ClassVar[int]
     generation: int
     step: int
     sources: _containers.RepeatedCompositeFieldContainer[Fetched]
@@ -439,7 +440,8 @@ class Restored(_message.Message):
     compares: bool
     lost: _containers.RepeatedScalarFieldContainer[str]
     data_changes: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., sources: _Optional[_Iterable[_Union[Fetched, _Mapping]]] = ..., note: _Optional[str] = ..., inexact_since: _Optional[int] = ..., restored_ns: _Optional[int] = ..., doubt: _Optional[str] = ..., choice: _Optional[_Union[RebuildChoice, _Mapping]] = ..., unprotected: _Optional[_Iterable[str]] = ..., compares: bool = ..., lost: _Optional[_Iterable[str]] = ..., data_changes: _Optional[_Iterable[str]] = ...) -> None: ...
+    setting_changes: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., sources: _Optional[_Iterable[_Union[Fetched, _Mapping]]] = ..., note: _Optional[str] = ..., inexact_since: _Optional[int] = ..., restored_ns: _Optional[int] = ..., doubt: _Optional[str] = ..., choice: _Optional[_Union[RebuildChoice, _Mapping]] = ..., unprotected: _Optional[_Iterable[str]] = ..., compares: bool = ..., lost: _Optional[_Iterable[str]] = ..., data_changes: _Optional[_Iterable[str]] = ..., setting_changes: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Committed(_message.Message):
     __slots__ = ("generation", "step", "loss", "first", "protected_placement", "protected_step", "committed_ns", "sealed_step", "due_step", "snapshot_every", "obstacle", "scalars")

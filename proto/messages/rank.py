@@ -276,6 +276,8 @@ class Restored:
     """The names of plain values that the rank's new process lacks. Nothing shows whether training depends on them."""
     data_changes: tuple[str, ...] = ()
     """How this launch has changed its data on purpose, as phrases."""
+    setting_changes: tuple[str, ...] = ()
+    """The same for its settings and its code."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -432,6 +432,8 @@ class Restorer:
         """Report once how the script differs from its checkpoint. That is complete when the loop has its loader."""
         if text := self._checkpoints.report.text():
             self._notify(text)
+            if not self._session.identity.rank:
+                self._session.changed_settings(self.step, self._checkpoints.report.differences)
         self._checkpoints.report = ResumeReport()
 
     def report_outside(self, attributes: list[str]) -> None:

@@ -439,7 +439,7 @@ class Worker:
             self._migration.start()
         restored, inexact = choose_weights(engine, self._candidates, formed, restored)
         if from_disk := any(source.kind == "disk" for source in formed.sources.values()):
-            log_resume_report(self.checkpoints, group)
+            log_resume_report(self.checkpoints, group, session, engine.step)
         self._prepare_weights(group, fresh=formed.fresh)
         if engine.step == 0 or from_disk:
             self._state_check.starts(group, from_disk=formed.sources[engine.rank].kind == "disk")

@@ -16,10 +16,12 @@ class SyntheticRecords:
     The runtime may not import the launcher, so the caller passes the folder and the dtype of the step records.
     """
 
-    def __init__(self, events: Path, records: Path, dtype: np.dtype[Any], ranks: int, job: str) -> None:
+    def __init__(
+        self, events: Path, records: Path, dtype: np.dtype[Any], ranks: int, job: str, now: float = 1.7e9, step: int = 0
+    ) -> None:
         self.events, self.steps, self._dtype = events, records / "steps-00000000.bin", dtype
         self.steps.parent.mkdir(parents=True)
-        self.now, self.step, self.generation = 1.7e9, 0, 0
+        self.now, self.step, self.generation = now, step, 0
         self.members = dict.fromkeys(range(ranks), 0)
         self.event("coordinator_started", job=job)
         for rank in self.members:

@@ -204,6 +204,8 @@ class Recovery:
             "outage_ms": outage_ms,
             **spans,
         }
+        if self.why_not_exact:
+            event["reason"] = self.why_not_exact
         if self.inexact.description:
             event["inexact"] = {
                 str(rank): {**lossy.facts, "how": self.notes.get(rank, "")}

@@ -188,6 +188,8 @@ class RecoveryTracker:
         """Record that a member has loaded the state of the resume step."""
         if restored.data_changes:
             return self._announce_data(restored)
+        if changes := list(dict.fromkeys(restored.setting_changes)):
+            return [Record({"event": "settings_changed", "step": restored.step, "changes": changes})]
         before = self.exactness.since
         if restored.note:
             self.exactness.record(restored.inexact_since)
@@ -203,7 +205,7 @@ class RecoveryTracker:
             self.exactness.doubt([LOADER] if restored.doubt else restored.unprotected, restored.step + 1)
             lines += self._announce_lost(restored.lost)
         since = self.exactness.since  # a checkpoint or a data loader may change it outside any recovery
-        events = [Record({"event": "inexact", "since": since})] if since != before else []
+        events = [Record({"event": "inexact", "since": since, "reason": _why(restored)})] if since != before else []
         return [*events, *lines]
 
     def _announce_data(self, restored: Restored) -> list[Action]:
@@ -442,4 +444,10 @@ class RecoveryTracker:
         self.exactness.record(difference.step)
         self.exactness.differed = True
         event = {"event": "inexact", "since": self.exactness.since, "differs": difference.fields()}
-        return [Record(event), Announce(f"NOT exact: {difference}")]
+        return [Record(event | {"reason": str(difference)}), Announce(f"NOT exact: {difference}")]
+
+
+def _why(restored: Restored) -> str:
+    """Why the steps after a restore are not exact."""
+    unprotected = f"no snapshot has {listed(restored.unprotected)}" if restored.unprotected else ""
+    return restored.note or restored.doubt or unprotected or "the checkpoint was already inexact"

@@ -80,6 +80,10 @@ function drawSteps() {
     const name = two ? letter + plain(run.job) : "loss", dash = index ? "4px,4px" : "solid";
     const scalars = run.scalars.filter(([, columns]) => known(columns.value));
     const scores = scalars.filter(([label]) => !Object.hasOwn(PANELS, label));
+    const abandoned = run.abandoned.filter(columns => columns.position.length > 1 && known(columns.loss));
+    abandoned.forEach((columns, at) => traces.push(...curve(columns, "loss", color("start-up"), 1, {
+      name: letter + "abandoned", yaxis: "y2", showlegend: !at, line: {width: 1.8},
+    })));
     if (hasLoss) traces.push(...curve(run.curve, "loss", own, 1, {
       name, yaxis: "y2", showlegend: two || scores.length > 0, line: {width: 2.2, dash},
     }));
@@ -97,9 +101,12 @@ function drawSteps() {
       const y = hasLoss ? loss.at(near) : seconds.at(near) * scale;
       points.push({x: step, y, kind, cause: `${two ? "AB"[index] + ", " : ""}step ${step}: ${cause}`});
     }
-    for (const [number, x] of two ? [] : run.launches) shapes.push({
+    // Launches are marked only in a run without turns, whose labels they would crowd.
+    const turns = [...Map.groupBy(run.turns, turn => turn.step)].map(([x, all]) => [x, all.map(turn => turn.kind)]);
+    const labels = turns.length ? turns : run.launches.map(([number, x]) => [x, [`launch ${number}`]]);
+    for (const [x, words] of two ? [] : labels) shapes.push({
       type: "line", x0: x, x1: x, yref: "paper", y0: 0, y1: 1, line: {color: color("muted"), width: 1, dash: "dot"},
-      label: {text: ` launch ${number}`, textposition: "end", textangle: 0, xanchor: "left", yanchor: "top"},
+      label: {text: " " + words.join("<br> "), textposition: "end", textangle: 0, xanchor: "left", yanchor: "top"},
     });
     if (run.inexact !== null) shapes.push({
       type: "rect", x0: Math.max(run.inexact, position[0]), x1: position.at(-1), yref: "paper", y0: 0, y1: 1,

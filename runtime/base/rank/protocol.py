@@ -67,6 +67,8 @@ class RankProtocol:
             case Join(live_step=step, inexact_since=since):
                 self._holds, self._form = {}, None
                 self._hello = replace(self._hello, live_step=step, inexact_since=since)
+            case Restored() if message.data_changes or message.setting_changes:
+                return
             case Restored(inexact_since=since):
                 self._hello = replace(self._hello, inexact_since=since)
                 return

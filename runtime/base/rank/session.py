@@ -326,9 +326,19 @@ class Session:
             self._reported_at = now
             self._reported_every = every
             protected = (durability.protected_under(), durability.protected)
-            snapshots = {"sealed_step": durability.sealed, "due_step": self.snapshot_due, "snapshot_every": every}
-            report = Committed(self.generation, step, loss, first, *protected, obstacle=self.obstacle, **snapshots)
-            self._member.committed(report if self.identity.rank else replace(report, scalars=dict(self.lease.scalars)))
+            report = Committed(
+                self.generation,
+                step,
+                loss,
+                first,
+                *protected,
+                sealed_step=durability.sealed,
+                due_step=self.snapshot_due,
+                snapshot_every=every,
+                obstacle=self.obstacle,
+                scalars={} if self.identity.rank else dict(self.lease.scalars),
+            )
+            self._member.committed(report)
 
     def _is_quiet(self, step: int, durability: Durability) -> bool:
         """Whether the last automatic snapshot has long been protected, in a job that plans no change of its size."""
@@ -464,6 +474,11 @@ class Session:
         elif not self.identity.rank:
             log.warning("the data changes after step %d: %s", step, "; ".join(changes))
 
+    def changed_settings(self, step: int, changes: Sequence[str]) -> None:
+        """Record how this launch differs from the checkpoint of `step`. The caller tells the user."""
+        if changes and self._member is not None:
+            self._member.restored(Restored(self.generation, step, setting_changes=tuple(changes)))
+
     def done(self, over: bool = True) -> None:
         """Report that all steps are done, so the script may now take any time. `over=False` means more follow."""
         self.over = over
@@ -581,6 +596,7 @@ class Session:
         if launch.is_new() and restored.sources and not self.identity.rank:
             if changes:
                 terminal.warning(f"the code has changed since the checkpoint: {changes}")
+                self.changed_settings(restored.step, [f"other code: {changes}"])
             if os.environ.get(env.CHECKPOINTS, "") != self.identity.checkpoints and (runs := launch.broken_runs()):
                 terminal.warning(NEW_RUNS.format(", ".join(runs)))
         return restored

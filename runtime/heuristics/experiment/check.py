@@ -84,6 +84,7 @@ class ExperimentCheck:
         found = [*other_inputs(saved, self._ours), *other_loops(saved, self._ours)]
         if found and not identity.rank and not identity.incarnation:
             terminal.warning(f"changed since the checkpoint: {listed(found)}")
+            self._rank.changed_settings(step, [f"other arguments: {listed(found)}"])
 
     def trains(self) -> None:
         """Call before a step counts."""

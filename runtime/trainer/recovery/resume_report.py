@@ -3,6 +3,7 @@
 import logging
 from dataclasses import asdict
 
+from ...base.rank.session import Session
 from ...base.recovery.disk import Checkpoints
 from ...base.recovery.settings import ResumeReport
 from ..comm.group import Group, allgather_json
@@ -10,8 +11,8 @@ from ..comm.group import Group, allgather_json
 log = logging.getLogger(__name__)
 
 
-def log_resume_report(checkpoints: Checkpoints, group: Group) -> None:
-    """Log one message with the reports of all ranks, whose stages have different settings. Collective."""
+def log_resume_report(checkpoints: Checkpoints, group: Group, session: Session, step: int) -> None:
+    """Log and record the reports of all ranks as one, because their stages have different settings. Collective."""
     rows = allgather_json(group, asdict(checkpoints.report))
     checkpoints.report = ResumeReport()
     combined = ResumeReport()
@@ -19,3 +20,4 @@ def log_resume_report(checkpoints: Checkpoints, group: Group) -> None:
         combined.add(ResumeReport(**rows[rank]))
     if group.rank == min(rows) and (text := combined.text()):
         log.warning("%s", text)
+        session.changed_settings(step, combined.differences)

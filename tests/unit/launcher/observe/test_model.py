@@ -5,6 +5,7 @@ import io
 import json
 import math
 import re
+import shutil
 from dataclasses import fields
 from pathlib import Path
 from types import SimpleNamespace
@@ -354,15 +355,16 @@ def test_redone_steps_and_excluded_devices_appear_in_every_view(run: SyntheticRu
     assert [names.count(name) for name in ("step redone", "device excluded", "device cleared")] == [2, 2, 1]
 
 
+def launch(experiment: Path, hour: int, resumed: int) -> SyntheticRun:
+    claim(experiment / LOGS / "events.jsonl", f"job{hour}", fresh=True)
+    return SyntheticRun(experiment / LOGS, job=f"job{hour}", now=1.7e9 + 3600 * hour, step=resumed)
+
+
 @pytest.fixture
 def experiment(tmp_path: Path) -> Path:
     """Steps 1 to 10 until the host dies; an hour later steps 7 to 12 with a recovery and a stop; then 13 to 20."""
-    logs = tmp_path / "baseline" / LOGS
     for number, (resumed, until) in enumerate([(0, 10), (6, 12), (12, 20)]):
-        claim(logs / "events.jsonl", f"job{number}", fresh=True)
-        made = SyntheticRun(logs, job=f"job{number}")
-        made.step = resumed
-        made.events.write_text(made.events.read_text().replace('"resume_step": 0', f'"resume_step": {resumed}'))
+        made = launch(tmp_path / "baseline", number, resumed)
         if number == 1:
             made.train(2)
             made.fail(2)
@@ -371,12 +373,39 @@ def experiment(tmp_path: Path) -> Path:
             made.event("exit", reason="stopped by SIGTERM")
         for rank in made.members if number == 2 else ():
             made.event("rank_finished", rank=rank)
-        events = [json.loads(line) for line in made.events.read_text().splitlines()]
-        made.events.write_text("".join(json.dumps(e | {"time": e["time"] + 3600 * number}) + "\n" for e in events))
-        commits = np.fromfile(made.steps, STEP)
-        commits["time"] += 3600 * number
-        commits.tofile(made.steps)
-    return logs.parent
+    return tmp_path / "baseline"
+
+
+def test_a_branch_tells_its_story_from_its_parents_first_step(experiment: Path, tmp_path: Path) -> None:
+    for hour in (3, 4):  # The first of these launches leaves no checkpoint.
+        made = launch(tmp_path / "branch", hour, 15)
+        made.event("branched", step=15, checkpoint=str(experiment / "step-00000015"))
+        made.event("settings_changed", step=15, changes=["lr"])
+        made.event("settings_changed", step=15, changes=["--lr"])
+        made.train(3, worse=1)
+    made = launch(tmp_path / "branch", 5, 18)
+    made.event("data_changed", step=18, changes=["<books> is new"])
+    made.train(4)
+    for step in (20, 21):
+        made.event("step_redone", step=step, trigger="request", cause="user", action="skipped")
+    made.event("inexact", since=22, reason="the loader starts over")
+    launch(experiment, 6, 2).train(30, worse=50)  # The parent has taken another course since.
+    model = joined(open_run(str(tmp_path / "branch")), 0)
+    summary, figures = summarize(model, 0), figures_of(model, tmp_path)
+    assert [tuple(turn.values()) for turn in summary.story] == [
+        ("branch", 15, f"starts from {experiment}/step-00000015"),
+        ("settings", 15, "lr; --lr"),
+        ("data", 18, "<books> is new"),
+        ("skip", 19, "no update in steps 20 to 21"),
+        ("not exact", 21, "the loader starts over"),
+    ]
+    assert (summary.inexact_reason, len(summary.launches)) == ("the loader starts over", 3)
+    assert figures["curve"]["position"] == list(range(1, 23))
+    assert max(figures["curve"]["loss"]) < 50
+    assert [curve["position"] for curve in figures["abandoned"]] == [list(range(15, 21))]
+    assert "&lt;books&gt; is new" in (tmp_path / "figures.html").read_text()
+    shutil.rmtree(experiment)
+    assert figures_of(joined(open_run(str(tmp_path / "branch")), 0), tmp_path)["curve"]["position"][0] == 16
 
 
 def test_an_experiments_report_covers_its_launches_but_not_the_time_between_them(

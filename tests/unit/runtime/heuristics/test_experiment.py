@@ -40,6 +40,7 @@ def start(monkeypatch, tmp_path):
         optimizer = torch.optim.SGD(torch.nn.Linear(2, 1).parameters(), lr=lr, momentum=0.9)
         identity = SimpleNamespace(rank=0, world_size=ranks, incarnation=int(recovers), checkpoints="run")
         session = SimpleNamespace(identity=identity, trainer=1, refuse=refuse, fail=fail, at_success=lambda call: None)
+        session.changed_settings = lambda step, changes: None
         experiment = check.ExperimentCheck(session, lambda: objects.of_own_loop([optimizer]))
         if saved:
             launch.restored(saved)

@@ -219,6 +219,13 @@ def test_a_planned_change_of_data_is_recorded_once_and_is_exact():
     assert not job.events("inexact")
 
 
+def test_a_change_of_settings_is_recorded_and_is_exact():
+    job = Script(passive=True)
+    job.send(0, Restored(job.coordinator.membership.generation, 3, setting_changes=("lr", "seed", "lr")))
+    assert [(event["step"], event["changes"]) for event in job.events("settings_changed")] == [(3, ["lr", "seed"])]
+    assert not job.events("inexact")
+
+
 def test_a_step_that_a_survivor_finds_non_finite_after_the_failure_is_not_compared():
     job = Script()
     job.train(4, 5, 6)
@@ -417,7 +424,7 @@ def test_a_doubt_about_the_data_outside_a_recovery_is_announced_once():
     doubt = Restored(job.coordinator.membership.generation, 6, doubt="other data may come")
     actions = [action for rank in (0, 1) for action in job.coordinator.recoveries.on_restored(rank, doubt)]
     assert actions == [
-        Record({"event": "inexact", "since": 7}),
+        Record({"event": "inexact", "since": 7, "reason": "other data may come"}),
         Announce("NOT exact until a comparison agrees: other data may come"),
     ]
 
