@@ -151,6 +151,9 @@ def _figures(model: RunModel) -> dict[str, Any]:
 
     steps, lineage = model.steps, model.lineage.steps
     turns = [(turn, lineage.position(turn.trainer, turn.step)) for turn in model.lineage.story.turns][-LANES:]
+    departures = [(turn.launch, step) for turn, step in turns if turn.kind in ("branch", "rollback")]
+    abandoned = [lineage.abandoned(launch, step) for launch, step in departures if launch not in lineage.undone]
+    abandoned.append(lineage.undone_curve())
     outages = [
         {"number": i, "step": steps.position(one.trainer, one.resume_step), "spans": one.spans}
         | {"kind": one.kind, "cause": one.cause}
@@ -165,11 +168,9 @@ def _figures(model: RunModel) -> dict[str, Any]:
         "curve": _points(lineage.curve(), CURVE),
         "scalars": [[name, _points(columns, SCALAR_CURVE)] for name, columns in lineage.scalar_curves().items()],
         "turns": [{"kind": turn.kind, "step": step} for turn, step in turns if turn.kind != "not exact"],
-        "abandoned": [
-            _points(lineage.abandoned(turn.launch, step), LOSS_CURVE)
-            for turn, step in turns
-            if turn.kind in ("branch", "rollback")
-        ][-ABANDONED:],
+        "abandoned": [_points(columns, LOSS_CURVE) for columns in abandoned if len(columns["position"]) > 1][
+            -ABANDONED:
+        ],
         "outages": outages,
         "unrecovered": [{"step": last_step(one.generation), "kind": one.kind, "cause": one.cause} for one in fatal],
         "incidents": [

@@ -328,6 +328,8 @@ class RunModel:
             for part in (self._membership, self._training, self._stalls, self._protection, self._hardware):
                 part(event["event"], time, event)
             self.story.add_event(event, self.steps.launch)
+            if event["event"] == "rolled_back":
+                self.steps.undone.update(self.story.add_rollback(event, self.steps.launch))
             self._saw(time)
         except KeyError, TypeError, ValueError, AttributeError, OverflowError:
             self.damaged += 1

@@ -33,6 +33,7 @@ NAMES: Final = 64
 class Segment:
     """The recorded steps of one generation. `first` and `last` are positions; times are those of commits."""
 
+    launch: int
     generation: int
     first: int
     first_time: float
@@ -52,6 +53,8 @@ class StepHistory:
         self.recent: Commits = np.empty(0, STEP)
         self.launch = 0
         """The launch of an experiment whose records are being added."""
+        self.undone: set[int] = set()
+        """The launches between a rollback and its undo. None of their steps counts."""
         self.newest: dict[str, float] = {}
         """The last value of each scalar."""
         self._buckets = Buckets("loss", "seconds", "tokens")
@@ -66,7 +69,9 @@ class StepHistory:
             first, last = StepCommit(*part[0].item()), StepCommit(*part[-1].item())
             offset = self._offsets.setdefault(first.trainer, self.segments[-1].last if self.segments else 0)
             if not self.segments or self.segments[-1].generation != first.generation:
-                self.segments.append(Segment(first.generation, offset + first.step, first.time, first.seconds))
+                self.segments.append(
+                    Segment(self.launch, first.generation, offset + first.step, first.time, first.seconds)
+                )
             segment = self.segments[-1]
             segment.last, segment.last_time = offset + last.step, last.time
             segment.count += len(part)
@@ -104,11 +109,15 @@ class StepHistory:
             found[commits["trainer"] == trainer] += offset
         return found
 
+    def standing(self) -> list[Segment]:
+        """The segments that no undo has set aside."""
+        return [segment for segment in self.segments if segment.launch not in self.undone]
+
     def kept_until(self) -> dict[int, int]:
         """Map each generation to its last position that no later generation repeated."""
-        found: dict[int, int] = {}
-        limit = self.segments[-1].last if self.segments else 0
-        for segment in reversed(self.segments):
+        found = {segment.generation: -1 for segment in self.segments}
+        limit = max((segment.last for segment in self.segments), default=0)
+        for segment in reversed(self.standing()):
             found[segment.generation] = min(segment.last, limit)
             limit = min(limit, segment.first - 1)
         return found
@@ -126,13 +135,20 @@ class StepHistory:
 
     def curve(self) -> dict[str, Column]:
         """Return columns by position, without rolled-back buckets. Loss, seconds and tokens are means."""
-        return without_repeated(self._buckets.columns())
+        columns = self._buckets.columns()
+        return without_repeated(where(columns, ~np.isin(columns["launch"], [*self.undone])))
 
     def abandoned(self, launch: int, position: int) -> dict[str, Column]:
         """Like curve(), for the steps after `position` as they were before `launch`."""
         columns = self._buckets.columns()
-        earlier = without_repeated(where(columns, columns["launch"] < launch))
+        is_standing = ~np.isin(columns["launch"], [*self.undone])
+        earlier = without_repeated(where(columns, is_standing & (columns["launch"] < launch)))
         return where(earlier, earlier["position"] >= position)
+
+    def undone_curve(self) -> dict[str, Column]:
+        """Like curve(), for the launches that an undo has set aside."""
+        columns = self._buckets.columns()
+        return without_repeated(where(columns, np.isin(columns["launch"], [*self.undone])))
 
     def scalar_curves(self) -> dict[str, dict[str, Column]]:
         """Like curve(), with a column "value" for each scalar."""

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Final, Literal
 
-Kind = Literal["branch", "rollback", "skip", "data", "settings", "not exact"]
+Kind = Literal["branch", "rollback", "undo", "skip", "data", "settings", "not exact"]
 TURNS: Final = 500
 """Number of most recent turns to retain."""
 
@@ -34,20 +34,20 @@ class Turn:
 
 def _told(event: Mapping[str, Any]) -> Iterator[tuple[Kind, int, list[str]]]:
     """Yield the kind, step and details of the event's turn, if it has one."""
-    match event:
-        case {"event": "branched", "step": step, "checkpoint": checkpoint}:
+    match event["event"], event:
+        case "branched", {"step": step, "checkpoint": checkpoint}:
             yield "branch", step, [f"starts from {checkpoint}"]
-        case {"event": "data_changed", "step": step, "changes": changes}:
+        case "data_changed", {"step": step, "changes": changes}:
             yield "data", step, changes
-        case {"event": "settings_changed", "step": step, "changes": changes}:
+        case "settings_changed", {"step": step, "changes": changes}:
             yield "settings", step, changes
-        case {"event": "step_redone", "trigger": "request", "step": step}:
+        case "step_redone", {"trigger": "request", "step": step}:
             yield "skip", int(step) - 1, []
-        case {"event": "formed", "inexact": reason, "resume_step": step}:
+        case "formed", {"inexact": reason, "resume_step": step}:
             yield "not exact", step, [reason]
-        case {"event": "recovery" | "repartition", "reason": reason, "resume_step": step}:
+        case "recovery" | "repartition", {"reason": reason, "resume_step": step}:
             yield "not exact", step, [reason]
-        case {"event": "inexact", "reason": reason, "since": since} if since:
+        case "inexact", {"reason": reason, "since": since} if since:
             yield "not exact", int(since) - 1, [reason]
 
 
@@ -56,6 +56,7 @@ class Story:
 
     def __init__(self) -> None:
         self.turns: list[Turn] = []
+        self._rollbacks: dict[int, Turn] = {}  # by their numbers in the experiment's folder
         self.parent_checkpoint = ""
         """The checkpoint outside its own folder from which the run has last started."""
 
@@ -66,6 +67,21 @@ class Story:
             self._add(Turn(kind=kind, launch=launch, trainer=trainer, step=int(step), details=tuple(map(str, details))))
             if kind == "branch":
                 self.parent_checkpoint = str(event["checkpoint"])
+                self._rollbacks = {}
+
+    def add_rollback(self, event: Mapping[str, Any], launch: int) -> range:
+        """Add a rolled_back event. Returns the launches whose steps it sets aside as a whole, which an undo does."""
+        number, undoes, step = (int(event[name]) for name in ("number", "undoes", "step"))
+        if number in self._rollbacks:
+            return range(0)
+        undone = self._rollbacks.get(undoes)
+        left = f"step {event['from_step']:,}"
+        text = f"returns from {left} to where the last rollback began" if undoes else f"goes back from {left}"
+        kind: Kind = "undo" if undoes else "rollback"
+        turn = Turn(kind=kind, launch=launch, trainer=int(event["trainer"]), step=step, details=(text,))
+        self._rollbacks[number] = turn
+        self.turns.append(turn)
+        return range(undone.launch if undone else launch, launch)
 
     def _add(self, turn: Turn) -> None:
         """Ranks report a change in parts, and a launch that has left no checkpoint is repeated with all its turns."""
@@ -75,7 +91,7 @@ class Story:
                 details = tuple(dict.fromkeys(known.details + turn.details))
                 self.turns[at] = replace(known, details=details, count=max(known.count, turn.step - known.step + 1))
                 return
-            if known.kind in ("branch", "rollback"):
+            if known.kind in ("branch", "rollback", "undo"):
                 break
         self.turns = [*self.turns[1 - TURNS :], turn]
 

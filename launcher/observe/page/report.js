@@ -80,7 +80,7 @@ function drawSteps() {
     const name = two ? letter + plain(run.job) : "loss", dash = index ? "4px,4px" : "solid";
     const scalars = run.scalars.filter(([, columns]) => known(columns.value));
     const scores = scalars.filter(([label]) => !Object.hasOwn(PANELS, label));
-    const abandoned = run.abandoned.filter(columns => columns.position.length > 1 && known(columns.loss));
+    const abandoned = run.abandoned.filter(columns => known(columns.loss));
     abandoned.forEach((columns, at) => traces.push(...curve(columns, "loss", color("start-up"), 1, {
       name: letter + "abandoned", yaxis: "y2", showlegend: !at, line: {width: 1.8},
     })));

@@ -376,6 +376,36 @@ def experiment(tmp_path: Path) -> Path:
     return tmp_path / "baseline"
 
 
+def test_a_rollback_abandons_a_curve_and_its_undo_brings_that_back(tmp_path: Path) -> None:
+    def views() -> tuple[list[int], list[list[int]], RunSummary]:
+        model = joined(open_run(str(tmp_path)), 0)
+        figures = figures_of(model, tmp_path)
+        spikes = [
+            step for step, loss in zip(figures["curve"]["position"], figures["curve"]["loss"], strict=True) if loss > 50
+        ]
+        assert dict(figures["scalars"])["val_loss"]["value"] == [9 if spikes else 1]
+        return spikes, [curve["position"] for curve in figures["abandoned"]], summarize(model, 0)
+
+    made = launch(tmp_path, 0, 0)
+    made.train(6)
+    made.train(2, worse=50)
+    made.measure(8, val_loss=9)
+    for hour in (1, 2):  # The first of these launches leaves no checkpoint.
+        made = launch(tmp_path, hour, 4)
+        made.event("rolled_back", number=1, undoes=0, trainer=1, step=4, from_step=8)
+        made.train(2)
+    made.measure(6, val_loss=1)
+    spikes, abandoned, summary = views()
+    assert (spikes, abandoned) == ([], [[4, 5, 6, 7, 8]])
+    assert summary.story == [{"kind": "rollback", "step": 4, "text": "goes back from step 8"}]
+    made = launch(tmp_path, 3, 8)
+    made.event("rolled_back", number=2, undoes=1, trainer=1, step=8, from_step=6)
+    made.train(2)
+    spikes, abandoned, summary = views()
+    assert (spikes, abandoned, summary.gaps) == ([7, 8], [[5, 6]], [])
+    assert (summary.spent_s["committed steps"], summary.spent_s["rolled back"]) == pytest.approx((10, 4))
+
+
 def test_a_branch_tells_its_story_from_its_parents_first_step(experiment: Path, tmp_path: Path) -> None:
     for hour in (3, 4):  # The first of these launches leaves no checkpoint.
         made = launch(tmp_path / "branch", hour, 15)

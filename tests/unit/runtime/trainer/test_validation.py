@@ -149,7 +149,10 @@ def test_each_named_set_is_scored_as_if_it_were_the_only_one():
     validation = job.workers[0].engine.validation
     for name, data in sets.items():
         assert {"loss": validation.losses[name]} == plain(data)
-    assert list(validation.scalars) == ["validation_loss/web", "validation_loss/code"]
+    job._together(lambda rank: job.workers[rank].advance(2))
+    recorded = {f"validation_loss/{name}": validation.losses[name] for name in sets}
+    recorded |= {"grad_norm": job.engines[0].report.grad_norm, "learning_rate": 0.1}
+    assert job.workers[0].session.lease.scalars == recorded
     alone = validate(job_of(1, sets["code"], metrics=metrics))
     named = validate(job_of(1, sets, metrics=metrics))
     assert (named["code/mean"], named["code/counted"]) == (alone["mean"], alone["counted"])
