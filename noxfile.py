@@ -48,6 +48,7 @@ TESTS = ("tests/compatibility", "tests/multiprocess", "tests/sim", "tests/unit",
 SMOKE_TESTS = (
     *(f"test_{name}.py" for name in ("recovery", "smoke", "private_names", "leaving", "arriving", "real_folders")),
     *(f"test_{name}.py" for name in ("trackers", "owners", "stream_anchors", "protect_deepspeed", "resume")),
+    "test_data_phases.py",
     "test_deepspeed_layouts.py",
     "test_exports.py",
     "test_global_batch.py",

@@ -1,5 +1,7 @@
 """Opens the checkpoint that a job starts from. The converter is loaded only if it is not a Holdfast job's."""
 
+from typing import Final
+
 from holdfast.proto.errors import ConfigError
 
 from .remote.location import Location, Place
@@ -10,6 +12,9 @@ from .universal.folder_moves import is_unfinished
 from .universal.lfs_hint import naming_lfs_pointers
 from .universal.model import Checkpoint
 from .universal.open import is_ours, open_checkpoint
+
+DATA: Final = "data"
+"""The name of the position in the data in --resume-map."""
 
 
 def parse_resume_map(text: str) -> dict[str, str]:

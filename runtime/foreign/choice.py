@@ -7,6 +7,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from holdfast.ckpt.resume import DATA
 from holdfast.proto.errors import ConfigError
 
 NONE: Final = "none"
@@ -23,7 +24,7 @@ class Chooser:
 
     def check_names(self, known: Collection[str]) -> None:
         """Raise ConfigError if the user has named an object that the script does not have."""
-        if unknown := sorted(self.given.keys() - set(known)):
+        if unknown := sorted(self.given.keys() - {*known, DATA}):
             raise ConfigError(f"--resume-map names {unknown[0]}, but the script's objects are {', '.join(known)}")
 
     def assign(

@@ -25,6 +25,8 @@ from holdfast.proto.recovery.interval import Every, checked_every
 from .. import registry
 from ..base.compat import features
 from ..base.compat.torch_table import TORCH
+from ..base.data.phases import planned_change
+from ..base.data.sources import Sources
 from ..base.device.backend import device_of
 from ..base.observer import Configuration, ObservedLoop, is_cut_short
 from ..base.rank.session import Session
@@ -388,6 +390,11 @@ class _Assembly:
         self._check_ranks()
         if self.progress.position is None:  # Otherwise the loop's loader shows more.
             global_batch.check_batch(self.progress, self.state, identity, None)
+            if self.state.step and planned_change(None, Sources()):
+                raise ConfigError(
+                    "--resume-map data=none needs a loader in run.batches() or a framework's trainer, but this script "
+                    "keeps its own position in the data: reset that in the script"
+                )
         self._check_schedule()
         self._announce_batch()
         self._announce_layout()

@@ -162,7 +162,7 @@ class ProtectedLoop:
         self._left.defer()
 
     def _until(self, loader: Iterable[Any], until: int) -> Steps:
-        batches = self.track_position(lambda: Batches(loader, self._device.device))
+        batches = self.track_position(lambda: Batches(loader, self._device.device), ends_by_steps=True)
         for step in self.steps(until, on_pass=lambda: next(batches)):
             yield step, self.note_batch(self._session.guarded(lambda: next(batches)))
 
@@ -244,7 +244,7 @@ class ProtectedLoop:
             self._complete()
 
     def track_position[AnyBatches: Batches](
-        self, make: Callable[[], AnyBatches], batches_per_step: int = 1
+        self, make: Callable[[], AnyBatches], batches_per_step: int = 1, *, ends_by_steps: bool = False
     ) -> AnyBatches:
         """Create the batch iterator with `make`, move it to the restored position, and snapshot its position."""
         if self.progress.batches is not None:
@@ -258,6 +258,7 @@ class ProtectedLoop:
         self.progress.batches = batches
         batches.on_batch = self._reporter.note_read
         batches.timed = self.timed
+        batches.ends_by_steps = ends_by_steps
         self.restorer.move(batches, batches_per_step)
         self._guard.omission.follow(batches, self.keeps_batches_because)
         return batches

@@ -305,6 +305,10 @@ class Restorer:
             session.refuse(ConfigError(conflict))
         session.guarded(lambda: batches.load_state_dict(position))
         self._checkpoints.report.add(batches.report)
+        batches.on_change = partial(session.changed_data, step)
+        if batches.changes:
+            self._comparison.judge.excuse_data()
+            return
         batches.on_doubt = lambda reason: session.doubt(step, f"the data may differ after step {step}: {reason}")
         batches.on_loss = lambda reason: self.lacks_data(f"the data differs after step {step}: {reason}")
         doubt = batches.doubt

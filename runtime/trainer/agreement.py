@@ -69,6 +69,9 @@ def agree_on_start(
     check_position({rank: row["position"] for rank, row in reports.items()})
     check_settings({rank: row["groups"] for rank, row in reports.items()}, ties)
     other = engine.prefetcher.agree(engine.step, {rank: data for rank, (data, *_) in own.items()})
+    if engine.prefetcher.changes:
+        session.changed_data(engine.step, engine.prefetcher.changes)
+        engine.prefetcher.changes = ()
     by_hand, groups = ([one for row in stages for one in row[key]] for key in ("by_hand", "groups"))
     by_hand += [one for text in left for one in json.loads(text)]
     forgotten = ", ".join(sorted({name for row in stages for name in row["outside"]}))

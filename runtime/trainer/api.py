@@ -170,7 +170,9 @@ class Trainer:
             every rank: the Trainer partitions it, and seeds the random numbers drawn while loading it, regardless of
             how the script was seeded. A batch may also be a dictionary. A `model` is called with all of its entries.
             With `layers`, the target is the entry "labels", "label", "targets" or "target", and the other entries are
-            passed to the first layer by the names of its `forward` parameters.
+            passed to the first layer by the names of its `forward` parameters. If a Hugging Face stream's functions
+            and collator keep no state, set `stream.independent_rows = True` after its last transformation: a rank then
+            runs its last unbatched `map()` calls and the collator only for its own rows.
         microbatch_size: Samples per microbatch.
         microbatches: Microbatches per step, over all replicas.
         batch_size: Samples per step, over all replicas. It must be a multiple of `microbatch_size`.

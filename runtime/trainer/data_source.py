@@ -18,16 +18,17 @@ from torch.utils.data import DataLoader, default_collate
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.planning.plan import Path, Plan
 
-from ..base.data.anchors.cursor import calls_functions, why_no_cursor
+from ..base.data.anchors.cursor import prefers_cursor, why_no_cursor
 from ..base.data.anchors.loader import can_anchor
 from ..base.data.anchors.preparation import Preparation
 from ..base.data.anchors.stages import makes_batches
 from ..base.data.anchors.trainer_stream import AnchoredStream
 from ..base.data.dataset import DatasetSource, SampleReader
 from ..base.data.hugging_face import loses_samples, streams_in
-from ..base.data.loaders import has_state, is_map_style
+from ..base.data.loaders import has_state, is_map_style, length_of
 from ..base.data.microbatch import Batch, stacked, stacked_rows
 from ..base.data.sampler import Counted, order_of
+from ..base.data.sources import Sources, sources_of
 from ..base.data.stream import Position, Stream
 from .stream_source import StreamSource
 
@@ -130,6 +131,12 @@ def in_microbatches(data: Any, size: int) -> Any:
     return DataLoader(data, size, collate_fn=stacked_rows, drop_last=True)
 
 
+def describe(data: Any) -> Sources:
+    """The sources of a user's data."""
+    dataset = data.dataset if isinstance(data, DataLoader) else data
+    return sources_of(data, (length_of(dataset) or 0) if has_random_access(data) else 0)
+
+
 def has_random_access(data: Any) -> bool:
     """Whether the data is read by index, and not as a stream."""
     if isinstance(data, DataLoader):
@@ -167,7 +174,7 @@ def stream_of(data: Any) -> Stream:
 def needs_anchors(data: Any) -> bool:
     """Whether it is a stream whose own state is missing or incomplete, and whose position can be followed."""
     dataset = data.dataset if isinstance(data, DataLoader) else data
-    is_complete = has_state(data) and not loses_samples(data) and not calls_functions(dataset)
+    is_complete = has_state(data) and not loses_samples(data) and not prefers_cursor(dataset)
     if is_complete or not can_anchor(data) or _positioned(data):
         return False
     return not why_no_cursor(dataset)

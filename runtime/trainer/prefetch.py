@@ -17,7 +17,7 @@ import logging
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, Final
 
 import torch
 
@@ -28,14 +28,19 @@ from holdfast.proto.ids import NO_STEP
 from holdfast.proto.planning.plan import Plan
 
 from ..base.data.microbatch import Batch, copied
+from ..base.data.phases import START_OVER, planned_change
 from ..base.data.stream import Steps
+from ..base.repeat import launch
 from .comm.group import Group
 from .comm.peer import receive_parcel, send_parcel
 from .config import TrainerConfig
-from .data_source import in_microbatches, make_source, wanted
+from .data_source import describe, in_microbatches, make_source, wanted
 from .stream_source import StreamSource
 
 log = logging.getLogger(__name__)
+
+_BEGINNING: Final = {"samples": 0, "foreign": True}
+"""The first position of any kind of data."""
 
 
 def _is_same(first: Any, second: Any) -> bool:
@@ -67,6 +72,10 @@ class Prefetcher:
             wanted=wanted(plan, rank) if plan is not None else {0: 1},
         )
         self.source.names = None if self.every_hop else ()
+        self._sources = describe(config.data)
+        self._stored_sources = self._sources.encoded()
+        self.changes: tuple[str, ...] = ()
+        """How this launch has changed the data on purpose, until that is reported."""
         self._objects = config.state
         self._histories: defaultdict[str, Histories] = defaultdict(Histories)
         self._begun = NO_STEP
@@ -144,12 +153,22 @@ class Prefetcher:
         present = {name: self._histories[name].condensed(value.state_dict()) for name, value in self._objects.items()}
         objects = self._before if self._begun == step + 1 else present
         # A rank whose layers are migrating has no current step, but still has to describe the rest of its state.
-        return {"data": self.source.position.state(step) if step != NO_STEP else None, "user": objects}
+        data = {**self.source.position.state(step), "sources": self._stored_sources} if step != NO_STEP else None
+        return {"data": data, "user": objects}
 
     def load(self, step: int, metadata: Mapping[str, Any]) -> None:
         """Resume after `step`. The user's objects must already be restored."""
         self._begun = NO_STEP
-        self.source.position.load_state(step, metadata["data"])
+        position = self.source.position
+        state = metadata["data"]
+        saved = state or {}
+        if step and (change := planned_change(saved.get("sources"), self._sources, is_foreign="foreign" in saved)):
+            self.changes = change.phrases
+            state = _BEGINNING
+            if change.remaining:
+                assert isinstance(position, Steps)
+                state = position.after_change(saved, change.remaining)
+        position.load_state(step, state)
         self._catch_up()
 
     def _catch_up(self) -> None:
@@ -164,6 +183,8 @@ class Prefetcher:
     def report(self, step: int) -> str:
         """Report on the data after `step`: "lost", "kept", or "gives" if this rank has it and can also send it."""
         self.source.resume()
+        if self.changes:  # Only a read shows whether each source can continue.
+            self.begin(step + 1, None)
         position, before = self.source.position, self._states()
         reads = isinstance(position, Steps) and position.unsure
         lost = position.differs(step)
@@ -198,4 +219,5 @@ class Prefetcher:
         self.source.position.reload(step)
         self._catch_up()
         log.warning("starting at step %d, the data differs from the data read before the failure", first)
-        return f"different data from step {first} on: the saved data position does not determine the later batches"
+        why = f"different data from step {first} on: the saved data position does not determine the later batches"
+        return f"{why} (if the data is new, {START_OVER})" if launch.is_new() else why

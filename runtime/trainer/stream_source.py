@@ -68,7 +68,7 @@ class StreamSource:
             remedy = _BY_INDEX
         else:
             reason = self._stream.why_prepared
-            remedy = f"declare the rows independent, as docs/guides/trainer.md describes; or {_BY_INDEX}"
+            remedy = f"declare the rows independent, as Trainer's `data` describes; or {_BY_INDEX}"
         if reason:
             self._has_reported = True
             terminal.info(

@@ -53,7 +53,7 @@ def test_a_stream_resumes_by_its_state_only_where_that_is_exact(
 ) -> None:
     kind = pytest.importorskip("torchdata.stateful_dataloader").StatefulDataLoader if stateful else DataLoader
     data = STAGES[stage](stream(source, tmp_path))
-    by_state = by_state and (stateful or stage == "none")  # Only anchors notice a function that draws or keeps state.
+    by_state = by_state and stateful  # Only anchors notice a function that draws, and fit another mixture.
     for count in (2, 9):
         resumed = resumed_after(count, (kind(copy.deepcopy(data), batch_size=3) for _ in range(2)))
         assert (not resumed.doubt.reason, resumed.doubt.verifiable) == (by_state, not by_state)

@@ -166,6 +166,8 @@ def _begin_trainer(job: Job, now_ns: int, trainer: int) -> list[Action]:
 
 def on_restored(job: Job, rank: int, restored: Restored) -> list[Action]:
     """A member has loaded the state of the resume step."""
+    if restored.data_changes:
+        return job.recoveries.on_data_changed(restored)
     actions = job.recoveries.on_restored(rank, restored)
     if restored.generation == job.membership.generation and job.planned.completes_flush(rank):
         actions += start.begin(job, restored.restored_ns, "the last step is snapshotted")

@@ -186,8 +186,6 @@ class RecoveryTracker:
 
     def on_restored(self, rank: int, restored: Restored) -> list[Action]:
         """Record that a member has loaded the state of the resume step."""
-        if restored.data_changes:
-            return self._announce_data(restored)
         if changes := list(dict.fromkeys(restored.setting_changes)):
             return [Record({"event": "settings_changed", "step": restored.step, "changes": changes})]
         before = self.exactness.since
@@ -208,7 +206,7 @@ class RecoveryTracker:
         events = [Record({"event": "inexact", "since": since, "reason": _why(restored)})] if since != before else []
         return [*events, *lines]
 
-    def _announce_data(self, restored: Restored) -> list[Action]:
+    def on_data_changed(self, restored: Restored) -> list[Action]:
         """Record a planned change of data once, although each rank reports it, and again after a recovery."""
         if self._membership.trainer in self._changed_data:
             return []

@@ -16,16 +16,32 @@ EXACT_STAGES: Final = (
 """A dataset resumes exactly if all of its stages are in one of these sets."""
 
 
+def _has_class(thing: Any, module: str, name: str) -> bool:
+    return any((kind.__module__, kind.__name__) == (f"datasets.{module}", name) for kind in type(thing).__mro__)
+
+
 def _is_streaming(thing: Any) -> bool:
-    return any(
-        (one.__module__, one.__name__) == ("datasets.iterable_dataset", "IterableDataset")
-        for one in type(thing).__mro__
-    )
+    return _has_class(thing, "iterable_dataset", "IterableDataset")
+
+
+def is_table(thing: Any) -> bool:
+    """Whether it is a `datasets.Dataset`."""
+    return _has_class(thing, "arrow_dataset", "Dataset")
 
 
 def streams_in(loader: Any) -> list[Any]:
     """Each `datasets.IterableDataset` that the loader is or holds."""
     return list({id(part): part for part in iterables_in(loader) if _is_streaming(part)}.values())
+
+
+def inputs_of(stage: Any) -> list[Any]:
+    """The stages that `stage` reads."""
+    return [stage.ex_iterable] if hasattr(stage, "ex_iterable") else getattr(stage, "ex_iterables", [])
+
+
+def stages_in(stage: Any) -> list[Any]:
+    """The stage and all stages before it."""
+    return [stage, *(found for source in inputs_of(stage) for found in stages_in(source))]
 
 
 def loses_samples(loader: Any) -> bool:

@@ -36,6 +36,7 @@ from .anchors.trainer_stream import AnchoredStream
 from .generators import CPU
 from .hugging_face import forget_loaded_state
 from .loaders import END as END
+from .phases import cannot_continue
 from .rereading import RereadCost, why_state_rereads
 
 KEPT_BYTES_MAX: Final = 256 << 20
@@ -250,6 +251,12 @@ class Steps:
         if step + 1 in self._read or (self._begun and self._newest == step):
             return
         self._load(step, self._after(state["samples"]) if isinstance(state, dict) and "foreign" in state else state)
+
+    def after_change(self, state: Any, remaining: frozenset[str]) -> Any:
+        """The position at which these sources continue from `state`, that of other data. Raises ConfigError."""
+        if not isinstance(self._stream, AnchoredStream):
+            raise cannot_continue("the position of each source in this stream cannot be set")
+        return {"stream": self._stream.after_change(state["stream"], remaining), "epoch": state["epoch"], "next": []}
 
     def _after(self, samples: int) -> Any:
         """The position for another framework's checkpoint. A stream that cannot skip starts at its beginning."""

@@ -41,6 +41,7 @@ class LaunchRecord:
     """The training's fingerprint (experiment/fingerprint.py)."""
     rollback: int = 0
     """The number of the experiment's last rollback."""
+    resume_map: str = ""
 
     @staticmethod
     def of(origin: Mapping[str, Any]) -> LaunchRecord:
@@ -89,6 +90,11 @@ def restored_training() -> Mapping[str, Any]:
     return {} if _process.restored is None else _process.restored.training
 
 
+def restored_resume_map() -> str:
+    """The --resume-map of the other launch whose state was loaded last."""
+    return "" if _process.restored is None else _process.restored.resume_map
+
+
 def origin() -> dict[str, str]:
     """The entry for the origin of a snapshot. It is cheap unless something has been imported since the last call."""
     key = (_process.id, len(sys.modules), len(_process.runs))
@@ -101,6 +107,7 @@ def origin() -> dict[str, str]:
             runs=_process.runs,
             training=_process.training,
             rollback=course_in(os.environ).rollback,
+            resume_map=os.environ.get(env.RESUME_MAP, ""),
         )
         _process.encoded = key, {"launch": json.dumps(asdict(record), sort_keys=True)}
     return _process.encoded[1] if _process.id else {}

@@ -25,7 +25,8 @@ class AnchoredPosition:
         self._log = log
         self._check = check
         self.anchor: Any = None
-        self._after: dict[int, Any] = {}  # The anchor after each batch that is read but not used.
+        self._reached: Any = []
+        self._after: dict[int, tuple[Any, Any]] = {}  # Both, after each batch that is read but not used.
         self._on_doubt: Callable[[], None] | None = None
 
     @property
@@ -52,6 +53,7 @@ class AnchoredPosition:
         """See BatchSource."""
         self._anchors.new_epoch()
         self.anchor = None
+        self._reached = []
         self._after = {}
 
     def check(self, taken: int) -> None:
@@ -78,7 +80,7 @@ class AnchoredPosition:
             if self.anchor is None:
                 self._check.read(number, batch, taken)
             if number >= taken:
-                self._after[number] = self._usable_anchor(is_new=is_new)
+                self._after[number] = self._usable_anchor(is_new=is_new), self._anchors.tally.reached
                 yield batch
 
     def _usable_anchor(self, *, is_new: bool) -> Any:
@@ -93,20 +95,25 @@ class AnchoredPosition:
         """See BatchSource."""
         if self._anchors.tally.differs:
             self._doubt()
-        self.anchor = self._after.get(taken - 1, self.anchor)
-        self._after = {number: anchor for number, anchor in self._after.items() if number >= taken}
+        self.anchor, self._reached = self._after.get(taken - 1, (self.anchor, self._reached))
+        self._after = {number: after for number, after in self._after.items() if number >= taken}
         if self.anchor is not None:
             self._log.forget(taken)
 
     def state_dict(self) -> dict[str, Any]:
         """See BatchSource."""
-        return {"anchor": self.anchor, "carried": self._anchors.carried}
+        return {"anchor": self.anchor, **self._anchors.state_dict(self._reached)}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """See BatchSource."""
         self.anchor = state.get("anchor")
-        self._anchors.restore(state.get("carried", {}))
+        self._anchors.restore(state)
+        self._reached = self._anchors.tally.reached
         self._after = {}
+
+    def continue_sources(self, state: dict[str, Any], remaining: frozenset[str]) -> None:
+        """See Streamed."""
+        self.load_state_dict(self._anchors.after_change(state, remaining))
 
 
 def anchored(loader: Any, log: DrawLog, check: RereadCheck) -> AnchoredPosition | None:

@@ -23,10 +23,11 @@ from holdfast.ckpt.memory import metadata as blob
 from holdfast.proto.errors import ConfigError
 
 from ...base import torch_compat
-from ...base.data.anchors.cursor import calls_functions
+from ...base.data.anchors.cursor import prefers_cursor
 from ...base.data.generators import Generators, States, of_process
 from ...base.data.hugging_face import forget_loaded_state
 from ...base.data.loaders import is_map_style, items_of, layers, length_of, name_of, nested, of_torch
+from ...base.data.phases import cannot_continue
 from ...base.data.rereading import RereadCost, why_state_rereads
 from ...base.data.stream import END
 from ...base.repeat import launch
@@ -145,7 +146,7 @@ class Streamed:
         self._iterator: Callable[[], Any] = lambda: None
         self._keeper = self._stream.keeper
         self._anchors = anchored(loader, self._log, self._stream.check)
-        self._choose_position(by_anchor=calls_functions(self._keeper))
+        self._choose_position(by_anchor=prefers_cursor(self._keeper))
         self._cost = RereadCost(loader)
         has_position = self._keeper is not None or self._anchors is not None or self._indexed
         continues = not has_position and not getattr(inner, "num_workers", 0) and iterators_in(loader)
@@ -355,6 +356,13 @@ class Streamed:
             self._stand_in.reset(*self._workers)
         elif self._inner is not None and signature(self._inner) in self._started:
             torch_compat.drop_persistent_workers(self._inner)  # A framework may have started them before the restore.
+
+    def continue_sources(self, state: dict[str, Any], remaining: frozenset[str]) -> None:
+        """Begin the epoch with these sources where they are in `state`, of other data. Raises ConfigError."""
+        if self._anchors is None:
+            raise cannot_continue(f"the position of each source in a {name_of(self._loader)} cannot be set")
+        self._choose_position(by_anchor=True)
+        self._anchors.continue_sources(state, remaining)
 
     def close(self) -> None:
         """See BatchSource."""

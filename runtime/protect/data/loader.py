@@ -22,7 +22,9 @@ from holdfast.proto.global_batch import cannot_keep
 
 from ...base.data.generators import CPU, Generators
 from ...base.data.loaders import is_map_style, layers, name_of, nested, of_torch, offered
+from ...base.data.phases import START_OVER, DataChange, planned_change
 from ...base.data.rebatching import RestOfEpoch
+from ...base.data.sources import Sources, sources_of
 from ...base.data.stream import END
 from ...base.data.workers import unchanged
 from ...base.recovery.restorable import SavedProgress
@@ -161,6 +163,12 @@ class Batches:
         self.report = ResumeReport()
         """How the loader differs from the one whose position was loaded."""
         self._keeps_steps = False
+        self.ends_by_steps = False
+        """Whether the loop ends after a number of steps, so that new data can begin with epoch 0."""
+        self.changes: tuple[str, ...] = ()
+        """How load_state_dict() has found the data changed on purpose, until on_change() has been called."""
+        self.on_change: Callable[[tuple[str, ...]], None] = lambda changes: None
+        """Called with those once a batch of the new data has been read."""
         self.place(0, 1)
 
     def place(self, rank: int, ranks: int, batches_per_step: int = 1) -> None:
@@ -168,6 +176,8 @@ class Batches:
         self._sharding, self._ranks, self._per_step = Sharding(self.original, rank, ranks), ranks, batches_per_step
         self._rank = rank
         self._layout = {**asdict(self._sharding.layout), "accumulation": batches_per_step}
+        self._sources = sources_of(self.original, self._sharding.layout.length)
+        self._stored_sources = self._sources.encoded()
 
     @property
     def layout(self) -> dict[str, Any]:
@@ -226,6 +236,9 @@ class Batches:
             self.timed(batches, isinstance(inner, DataLoader) and inner.num_workers > 0), first
         ):
             indices = self._source.indices_of(number) if isinstance(self._source, Indexed) else {}
+            if self.changes:
+                self.on_change(self.changes)
+                self.changes = ()
             self._reads[number] = BatchRead(batch, dataset, indices)
             self.report_next_batch()
             yield batch
@@ -403,7 +416,8 @@ class Batches:
         sharding = self._sharding
         ended = sharding.counts_samples and self.taken >= sharding.batch_count
         samples = _ALL if ended else sharding.used(self.taken - self._first, self._start)
-        return position | {"layout": {**self._layout, "samples": samples, "start": self._start}}
+        layout = {**self._layout, "samples": samples, "start": self._start}
+        return position | {"layout": layout, "sources": self._stored_sources}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Resume with the batch that followed `state`.
@@ -413,9 +427,44 @@ class Batches:
                 attributes that only the heuristics restore.
         """
         self._loaded, self._given, self._left_at, self.report = state, None, {}, ResumeReport()
+        self._reads = {}
+        if change := self._planned_change(state):
+            self._begin_with(change, state)
+        else:
+            self._load(state)
+
+    def _planned_change(self, state: dict[str, Any]) -> DataChange | None:
+        """A rank's own part of a dataset shows no length, so a job that has or had only such parts compares nothing."""
+        stored = state.get("sources")
+        is_resized = state.get("layout", {}).get("shards") != self._sharding.layout.shards
+        if stored and is_resized and Sources() in (self._sources, Sources.decoded(stored)):
+            stored = None
+        return planned_change(stored, self._sources, is_foreign="foreign" in state)
+
+    def _begin_with(self, change: DataChange, state: dict[str, Any]) -> None:
+        """Begin the epoch again with other data. An epoch that the old data has completed stays complete."""
+        self._loaded = None
+        self.changes = change.phrases
+        self.moved = True
+        self.epoch = state["epoch"]
+        self.taken = 0
+        self._announced = None
+        self._source.new_epoch()
+        if change.remaining:
+            assert isinstance(self._source, Streamed)
+            self._announced = state.get("announced")
+            self._source.continue_sources(state, change.remaining)
+        elif self.ends_by_steps:
+            self.epoch = 0
+        elif state.get("layout", {}).get("samples", 0) >= _ALL:
+            if self._sharding.counts_samples:
+                self.taken = self._sharding.batch_count
+            else:
+                self.epoch += 1
+
+    def _load(self, state: dict[str, Any]) -> None:
         state, without_key = unsealed_position(state)
         state = self._dataset_state.observer.usable_part(state)
-        self._reads = {}
         if "foreign" in state:
             self._seek(SavedProgress(*state["foreign"]))
             return
@@ -426,13 +475,15 @@ class Batches:
         elif not state.keys() >= self._source.state_dict().keys() - {
             "anchor",
             "carried",
+            "continued",
+            "reached",
             "checked",
             "drawn",
             "earlier",
         }:
             raise ConfigError(
                 "the saved position in the data belongs to another kind of loader: resume with the loader that the "
-                "job used, wrapped in the same way"
+                f"job used, wrapped in the same way, or {START_OVER}"
             )
         self.epoch, self.taken, self._announced = state["epoch"], state["taken"], state.get("announced")
         now, saved = self._sharding.layout, state.get("layout") or self._earlier_layout(state)

@@ -114,7 +114,7 @@ class Driver:
             run.notify(_announcement(self._trainer, parts), logging.INFO)
         if parts.follow is not None:
             run.keeps_batches_because = parts.keeps_batches_because
-            self._epochs = run.track_position(parts.follow, parts.batches_per_step)
+            self._epochs = run.track_position(parts.follow, parts.batches_per_step, ends_by_steps=parts.ends_by_steps)
         self._committed = self._integration.completed_steps()
 
     def undo_setup(self) -> None:

@@ -46,6 +46,8 @@ class Parts:
     follow: Callable[[], Epochs] | None = None
     """Makes the loop read through Holdfast's position. None if one of the objects holds the position."""
     batches_per_step: int = 1
+    ends_by_steps: bool = False
+    """See Batches."""
     global_batch: Keeping | None = None
     """The batch to which the loader and `batches_per_step` have been adapted. None if they cannot be."""
     keeps_batches_because: str = ""

@@ -14,20 +14,25 @@ from typing import Any
 from .... import registry
 from ...compat.features import STREAMS
 from ...compat.framework_tables import DATASETS
-from ..hugging_face import forget_loaded_state, streams_in
+from ...state.value_bytes import to_bytes
+from ..hugging_face import forget_loaded_state, stages_in, streams_in
 from ..loaders import has_set_epoch, has_state, name_of
+from ..sources import Catalog
 from ..workers import is_plain_collator
-from .stages import Bypass, Input, Watch, stages_in, stays_in_first_files, why_no_position
+from .stages import Bypass, Input, Watch, stays_in_first_files, why_no_position
+from .strands import Levels, Reached, start_after
 
 
 class _Stream:
     """Follows the current pass over a `datasets.IterableDataset`."""
 
-    def __init__(self, dataset: Any, watch: Watch, bypass: Bypass) -> None:
+    def __init__(self, dataset: Any, watch: Watch, bypass: Bypass, continued: Reached) -> None:
         self.dataset = dataset
+        self._catalog = Catalog(dataset._ex_iterable)
         self._bypass = bypass
-        self.start: Any = None
-        """The position at which the next pass begins."""
+        self.start: Any = continued or None
+        """The position at which the next pass begins, or the strands that it continues."""
+        self._reached: dict[str, Levels] = {}  # At the end of the last pass.
         self.rereads_files = False
         self._watch = watch
         self._last: Input | None = None
@@ -42,17 +47,24 @@ class _Stream:
 
     def items(self, stage: Any, *, arrow: bool) -> Iterator[Any]:
         self.rereads_files = stays_in_first_files(stage)
-        last = self._last = Input(stage, self.start, self._watch)
+        start = self.start
+        if isinstance(start, dict):
+            start = start_after(start, stage, self._catalog, arrow=arrow)
+        last = self._last = Input(stage, start, self._watch, self._catalog)
         last.bypass = self._bypass
         self.start = None
         try:
             yield from last.items(arrow=arrow)
+            self._reached = last.reached()
         finally:
             if self._last is last:
                 self._last = None
 
     def position(self) -> Any:
         return self.start if self._last is None else self._last.position()
+
+    def reached(self) -> dict[str, Levels]:
+        return self._reached if self._last is None else self._last.reached()
 
 
 class _LastStage:
@@ -101,23 +113,24 @@ def why_no_cursor(dataset: Any) -> str:
     return ""
 
 
-def calls_functions(dataset: Any) -> bool:
-    """Whether it is a stream that a Cursor can follow, with functions that may draw or keep state."""
-    if not any(stream is dataset for stream in streams_in(dataset)) or why_no_cursor(dataset):
-        return False
-    return any(hasattr(stage, "function") for stage in stages_in(dataset._ex_iterable))
+def prefers_cursor(dataset: Any) -> bool:
+    """Whether it is a stream that a Cursor can follow. Its own state omits random draws, and fits no other mixture."""
+    return any(stream is dataset for stream in streams_in(dataset)) and not why_no_cursor(dataset)
 
 
 class Cursor:
     """One epoch of a dataset for which why_no_cursor() is empty."""
 
-    def __init__(self, dataset: Any, watch: Watch, bypass: Bypass) -> None:
+    def __init__(self, dataset: Any, watch: Watch, bypass: Bypass, continued: Reached) -> None:
+        """The epoch begins with the strands in `continued` at those positions."""
+        self._encoded: dict[str, tuple[Levels, bytes]] = {}
         self._dataset = dataset
         self._inner = _unsharded(dataset)
         self._all_streams = streams_in(self._inner)
         # A stream that another one's generator reads must begin where that generator does.
         nested = {id(inner) for outer in self._all_streams for inner in streams_in(outer) if inner is not outer}
-        self._streams = [_Stream(stream, watch, bypass) for stream in self._all_streams if id(stream) not in nested]
+        outer = [stream for stream in self._all_streams if id(stream) not in nested]
+        self._streams = [_Stream(stream, watch, bypass, continued) for stream in outer]
         self.is_users = all(stream.dataset is not self._inner for stream in self._streams)
         """Whether the user's own state_dict() is part of the position."""
 
@@ -159,6 +172,14 @@ class Cursor:
         # The user's class may call set_epoch() for each of its passes, and load_state_dict() does not restore that.
         epochs = [stream.dataset.epoch for stream in self._streams] if self.is_users else []
         return own, [stream.position() for stream in self._streams], *epochs
+
+    def reached(self) -> Reached:
+        """The position of each strand between two batches."""
+        for stream in self._streams:
+            for name, levels in stream.reached().items():
+                if name not in self._encoded or self._encoded[name][0] is not levels:
+                    self._encoded[name] = levels, to_bytes(levels)
+        return {name: encoded for name, (_, encoded) in self._encoded.items()}
 
     def samples(self, position: Any, *, is_start: bool) -> Iterator[Any]:
         """Iterate from a position. `is_start` is true for that before the epoch's first batch."""

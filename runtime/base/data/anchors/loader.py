@@ -5,7 +5,7 @@ are removed before a batch leaves the iterator. An anchor's keys are stored. Inv
 a mark stays the same `bytes` object until its worker sends the next.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
@@ -15,10 +15,13 @@ from ... import torch_compat
 from ..generators import States
 from ..hugging_face import streams_in
 from ..loaders import END, is_plain_loader, is_torchdatas
+from ..phases import cannot_continue
 from ..rereading import FEW_FILES, RereadCost
 from ..workers import WorkerInit, unchanged
+from .cursor import why_no_cursor
 from .preparation import Preparation
 from .reader import BEGINNING, Batching, MarkingReader, Note
+from .strands import Reached, of_sources
 
 
 def can_anchor(loader: Any) -> bool:
@@ -38,6 +41,8 @@ class Tally:
         self.shape: list[Any] = [loader.num_workers, loader.batch_size] if isinstance(loader, DataLoader) else [0, None]
         self.latest: Any = None
         """The anchor after the last batch that was read; None before an epoch's first."""
+        self.reached: list[Reached] | None = []
+        """For each reader, the position of its sources after that batch. None if they cannot be followed."""
         self.final_states: dict[int, States] = {}
         self.repeats = False
         """Whether the next batch is already counted."""
@@ -56,6 +61,8 @@ class Tally:
 
     def receive(self, note: Note) -> bool:
         """Update the anchor, and return whether the note comes with a batch."""
+        if note.refusal:
+            raise cannot_continue(note.refusal)
         self.differs |= note.differs
         self.why_prepared = self.why_prepared or note.why_prepared
         if not note.has_batch:
@@ -70,6 +77,11 @@ class Tally:
         if note.mark or note.reason:
             marks[note.worker] = note.mark
         self.latest = {"shape": self.shape, "counts": counts, "marks": marks, "last": note.worker}
+        if note.reached is None:
+            self.reached = None
+        elif self.reached is not None:  # A restarted reader reports only the strands that it has read since.
+            self.reached = list(self.reached) or [{}] * readers
+            self.reached[note.worker] = self.reached[note.worker] | note.reached
         if note.reason:
             self._cost.add(note.read_s / readers, note.reason)
         elif note.rereads_files:
@@ -88,12 +100,31 @@ class Anchors:
         self.tally = Tally(loader)
         self.carried: dict[int, States] = {}
         """The final states of the previous epoch, for each reader that outlives an epoch."""
+        self.continued: list[Reached] = []
+        """For each reader, where its sources were when this epoch began with a change of data."""
         self._is_restored = False
 
-    def restore(self, carried: dict[int, States]) -> None:
-        """Take over what another process has carried into this epoch."""
-        self.carried = carried
+    def state_dict(self, reached: list[Reached] | None) -> dict[str, Any]:
+        """What a position stores beside an anchor. `reached` is the tally's after the same batch."""
+        return {"carried": self.carried, "continued": self.continued, "reached": reached}
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        """Take over another process's state_dict(). Raises ConfigError."""
+        self.continued = state.get("continued", [])
+        if any(self.continued) and len(self.continued) != max(self._workers, 1):
+            raise cannot_continue("the loader has another number of workers")
+        self.carried = state.get("carried", {})
+        self.tally.reached = state.get("reached", [])
         self._is_restored = True
+
+    def after_change(self, state: Any, remaining: frozenset[str]) -> dict[str, Any]:
+        """The state_dict() with which these sources continue from the position `state`. Raises ConfigError."""
+        if reason := why_no_cursor(self._loader.dataset if self._is_loader else self._loader):
+            raise cannot_continue(reason)
+        if not isinstance(state, Mapping) or state.get("reached") is None:
+            raise cannot_continue("the earlier loader has not recorded the position of each source")
+        continued = [of_sources(reached, remaining) for reached in state["reached"]]
+        return {"carried": {}, "continued": continued, "reached": continued}
 
     def fits(self, anchor: Any) -> bool:
         """Whether the anchor is from a loader with the same workers and batch size."""
@@ -107,21 +138,26 @@ class Anchors:
                 self.carried = self.carried | {worker: states | earliest}
         self.tally.final_states = {}
         self.tally.latest = None
+        self.tally.reached = self.continued = []
 
     def open(self, anchor: Any = None, wrapper: Any = None) -> Iterator[Any]:
         """Start a pass, through `wrapper` if given. With an `anchor`, it begins with the batch before that anchor."""
         loader = self._loader
         self.tally.latest = anchor
         self.tally.repeats = anchor is not None
+        continued = self.continued if any(self.continued) else []
+        if anchor is None:
+            self.tally.reached = continued
         carried = self.carried if self._workers or self._is_restored else {}  # Otherwise the dataset still has it.
         self._is_restored = False
         if not self._is_loader:
-            items = iter(MarkingReader(loader, Batching(None, False, unchanged, self._preparation), anchor, carried))
+            batching = Batching(None, False, unchanged, self._preparation)
+            items = iter(MarkingReader(loader, batching, anchor, carried, continued))
             return (batch for batch, note in items if self.tally.receive(note))
         if anchor is not None:
             self.drop_workers()
         batching = Batching(loader.batch_size, loader.drop_last, loader.collate_fn, self._preparation)
-        reader = MarkingReader(loader.dataset, batching, anchor, carried)
+        reader = MarkingReader(loader.dataset, batching, anchor, carried, continued)
         with self._reading_from(reader):
             batches = iter(loader if wrapper is None else wrapper)
         return self._batches(batches, reader)

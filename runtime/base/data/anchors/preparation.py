@@ -16,10 +16,9 @@ import torch
 
 from ...device import rng
 from ...state.digest import digest
-from ..hugging_face import streams_in
+from ..hugging_face import stages_in, streams_in
 from ..loaders import has_independent_rows, name_of
 from ..workers import is_plain_collator, unchanged
-from .stages import stages_in
 
 EAGER_BATCHES: Final = 2
 UNDECLARED: Final = "the stream does not have `independent_rows = True`"

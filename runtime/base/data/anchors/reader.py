@@ -27,10 +27,12 @@ from ...state.value_bytes import from_bytes, to_bytes
 from ..generators import Generators, States, changed, of_process
 from ..hugging_face import forget_loaded_state
 from ..loaders import END, has_independent_rows, has_state
+from ..phases import START_OVER
 from .attempt import Attributes, batch_digest
 from .cursor import Cursor, why_no_cursor
 from .preparation import EAGER_BATCHES, Preparation, is_plain, is_unprepared
 from .stages import Bypass
+from .strands import MisplacedError, Reached
 
 MARK_ARRAY_BYTES: Final = 1 << 16
 """The largest array in the state of a stream."""
@@ -77,12 +79,16 @@ class Note:
     """Why the reader prepares every batch, although it has a Preparation."""
     final_states: States = field(default_factory=dict)
     """After the last batch: the generators that this process has advanced, LAST_MARK and BEGINNING."""
+    reached: Reached | None = None
+    """The position of the sources after the batch; None if the reader cannot follow them."""
+    refusal: str = ""
+    """Why a source cannot continue after a change of data."""
 
 
 class _Epoch:
     """One pass over the dataset."""
 
-    def __init__(self, dataset: Any, batching: Batching, initial: States) -> None:
+    def __init__(self, dataset: Any, batching: Batching, initial: States, continued: Reached) -> None:
         """`initial` has the states that the generators of a restarted worker have too."""
         info = get_worker_info()
         self.worker = 0 if info is None else info.id
@@ -94,7 +100,7 @@ class _Epoch:
         self._reason = why_no_cursor(dataset)
         self._bypass = Bypass(batching.preparation.depth if batching.preparation else 0)
         self._why_prepared = ""
-        self._cursor = None if self._reason else Cursor(dataset, self._watched, self._bypass)
+        self._cursor = None if self._reason else Cursor(dataset, self._watched, self._bypass, continued)
         self._following: Any = nullcontext if self._cursor is None else self._cursor.following
         self._function_state: list[Any] | None = None
         self._first = self._position()
@@ -179,6 +185,7 @@ class _Epoch:
             rereads_files=rereads_files,
             differs=self.differs,
             why_prepared=self._why_prepared,
+            reached=None if self._cursor is None else self._cursor.reached(),
         )
 
     def _decide_bypass(self) -> None:
@@ -280,7 +287,8 @@ class _Epoch:
             self.differs = True
             terminal.warning(
                 "the data stream also yields other batches from the start of the epoch, so samples may be repeated "
-                "or skipped: its files, its seed or its division among the ranks have changed"
+                "or skipped: its files, its seed or its division among the ranks have changed. If that is intended, "
+                + START_OVER
             )
         return marked
 
@@ -301,8 +309,12 @@ class _Epoch:
 class MarkingReader(IterableDataset[Any]):
     """The dataset that torch's iterator sees. It yields (batch, Note)."""
 
-    def __init__(self, dataset: Any, batching: Batching, anchor: Any, carried: dict[int, States]) -> None:
-        """The first pass resumes from `anchor` (loader.py), with what earlier epochs have `carried` over."""
+    def __init__(
+        self, dataset: Any, batching: Batching, anchor: Any, carried: dict[int, States], continued: list[Reached]
+    ) -> None:
+        """The first pass resumes from `anchor`. For `carried` and `continued`, see Anchors in loader.py."""
+        self._continued = continued
+        self._strands: Reached = {}  # Those with which this reader's current epoch has begun.
         self.dataset = dataset
         self._batching = batching
         self._anchor = anchor
@@ -319,12 +331,15 @@ class MarkingReader(IterableDataset[Any]):
             generators.put(self._carried.get(info.id, {}))
         if anchor is not None and any(anchor["marks"]):
             forget_loaded_state(self.dataset)  # A restarted script may have loaded its own, older checkpoint.
-        previous = self._carried.get(0 if info is None else info.id, {})
+        worker = 0 if info is None else info.id
+        previous = self._carried.get(worker, {})
+        self._strands = self._continued[worker] if self._continued else {}
         self._carried = {}
+        self._continued = []
         return self._items(self._begin(previous) if anchor is None else self._epoch(), anchor, previous)
 
     def _epoch(self) -> _Epoch:
-        return _Epoch(self.dataset, self._batching, self._initial)
+        return _Epoch(self.dataset, self._batching, self._initial, self._strands)
 
     def _begin(self, previous: States) -> _Epoch:
         """Start at the first sample. `previous` is the end of an epoch that this dataset has not been through."""
@@ -354,6 +369,8 @@ class MarkingReader(IterableDataset[Any]):
             yield from iter(epoch.read, None)
             if (states := epoch.final_states) or epoch.differs:
                 yield 0, Note(worker, has_batch=False, final_states=states, differs=epoch.differs)
+        except MisplacedError as error:  # An exception from a worker would carry its traceback as text.
+            yield 0, Note(worker, has_batch=False, refusal=str(error))
         finally:
             epoch.close()
 

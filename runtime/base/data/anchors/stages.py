@@ -13,12 +13,16 @@ import inspect
 from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from functools import cached_property
 from itertools import islice, repeat
 from typing import Any, Final, NamedTuple
 
 import numpy as np
 
+from ..hugging_face import inputs_of, stages_in
 from ..loaders import END, name_of
+from ..sources import Catalog
+from .strands import Levels, has_mixture, has_own_position, keeps_order, running, stage_key, strand_name
 
 Watch = Callable[[Iterator[Any]], Iterator[Any]]
 """Wraps the outputs of the last stages that repeat work when they resume."""
@@ -49,16 +53,6 @@ _COUNTERS: Final[dict[str, tuple[str, ...]]] = {
     "RepeatExamplesIterable": ("repeat_index",),
 }
 """The known stages, each with the keys of its state that do not describe its inputs."""
-
-
-def inputs_of(stage: Any) -> list[Any]:
-    """The stages that `stage` reads."""
-    return [stage.ex_iterable] if hasattr(stage, "ex_iterable") else getattr(stage, "ex_iterables", [])
-
-
-def stages_in(stage: Any) -> list[Any]:
-    """The stage and all stages before it."""
-    return [stage, *(found for source in inputs_of(stage) for found in stages_in(source))]
 
 
 def why_no_position(last: Any) -> str:
@@ -107,8 +101,11 @@ class Bypass:
 class Input:
     """Takes the place of a stage for the code that reads it, and follows the latest pass over it."""
 
-    def __init__(self, stage: Any, start: Any, watch: Watch | None) -> None:
+    def __init__(self, stage: Any, start: Any, watch: Watch | None, catalog: Catalog) -> None:
         """The first pass begins at the position `start`."""
+        self.catalog = catalog
+        self.is_mixed = has_mixture(stage)
+        self._arrow: bool | None = None  # Whether the latest pass is over tables.
         self.bypass = Bypass()
         self.depth = 0
         """The number of stages after this one."""
@@ -139,11 +136,11 @@ class Input:
         start = self._start
         self._start = None
         self._finished = False
+        self._arrow = arrow
         if start != FINISHED:
-            stage = self._stage
-            while name_of(stage) == "InterleavedShardsExamplesIterable":
-                stage = stage._interleaved
-            self._pass = _kind_of(stage, arrow=arrow)(stage, start, self._watch, arrow=arrow)
+            stage = running(self._stage)
+            self._pass = _kind_of(stage, arrow=arrow)(stage, start, self._watch, self.catalog, arrow=arrow)
+            self._pass.is_mixed = self.is_mixed
             is_bypassed = self.depth < self.bypass.depth
             yield from self._pass.bypassed(self.bypass, self.depth) if is_bypassed else self._pass.outputs()
         self._finished = True
@@ -154,13 +151,39 @@ class Input:
             return FINISHED
         return self._start if self._pass is None else self._pass.position()
 
+    def reached(self) -> dict[str, Levels]:
+        """The position of each strand (strands.py) that this process has read, after the last item."""
+        if self.is_mixed:
+            return {} if self._pass is None else self._pass.reached()
+        return {} if self._arrow is None else {self._name: self._levels()}
+
+    def _levels(self) -> Levels:
+        stage = self._stage
+        arrow = bool(self._arrow)
+        levels = {}
+        if self._pass is None or has_own_position(stage, arrow=arrow):
+            levels[self._key] = self.position(), vars(stage).get("batch_size") or 0
+        if self._pass is not None and keeps_order(stage, arrow=arrow):
+            levels |= self._pass.inputs[0]._levels()
+        return levels
+
+    @cached_property
+    def _name(self) -> str:
+        return strand_name(self._stage, self.catalog)
+
+    @cached_property
+    def _key(self) -> str:
+        return stage_key(self._stage, self.catalog, arrow=bool(self._arrow))
+
 
 class _Pass:
     """A pass over a stage that holds nothing between two outputs. A position begins with (counters, inputs)."""
 
     repeats_work = False
+    is_mixed = False
+    """Whether the user has combined sources in this stage or before it."""
 
-    def __init__(self, stage: Any, start: Any, watch: Watch | None, *, arrow: bool) -> None:
+    def __init__(self, stage: Any, start: Any, watch: Watch | None, catalog: Catalog, *, arrow: bool) -> None:
         self._stage = copy.copy(stage)
         self._arrow = arrow
         self._start = start
@@ -170,18 +193,18 @@ class _Pass:
         self._stage._state_dict.update(copy.deepcopy(counters))
         self._watch = watch if self.repeats_work or not sources else None
         inner = None if self.repeats_work else watch
-        self._inputs = [Input(source, at, inner) for source, at in zip(sources, starts, strict=True)]
+        self.inputs = [Input(source, at, inner, catalog) for source, at in zip(sources, starts, strict=True)]
         if hasattr(stage, "ex_iterable"):
-            self._stage.ex_iterable = self._inputs[0]
+            self._stage.ex_iterable = self.inputs[0]
         elif sources:
-            self._stage.ex_iterables = self._inputs
+            self._stage.ex_iterables = self.inputs
 
     def outputs(self) -> Iterator[Any]:
         return self._outputs() if self._watch is None else self._watch(self._outputs())
 
     def bypassed(self, bypass: Bypass, depth: int) -> Iterator[Any]:
         """Like outputs(), for a stage that turns each row into one row."""
-        source = self._inputs[0]
+        source = self.inputs[0]
         source.bypass = bypass
         source.depth = depth + 1
         rows = iter(source)
@@ -198,7 +221,10 @@ class _Pass:
         return {key: copy.copy(self._stage._state_dict[key]) for key in self._keys}
 
     def position(self) -> tuple[Any, ...]:
-        return self._counters(), [source.position() for source in self._inputs]
+        return self._counters(), [source.position() for source in self.inputs]
+
+    def reached(self) -> dict[str, Levels]:
+        return {name: levels for source in self.inputs for name, levels in source.reached().items()}
 
 
 class _Interleaving(_Pass):
@@ -207,27 +233,29 @@ class _Interleaving(_Pass):
     repeats_work = True
 
     def _outputs(self) -> Iterator[Any]:
-        self._positions = [source.position() for source in self._inputs]
-        queues = [self._queue_of(source) for source in self._inputs]
+        self._positions = [source.position() for source in self.inputs]
+        self._reached: dict[str, Levels] = {}
+        repeats = self._stage.stopping_strategy == "all_exhausted"
+        queues = [self._queue_of(source) for source in self.inputs]
         choices = self._stage._get_indices_iterator()
         self._stage._get_indices_iterator = lambda: map(self._choose, choices)
         for item in super()._outputs():
-            position = queues[self._chosen].popleft()
+            position, reached = queues[self._chosen].popleft()
             restarted = self._stage._state_dict["previous_states"][self._chosen] is None
             self._positions[self._chosen] = None if restarted else position
+            self._reached |= {name: {} for name in reached} if restarted and repeats else reached
             yield item
 
     def _choose(self, index: int) -> int:
         self._chosen = index
         return index
 
-    @staticmethod
-    def _queue_of(source: Input) -> deque[Any]:
+    def _queue_of(self, source: Input) -> deque[Any]:
         queue: deque[Any] = deque()
 
         def observe(items: Iterator[Any]) -> Iterator[Any]:
             for item in items:
-                queue.append(source.position())
+                queue.append((source.position(), source.reached() if self.is_mixed else {}))
                 yield item
 
         source.observe = observe
@@ -235,6 +263,9 @@ class _Interleaving(_Pass):
 
     def position(self) -> tuple[Any, ...]:
         return self._counters(), list(self._positions)
+
+    def reached(self) -> dict[str, Levels]:
+        return dict(self._reached)
 
 
 class _Point(NamedTuple):
@@ -256,7 +287,7 @@ class _Blocks(_Pass):
     def _outputs(self) -> Iterator[Any]:
         skip, self._held = (0, 0) if self._start is None else self._start[2:4]
         self._count = 0
-        self._inputs[0].observe = self._observed
+        self.inputs[0].observe = self._observed
         return islice(map(self._counted, super()._outputs()), skip, None)
 
     def _counted(self, item: Any) -> Any:
@@ -287,7 +318,7 @@ class _Rebatching(_Blocks):
         missing = self._held
         point = self._candidate()
         for key, value in items:
-            rows = len(value) if self._arrow and self._inputs[0].iter_arrow else 1
+            rows = len(value) if self._arrow and self.inputs[0].iter_arrow else 1
             if rows and point is not None:
                 self._accept(point)
             if rows and missing:
@@ -298,7 +329,7 @@ class _Rebatching(_Blocks):
             point = self._candidate()
 
     def _placeholders(self, key: Any, value: Any, rows: int) -> Iterator[Any]:
-        if self._arrow and self._inputs[0].iter_arrow:
+        if self._arrow and self.inputs[0].iter_arrow:
             return iter([(key, value.take(np.arange(rows) % len(value)))])
         return repeat((key, value), rows)
 
@@ -319,7 +350,7 @@ class _Shuffling(_Rebatching):
 
     def _outputs(self) -> Iterator[Any]:
         self._generator = copy.deepcopy(self._stage.generator)
-        if self._start is not None:
+        if self._start is not None and self._start[4] is not None:
             self._generator.bit_generator.state = self._start[4]
         self._stage.generator = self
         outputs = super()._outputs()

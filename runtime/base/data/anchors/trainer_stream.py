@@ -55,7 +55,12 @@ class AnchoredStream:
         """See stream.Stream."""
         if self._by_own_state:
             return self.loader.state_dict()
-        return {ANCHOR_KEY: self._anchors.tally.latest, "carried": self._anchors.carried, "prepares": self._prepares}
+        tally = self._anchors.tally
+        return {ANCHOR_KEY: tally.latest, **self._anchors.state_dict(tally.reached), "prepares": self._prepares}
+
+    def after_change(self, state: Any, remaining: frozenset[str]) -> Any:
+        """The state with which these sources continue from another stream's `state`. Raises ConfigError."""
+        return {ANCHOR_KEY: None, **self._anchors.after_change(state, remaining), "prepares": self._prepares}
 
     @property
     def _prepares(self) -> bool:
@@ -72,7 +77,7 @@ class AnchoredStream:
         if not self._by_own_state:
             self._anchors.drop_workers()
             self._anchors.tally.latest = state[ANCHOR_KEY]
-            self._anchors.restore(state["carried"])
+            self._anchors.restore(state)
         elif has_state(self.loader):
             self.loader.load_state_dict(state)
         else:

@@ -252,6 +252,7 @@ class _Integration(Integration, TrainerCallback, RestoresHistories):  # type: ig
             loader=loader,
             follow=lambda: track(loader, self._driver.restore_generators, trainer.args.device),
             batches_per_step=trainer.args.gradient_accumulation_steps,
+            ends_by_steps=True,
             global_batch=self._kept.keeping,
             keeps_batches_because=_REUSES_BATCHES if has_rollouts(trainer) else "",
             settings=_settings_of(trainer),

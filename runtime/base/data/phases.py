@@ -1,0 +1,102 @@
+"""Decides whether a launch changes its data on purpose, and where each source then begins.
+
+Invariant: a recovery never changes the data, and neither does a launch whose sources and mixture are the checkpoint's.
+`--resume-map data=none` counts only if the launch that wrote the checkpoint did not have it, so that a scheduler can
+repeat the command.
+"""
+
+import os
+from collections import Counter
+from dataclasses import dataclass
+from typing import Final
+
+from holdfast.ckpt.resume import DATA, parse_resume_map
+from holdfast.proto import env
+from holdfast.proto.errors import ConfigError
+
+from ..repeat import launch
+from .sources import Source, Sources
+
+START_OVER: Final = f"pass --resume-map {DATA}=none to start all data over"
+
+
+@dataclass(frozen=True, slots=True)
+class DataChange:
+    """A planned change."""
+
+    phrases: tuple[str, ...]
+    remaining: frozenset[str] = frozenset()
+    """The sources that continue at their positions. All others start at their beginnings."""
+
+
+_STARTS_OVER: Final = DataChange((f"all data starts over, as --resume-map {DATA}=none asks",))
+
+
+def cannot_continue(why: str) -> ConfigError:
+    """The refusal of a change after which a source would lose its position."""
+    return ConfigError(f"the sources of the changed data cannot continue, because {why}. Undo that, or {START_OVER}")
+
+
+def planned_change(stored: str | None, ours: Sources, *, is_foreign: bool = False) -> DataChange | None:
+    """The change since the state that was loaded last, whose position has the sources `stored`. Raises ConfigError."""
+    if not (is_foreign or launch.is_new()):
+        return None
+    request = parse_resume_map(os.environ.get(env.RESUME_MAP, "")).get(DATA, "")
+    before = "" if is_foreign else parse_resume_map(launch.restored_resume_map()).get(DATA, "")
+    saved = Sources.decoded(stored) if stored else None
+    return decide(saved, ours, request, is_repeated=request == before and not launch.is_branch())
+
+
+def decide(saved: Sources | None, ours: Sources, request: str, *, is_repeated: bool) -> DataChange | None:
+    """Return the change, or None if the saved position applies as it is.
+
+    Args:
+        saved: The checkpoint's sources; None if it has not recorded them.
+        ours: The script's.
+        request: The value of `data` in --resume-map, or "".
+        is_repeated: Whether the launch that wrote the checkpoint had the same request.
+
+    Raises:
+        ConfigError: The data differs, and nothing shows which sources remain.
+    """
+    if request == "none" and not is_repeated:
+        return _STARTS_OVER
+    if saved is not None and request not in ("", "saved") and not is_repeated:
+        raise ConfigError(f"--resume-map takes {DATA}=none or {DATA}=saved, got {DATA}={request}")
+    if saved is None or _essence(saved) == _essence(ours):
+        return None
+    before = {part.id: part for part in saved.parts}
+    remaining = frozenset(part.id for part in ours.parts if part.id in before)
+    if not (doubt := _doubt(saved, ours, remaining)):
+        phrases = [_phrase(part, before.get(part.id), is_mixed=len(ours.parts) > 1) for part in ours.parts]
+        phrases += [f"{part.name} is no longer read" for part in saved.parts if part.id not in remaining]
+        return DataChange(tuple(phrases), remaining)
+    if request not in ("none", "saved"):
+        keep = f", or {DATA}=saved to keep the position" if saved.length and ours.length else ""
+        raise ConfigError(f"the data differs from the checkpoint's, and {doubt}: {START_OVER}{keep}")
+    return _STARTS_OVER if request == "none" else None
+
+
+def _essence(sources: Sources) -> object:
+    return [(part.id, part.share) for part in sources.parts], sources.mixing, sources.length
+
+
+def _doubt(saved: Sources, ours: Sources, remaining: frozenset[str]) -> str:
+    if saved.length and ours.length and (remaining or not (saved.parts and ours.parts)):
+        return f"nothing shows whether its {ours.length:,} samples continue the earlier {saved.length:,}"
+    if not (saved.parts and ours.parts):
+        return "one of the two declares no identity"
+    for sources in (saved, ours):
+        uses = Counter(part.id for part in sources.parts)
+        for part in sources.parts:
+            if part.id in remaining and (uses[part.id] > 1 or not part.is_certain):
+                return f"{part.name} has no identity, for which a source needs its own files or plain gen_kwargs"
+    return ""
+
+
+def _phrase(part: Source, before: Source | None, *, is_mixed: bool) -> str:
+    if before is None:
+        return f"{part.name} starts at its beginning" + (f" with a share of {part.share:.3g}" if is_mixed else "")
+    if before.share == part.share:
+        return f"{part.name} continues"
+    return f"{part.name} continues with a share of {part.share:.3g} in place of {before.share:.3g}"
