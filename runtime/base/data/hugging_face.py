@@ -44,6 +44,12 @@ def stages_in(stage: Any) -> list[Any]:
     return [stage, *(found for source in inputs_of(stage) for found in stages_in(source))]
 
 
+def generator_of(stage: Any) -> Any:
+    """The user's function, if the stage comes from from_generator(); else None."""
+    builder = getattr(getattr(stage, "generate_examples_fn", None), "__self__", None)
+    return getattr(getattr(builder, "config", None), "generator", None)
+
+
 def loses_samples(loader: Any) -> bool:
     """Whether it is or reads a `datasets.IterableDataset` whose state may not describe its position exactly."""
     return not all(map(_resumes_exactly, streams_in(loader)))

@@ -44,7 +44,8 @@ def planned_change(stored: str | None, ours: Sources, *, is_foreign: bool = Fals
     request = parse_resume_map(os.environ.get(env.RESUME_MAP, "")).get(DATA, "")
     before = "" if is_foreign else parse_resume_map(launch.restored_resume_map()).get(DATA, "")
     saved = Sources.decoded(stored) if stored else None
-    return decide(saved, ours, request, is_repeated=request == before and not launch.is_branch())
+    is_repeated = bool(request) and request == before and not launch.is_branch()
+    return decide(saved, ours, request, is_repeated=is_repeated)
 
 
 def decide(saved: Sources | None, ours: Sources, request: str, *, is_repeated: bool) -> DataChange | None:

@@ -20,7 +20,7 @@ from typing import Any, Final
 
 from torch.utils.data import DataLoader
 
-from .hugging_face import inputs_of, is_table, stages_in, streams_in
+from .hugging_face import generator_of, inputs_of, is_table, stages_in, streams_in
 from .loaders import is_map_style, layers, name_of
 
 MIXTURES: Final = (
@@ -31,6 +31,8 @@ MIXTURES: Final = (
 _HEAD_BYTES: Final = 1 << 16
 _VOLATILE: Final = re.compile(r"(?<=://)[^/]*@|@[0-9a-f]{40}|\?.*")
 """The credentials, the revision and the query of a URL."""
+_FOLDER: Final = re.compile(r"(?<=')/[^' ]*/")
+"""The folder of a path in a row's repr()."""
 _UNDECLARED: Final = "\0"
 
 
@@ -74,7 +76,7 @@ def sources_of(loader: Any, length: int = 0) -> Sources:
         dataset: Any = inner.dataset if isinstance(inner, DataLoader) else loader
         if not (length and is_table(dataset)):
             return Sources(length=length)
-        first_row = short_digest(dataset.data.slice(0, 1).to_pylist())
+        first_row = _rows_digest(dataset.data.slice(0, 1).to_pylist())
         return Sources((Source(first_row, f"a Dataset of {length:,} rows"),), length=length)
     lasts = [stream._ex_iterable for stream in streams_in(loader) if hasattr(stream, "_ex_iterable")]
     mixtures = [stage for last in lasts for stage in stages_in(last) if name_of(stage) in MIXTURES]
@@ -86,13 +88,14 @@ class Catalog:
     """The sources of the stream that ends with a stage. It recognizes their shards after the library has dealt them."""
 
     def __init__(self, last: Any) -> None:
-        leaves = [(_shards(leaf), share) for leaf, share in _leaves(last, 1.0)]
-        uses = Counter(shard for shards, _ in leaves for shard in set(shards))
+        leaves = [(leaf, _shards(leaf), share) for leaf, share in _leaves(last, 1.0)]
+        uses = Counter(shard for _, shards, _ in leaves for shard in set(shards))
         self.parts: list[Source] = []
         self._places: dict[_Shard, tuple[str, int]] = {}
-        for shards, share in leaves:
+        for leaf, shards, share in leaves:
             ordered = sorted(set(shards)) or [(_UNDECLARED,)]
-            identity = short_digest([*map(_lasting, ordered[0])])
+            words = ordered[0] if generator_of(leaf) else ordered[0][:1]  # The rest depends on the library's release.
+            identity = short_digest([*map(_lasting, words)])
             is_certain = _UNDECLARED not in ordered[0] and all(uses[shard] == 1 for shard in ordered)
             self.parts.append(Source(identity, _title(ordered[0], identity), round(share, 9), is_certain))
             self._places |= {shard: (identity, number) for number, shard in enumerate(ordered)}
@@ -105,6 +108,10 @@ class Catalog:
 def short_digest(value: object) -> str:
     """A digest of the value's repr()."""
     return hashlib.sha256(ascii(value).encode()).hexdigest()[:12]
+
+
+def _rows_digest(rows: object) -> str:
+    return short_digest(_FOLDER.sub("", ascii(rows)))
 
 
 type _Shard = tuple[str, ...]
@@ -125,9 +132,7 @@ def _shards(leaf: Any) -> list[_Shard]:
     """The library divides each list among a stage's arguments into shards."""
     arguments = dict(sorted(getattr(leaf, "kwargs", {}).items()))
     lists = [value for value in arguments.values() if isinstance(value, list)]
-    builder = getattr(getattr(leaf, "generate_examples_fn", None), "__self__", None)
-    generator = getattr(getattr(builder, "config", None), "generator", None)
-    if generator is None:
+    if (generator := generator_of(leaf)) is None:
         shards = [tuple(word for word in _words(items) if word != _UNDECLARED) for items in zip(*lists, strict=False)]
         return [shard or (_UNDECLARED,) for shard in shards]
     common = [getattr(generator, "__qualname__", _UNDECLARED)]
@@ -145,7 +150,7 @@ def _words(value: Any) -> Iterator[str]:
             yield from _words(item)
     elif is_table(value):
         ends = value.with_format("arrow")[[0, -1]].to_pylist() if len(value) else []
-        yield f"Dataset {short_digest([len(value), ends])}"
+        yield f"Dataset {_rows_digest([len(value), ends])}"
     elif name_of(value) in ("FilesIterable", "ArchiveIterable"):
         yield from _words(value.args[0])
     elif value is not None:

@@ -15,7 +15,7 @@ from .... import registry
 from ...compat.features import STREAMS
 from ...compat.framework_tables import DATASETS
 from ...state.value_bytes import to_bytes
-from ..hugging_face import forget_loaded_state, stages_in, streams_in
+from ..hugging_face import forget_loaded_state, generator_of, stages_in, streams_in
 from ..loaders import has_set_epoch, has_state, name_of
 from ..sources import Catalog
 from ..workers import is_plain_collator
@@ -149,9 +149,7 @@ class Cursor:
         """A summary of the state in the collator and in the functions of the Hugging Face streams."""
         found = [collate]
         for stage in (stage for stream in self._all_streams for stage in stages_in(stream._ex_iterable)):
-            builder = getattr(getattr(stage, "generate_examples_fn", None), "__self__", None)
-            found.append(getattr(getattr(builder, "config", None), "generator", None))
-            found += [getattr(stage, "function", None), getattr(stage, "fn_kwargs", None)]
+            found += [generator_of(stage), getattr(stage, "function", None), getattr(stage, "fn_kwargs", None)]
         functions = [value for value in found if value is not None and not is_plain_collator(value)]
         return registry.function_state(functions, without=self._inner)
 

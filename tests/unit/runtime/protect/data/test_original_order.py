@@ -452,7 +452,7 @@ def test_a_position_of_an_earlier_release_continues_with_the_same_samples(name, 
     batches = Epochs(loader, lambda: None) if ahead else Batches(loader)
     batches.load_state_dict(metadata.decode(position))
     assert first_column(batches, len(expected), ahead) == expected
-    assert list(batches.state_dict()) == [*metadata.decode(position), "layout"]
+    assert list(batches.state_dict()) == [*metadata.decode(position), "layout", "sources"]
 
 
 class Numbered:
