@@ -121,8 +121,13 @@ class Lineage:
         return bool(self.rollbacks and self.rollbacks[-1].undoes)
 
     def ancestor_of(self, asked: Start, newest: Position) -> Start | None:
-        """The start from the path that `asked` names, if the folder's `newest` checkpoint descends from one."""
-        return next((start for start in self.starts if start.position < newest and asked.names_same(start)), None)
+        """The start from the path that `asked` names, if the folder's `newest` checkpoint descends from one.
+
+        One that a rollback has gone back over counts too, or the usual command would undo that rollback.
+        """
+        found = [start for start in self.starts if start.position < newest]
+        found += [start for back in self.in_force() for start in back.starts if start.position > back.position]
+        return next(filter(asked.names_same, found), None)
 
     def course_of(self, asked: Start) -> Course:
         """The course of a launch that begins at `asked.position`. A path that is new here gets all its choices."""

@@ -14,6 +14,7 @@ import re
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import asdict, replace
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -71,7 +72,7 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
             raise UsageError("no such folder", path=arguments.path)
     later = _TRAINER.match(given.name) if stored_in(given) is None else None
     folder, trainer = (given.parent, int(later[1])) if later else (given, 1)
-    with _owned(folder), explained(folder, "planning a rollback"):
+    with _owned(folder) as check_free, explained(folder, "planning a rollback"):
         was_unfinished = bool(rollback.unfinished(folder))
         rollback.finish(folder)
         store_at(folder).prepare()
@@ -81,6 +82,7 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
         elif not (was_unfinished and planner.lineage.ends_with_undo):  # Otherwise this command was only repeated.
             planner.undo()
         if planner.kept is not None:
+            check_free()  # A job that was starting has claimed the folder only since.
             journal = Journal(tuple(planner.moves), planner.lineage)
             rollback.begin(folder_of(folder, planner.kept[0]), planner.kept[1], journal)
             rollback.finish(folder)
@@ -89,16 +91,16 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
 
 
 @contextlib.contextmanager
-def _owned(folder: Place) -> Iterator[None]:
-    """Refuse a running experiment, and make a job that starts meanwhile wait."""
+def _owned(folder: Place) -> Iterator[Callable[[], object]]:
+    """Refuse a running experiment, and make a job that starts meanwhile wait. Yields a call that checks again."""
     launch = os.urandom(8).hex()
     claim = Claim(folder, launch, "holdfast ckpt rollback", lambda reason: None)
-    await_free(folder, launch, "the experiment", remedy="stop that job first")
+    check = partial(await_free, folder, launch, "the experiment", remedy="stop that job first")
+    check()
     try:
         claim.announce_end()
         claim.hold()
-        claim.check()
-        yield
+        yield check
     finally:
         claim.release()
 

@@ -21,6 +21,7 @@ from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.inputs.records import load_record, record_bytes
 from holdfast.proto.lease import VALUES, StepValues
+from holdfast.proto.lineage import Course, course_in
 from holdfast.proto.rank_options import options_in
 from holdfast.proto.redaction import redacted_arguments, redacted_word
 
@@ -36,7 +37,7 @@ OF_SCRIPT: Final = (
 """The variables that a replayed script sees as rank 0 saw them. HOLDFAST_SEED seeds a script that sets no seed."""
 RECOVERY: Final = "HOLDFAST_RECOVERY"
 """The name under which the recovery mode is stored among the variables."""
-VARIABLES: Final = (*OF_SCRIPT, RECOVERY, env.CHECKPOINTS, env.RESUME, env.RESUME_STEP, env.RESUME_MAP)
+VARIABLES: Final = (*OF_SCRIPT, RECOVERY, env.CHECKPOINTS, env.RESUME, env.RESUME_STEP, env.RESUME_MAP, env.COURSE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +57,8 @@ class RecordedCommand:
         """Describe a program that starts in the current folder. `script` is the file that it runs."""
         variables = {name: redacted_word(environment[name], HIDDEN) for name in VARIABLES if name in environment}
         variables[RECOVERY] = options_in(environment).recovery
+        if env.COURSE in variables:  # Its paths are not needed, and hiding a secret in one would break the JSON.
+            variables |= Course(skip_steps=course_in(environment).skip_steps).environment()
         words = [argv[0], *redacted_arguments(argv[1:], HIDDEN)]
         return RecordedCommand(words, is_module, os.getcwd(), digest_of_script(script), variables)
 

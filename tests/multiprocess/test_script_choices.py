@@ -6,6 +6,8 @@ import textwrap
 
 import pytest
 
+from holdfast.ckpt.cli.app import main
+
 from support import jobs, warm
 from support.loopback import LoopbackJob
 
@@ -145,6 +147,18 @@ def test_a_finished_checkpoint_of_transformers_is_saved_and_still_wins_when_the_
     launch(tmp_path, 12, "--experiment=run", script=FRAMEWORK)
     launch(tmp_path / "plain", 12, script=FRAMEWORK)
     assert (tmp_path / "weights").read_text() == (tmp_path / "plain/weights").read_text()
+
+
+@LONG
+@pytest.mark.usefixtures("with_transformers")
+def test_transformers_own_checkpoints_of_abandoned_steps_do_not_undo_a_rollback(tmp_path):
+    launch(tmp_path / "direct", 8, "--experiment=run", "--skip-steps=4:5", script=FRAMEWORK)
+    launch(tmp_path, 8, "--experiment=run", "--checkpoint-keep-every=3", script=FRAMEWORK)
+    abandoned = (tmp_path / "weights").read_text()
+    assert main(["rollback", str(tmp_path / "run"), "3", "--skip-steps", "4:5"]) == 0
+    launch(tmp_path, 8, "--experiment=run", script=FRAMEWORK)
+    assert (tmp_path / "weights").read_text() == (tmp_path / "direct/weights").read_text() != abandoned
+    assert saved(tmp_path / "run") == [3, 6, 8]
 
 
 @pytest.fixture

@@ -133,3 +133,19 @@ def test_a_login_node_saves_and_drains_a_job_on_two_hosts_through_its_folder(tmp
         second = reply(save, str(run))["step"]
         assert second > state["step"]
         assert {first, second} <= committed_steps(run).keys()
+
+
+def test_a_rollback_starts_a_new_curve_which_later_launches_continue(tmp_path):
+    from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+
+    writer = "from torch.utils.tensorboard import SummaryWriter\nwriter = SummaryWriter()\ntorch.manual_seed(0)"
+    script = SCRIPT.replace("torch.manual_seed(0)", writer)
+    (tmp_path / "train.py").write_text(f"{script}writer.add_scalar('until', 0, until)\nwriter.close()\n")
+    for until in (2, 4, 3, 5):
+        if until == 3:
+            assert main(["rollback", str(tmp_path / "run"), "2"]) == 0
+        variables = {"UNTIL": str(until)}
+        ended = jobs.job(tmp_path, 1, tmp_path / "train.py", "trainer", options=("--experiment=run",), env=variables)
+        assert ended.code == 0, ended.err
+    runs = [EventAccumulator(str(path), purge_orphaned_data=False).Reload() for path in tmp_path.glob("runs/*")]
+    assert sorted([point.step for point in run.Scalars("until")] for run in runs) == [[2, 4], [3, 5]]

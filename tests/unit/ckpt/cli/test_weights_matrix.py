@@ -138,8 +138,6 @@ CHAINS = [f"{first}, convert" for first in ("merge", "prune", "slice", "dcp:dp=2
     ("command", "target"),
     [
         *((command, "own") for command in ("convert", "merge")),
-        ("convert", "fsdp2:dp=2"),
-        ("merge", "torch"),
         *(pytest.param(command, "torch", marks=pytest.mark.long) for command in ("convert", "prune", *CHAINS)),
         *(pytest.param(command, "fsdp2:dp=2", marks=pytest.mark.long) for command in ("merge", "prune")),
         pytest.param("prune", "own", marks=pytest.mark.long),
@@ -150,6 +148,12 @@ def test_the_owner_of_an_output_computes_the_logits_of_the_trained_model(root, t
     target = target if target != "own" else "peft" if source in ADAPTERS else "hf"
     weights = write(command, saved(root, source, 1), saved(root, source, 3), target, tmp_path / "out")
     assert_logits(loaded_by_owner(root, source, target, tmp_path / "out"), root, source, weights)
+
+
+@pytest.mark.parametrize(("command", "target"), [("convert", "fsdp2:dp=2"), ("merge", "torch")])
+@pytest.mark.parametrize("source", long_except(SOURCES, "full", "norms"))
+def test_torch_computes_those_logits_from_its_own_formats(root, tmp_path, source, command, target):
+    test_the_owner_of_an_output_computes_the_logits_of_the_trained_model(root, tmp_path, source, command, target)
 
 
 @pytest.mark.parametrize("command", CHAINS)

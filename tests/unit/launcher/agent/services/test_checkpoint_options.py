@@ -401,3 +401,10 @@ def test_the_usual_command_completes_an_interrupted_rollback_and_logs_it_once(ru
     assert (event["event"], event["step"], event["from_step"]) == ("rolled_back", 10, 20)
     again = launch(runs, "--resume", "latest")
     assert (again.start, again.course.skips_of(1), again.lineage_events()) == (20, "12:13", [])
+
+
+def test_a_command_that_names_a_step_after_a_rollback_continues_from_that_rollback(runs: Path) -> None:
+    usual = ("--resume", str(runs / "step-00000020"))
+    launch(runs, *usual, saves=30)
+    assert ckpt.main(["rollback", str(runs), "10"]) == 0
+    assert [launch(runs, *usual, saves=saves).start for saves in (15, 25, 0)] == [10, 15, 25]
