@@ -305,6 +305,7 @@ class Restorer:
             session.refuse(ConfigError(conflict))
         session.guarded(lambda: batches.load_state_dict(position))
         self._checkpoints.report.add(batches.report)
+        batches.guarded = session.guarded
         batches.on_change = partial(session.changed_data, step)
         if batches.changes:
             self._comparison.judge.excuse_data()

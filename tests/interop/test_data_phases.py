@@ -205,6 +205,15 @@ def test_a_shuffle_after_the_mixture_repeats_no_row_and_skips_at_most_its_buffer
     assert len(set(used)) == len(used) == 308  # Of 320, before the next epoch.
 
 
+def test_a_source_continues_its_second_pass_and_after_a_concatenation() -> None:
+    short, code = generated("web", 2, 5), generated("code")
+    first = Script(datasets.interleave_datasets([short, code], stopping_strategy="all_exhausted"))
+    first.read(7)
+    second = Script(datasets.concatenate_datasets([short, generated("math", 1, 2), code]), first.state())
+    assert second.read(3) == [4, *range(100, 105), 20_000, 20_001, *range(10_014, 10_018)]
+    assert Script(code, second.state()).read(1) == [*range(10_018, 10_022)]
+
+
 def test_each_worker_continues_its_own_files(files: Any) -> None:
     first = Script(mixture(files, PHASES[1]), workers=2)
     used = first.read(9)
@@ -324,8 +333,8 @@ SCRIPT = Path(__file__).parent / "fixtures" / "phases.py"
 
 
 @pytest.mark.long
-@pytest.mark.slow("six launches")
-@pytest.mark.parametrize(("api", "ranks"), [("trainer", 2), ("protect", 1), ("transformers", 1)])
+@pytest.mark.slow("seven launches")
+@pytest.mark.parametrize(("api", "ranks"), [("trainer", 2), ("protect", 1), ("transformers", 2)])
 def test_a_job_changes_its_data_through_kills_and_repeated_commands(api: str, ranks: int, tmp_path: Path) -> None:
     script = runpy.run_path(str(SCRIPT))
     sources = {name: script["source"](name) for name in FIRST_ROWS}
@@ -342,9 +351,12 @@ def test_a_job_changes_its_data_through_kills_and_repeated_commands(api: str, ra
         ended = launch_to(steps, shares, *options)
         assert ended.code == 0, ended.err
         assert "NOT exact" not in ended.err
+        assert "the loop's position" not in ended.err
         assert [event["step"] for event in ended.events if event["event"] == "data_changed"] == changed_at
         by_step = dict(map(json.loads, (tmp_path / f"rows-{ranks - 1}.jsonl").read_text().splitlines()))
-        assert [row for step in sorted(by_step) for row in by_step[step]] == expected[: BATCH * steps], ended.err
+        stride = ranks if api == "transformers" else 1  # The last replica, or the last stage.
+        found = [row for step in sorted(by_step) for row in by_step[step]]
+        assert found == expected[stride - 1 : BATCH * steps : stride], ended.err
 
     expected += first_rows(script["mixture"](sources, PHASES[1]), 4 * BATCH)
     check(4, PHASES[1], changed_at=[])
@@ -358,5 +370,9 @@ def test_a_job_changes_its_data_through_kills_and_repeated_commands(api: str, ra
     check(12, shares, "--resume-map", "data=none", changed_at=[])
     expected += range(3000, 3100)
     check(15, {"table": 1}, *stacks.kills(14, rank=0), changed_at=[12])
-    refused = launch_to(16, {"web": 1}, "--resume-map", "data=nothing")
+    expected[BATCH * 15 :] = first_rows(sources["web"], BATCH)
+    check(16, {"web": 1}, changed_at=[15])
+    variables["SHUFFLE_SEED"] = "1"
+    refused = launch_to(17, PHASES[1])
     assert (refused.code, len(refused.errors)) == (2, 1), refused.err
+    assert "another order, seed or format" in refused.errors[0]

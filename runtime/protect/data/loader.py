@@ -11,6 +11,8 @@ translates the position for another batch size or number of ranks.
 
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import asdict, dataclass, fields, replace
+from functools import partial
+from itertools import chain
 from typing import Any, Final, Protocol, Self
 from weakref import WeakSet
 
@@ -169,6 +171,8 @@ class Batches:
         """How load_state_dict() has found the data changed on purpose, until on_change() has been called."""
         self.on_change: Callable[[tuple[str, ...]], None] = lambda changes: None
         """Called with those once a batch of the new data has been read."""
+        self.guarded: Callable[[Callable[[], Any]], Any] = lambda read: read()
+        """Makes that read, which raises ConfigError if a source cannot continue."""
         self.place(0, 1)
 
     def place(self, rank: int, ranks: int, batches_per_step: int = 1) -> None:
@@ -230,15 +234,16 @@ class Batches:
         )
 
     def _noted(self, batches: Iterator[Any], first: int) -> Iterator[Any]:
+        if self.changes and (head := self.guarded(partial(next, batches, END))) is not END:
+            self.on_change(self.changes)
+            self.changes = ()
+            batches = chain([head], batches)
         inner = layers(self.original)[-1]
         dataset = name_of(inner.dataset if isinstance(inner, DataLoader) else inner)
         for number, batch in enumerate(
             self.timed(batches, isinstance(inner, DataLoader) and inner.num_workers > 0), first
         ):
             indices = self._source.indices_of(number) if isinstance(self._source, Indexed) else {}
-            if self.changes:
-                self.on_change(self.changes)
-                self.changes = ()
             self._reads[number] = BatchRead(batch, dataset, indices)
             self.report_next_batch()
             yield batch
@@ -368,7 +373,7 @@ class Batches:
         """Restore the loader's own generators, discarding the draws of a restarted script's setup code."""
         loaded, self._loaded = self._loaded, None
         if loaded is not None:
-            self._generators.put(loaded.get("generators", {}))
+            self._generators.put({} if self.changes else loaded.get("generators", {}))
             self._dataset_state.restore()
 
     def _announce(self) -> None:
@@ -443,7 +448,6 @@ class Batches:
 
     def _begin_with(self, change: DataChange, state: dict[str, Any]) -> None:
         """Begin the epoch again with other data. An epoch that the old data has completed stays complete."""
-        self._loaded = None
         self.changes = change.phrases
         self.moved = True
         self.epoch = state["epoch"]
