@@ -23,6 +23,7 @@ from holdfast.runtime.protect.data.loader import Batches
 from holdfast.runtime.trainer.prefetch import Prefetcher
 
 from support import jobs, stacks
+from support.variants import long_except
 
 datasets = pytest.importorskip("datasets")
 FIRST_ROWS = {"web": 0, "code": 10_000, "math": 20_000}
@@ -135,6 +136,7 @@ class Pipeline:
 
 
 both_apis = pytest.mark.parametrize("api", [Script, Pipeline])
+one_api = pytest.mark.parametrize("api", long_except([Script, Pipeline], Script))
 
 
 def first_rows(data: Any, count: int) -> list[int]:
@@ -162,7 +164,7 @@ SOURCES: dict[str, Callable[[dict[str, Any], str], Any]] = {
 
 
 @both_apis
-@pytest.mark.parametrize("kind", SOURCES)
+@pytest.mark.parametrize("kind", long_except(list(SOURCES), "shuffled files"))
 def test_each_source_continues_through_changes_and_requeues(api: Any, kind: str, files: Any, capfd: Any) -> None:
     sources = {name: SOURCES[kind](files, name) for name in FIRST_ROWS}
     used: list[int] = []
@@ -170,7 +172,7 @@ def test_each_source_continues_through_changes_and_requeues(api: Any, kind: str,
     for shares in PHASES:
         expected = first_rows(mixture(after(sources, used), shares), 5 * BATCH)
         found = []
-        for number, steps in enumerate((0, 1, 3, 1)):
+        for number, steps in enumerate((1, 0, 3, 1)):
             job = api(mixture(sources, shares), state)
             assert bool(job.changes) == (number == 0 and state is not None)
             found += job.read(steps)
@@ -180,7 +182,7 @@ def test_each_source_continues_through_changes_and_requeues(api: Any, kind: str,
     assert "from the start of the epoch" not in capfd.readouterr().err
 
 
-@both_apis
+@one_api
 def test_a_packing_map_after_the_mixture_starts_with_a_new_block(api: Any, files: Any) -> None:
     sources = {name: shuffled(source) for name, source in files.items()}
     taken: list[int] = []
@@ -193,7 +195,7 @@ def test_a_packing_map_after_the_mixture_starts_with_a_new_block(api: Any, files
         taken += first_rows(plain, 15)
 
 
-@both_apis
+@one_api
 def test_a_shuffle_after_the_mixture_repeats_no_row_and_skips_at_most_its_buffer(api: Any, files: Any) -> None:
     def data(web: float) -> Any:
         parts = [files["web"], files["code"]]
@@ -230,7 +232,7 @@ def test_each_worker_continues_its_own_files(files: Any) -> None:
         Script(mixture(files, PHASES[1]), state)
 
 
-@both_apis
+@one_api
 def test_the_rows_that_a_change_reads_do_not_grow_with_the_past(api: Any) -> None:
     sources = {name: generated(name, 90, 10, counted_rows) for name in ("web", "code")}
     for steps in (5, 200):
