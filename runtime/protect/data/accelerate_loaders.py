@@ -78,7 +78,8 @@ class Dispatched(Epochs):
 
     def state_dict(self) -> dict[str, Any]:
         """See Batches."""
-        return {**super().state_dict(), "padding": self._padding}
+        state = super().state_dict()
+        return state if state is self._loaded else {**state, "padding": self._padding}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """See Batches."""
