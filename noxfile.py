@@ -374,7 +374,7 @@ def recipes(session: nox.Session) -> None:
 @nox.session(python=False)
 def chaos(session: nox.Session) -> None:
     """Train while processes are killed, stopped and hung at random."""
-    job = (HOLDFAST, "run", "--nproc-per-node", "4", "examples/pretrain.py", "--steps", "300")
+    job = (HOLDFAST, "run", "--nproc-per-node", "4", "examples/byte_decoder.py", "--steps", "300")
     session.run(HOLDFAST, "chaos", *session.posargs, "--", *job, **PATIENT)
 
 

@@ -122,12 +122,14 @@ def pipelining(arguments: argparse.Namespace) -> None:
 
 
 def trainer(arguments: argparse.Namespace) -> None:
-    """The Trainer of examples/pretrain.py."""
-    from holdfast.examples import pretrain
+    """The Trainer of examples/byte_decoder.py."""
+    from holdfast.examples import byte_decoder
 
-    options = pretrain.parse_arguments(["--preset", arguments.preset, "--steps", str(STEPS), *arguments.pretrain])
+    options = byte_decoder.parse_arguments(["--preset", arguments.preset, "--steps", str(STEPS), *arguments.pretrain])
     config = PRESETS[arguments.preset]
-    training = pretrain.make_trainer(options, replace(config, context=options.context or config.context), load_tokens())
+    training = byte_decoder.make_trainer(
+        options, replace(config, context=options.context or config.context), load_tokens()
+    )
     for step in training.steps(until=STEPS):
         log_step(training.rank, step.run().step)
 
@@ -140,7 +142,7 @@ def main() -> None:
     parser.add_argument("--packages", help="folder in which lm-resiliency is installed")
     parser.add_argument("--replica", type=int, help="with torchft")
     parser.add_argument("--tuned", action="store_true", help="with torchft")
-    parser.add_argument("--pretrain", nargs=argparse.REMAINDER, default=[], help="options of examples/pretrain.py")
+    parser.add_argument("--pretrain", nargs=argparse.REMAINDER, default=[], help="options of examples/byte_decoder.py")
     arguments = parser.parse_args()
     loops.get(arguments.system, ddp)(arguments)
 

@@ -23,7 +23,7 @@ HF_TRAINER = "benchmarks.baselines.hf_trainer"
 
 
 def script_path(module: str) -> str:
-    """Return the file of a module below `holdfast`, such as "examples.pretrain", without importing it."""
+    """Return the file of a module below `holdfast`, such as "examples.byte_decoder", without importing it."""
     spec = importlib.util.find_spec(f"holdfast.{module}")
     assert spec is not None and spec.origin is not None, module
     return spec.origin

@@ -12,7 +12,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-SCRIPT = Path(__file__).parents[2] / "examples" / "pretrain.py"
+SCRIPT = Path(__file__).parents[2] / "examples" / "byte_decoder.py"
 ZERO1 = "DP=2xPP=2 ZeRO-1"
 LAYOUTS = {"PP=4": ["--stages", "4"], "DP=2xPP=2": ["--stages", "2"], ZERO1: ["--stages", "2"]}
 OPTIONS = {ZERO1: ["--zero", "1"]}  # for `holdfast run`; LAYOUTS has the script's options

@@ -37,7 +37,7 @@ from ..trial.faults import scripted
 from ..trial.runner import RUN_COMMAND, read_run, recording
 from .values import OneLineParser
 
-SCRIPT = Path(__file__).parents[2] / "examples" / "pretrain.py"
+SCRIPT = Path(__file__).parents[2] / "examples" / "byte_decoder.py"
 GONE = 3
 """The rank that loses its device and is not replaced."""
 FAULTS = ((0.10, 2, "kill"), (0.22, GONE, "gone"), (0.65, 0, "segv"), (0.85, 1, "hang"))

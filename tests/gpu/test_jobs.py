@@ -183,7 +183,7 @@ def test_attention_is_deterministic_across_a_kill(tmp_path):
     """On CUDA its backward is deterministic only with deterministic algorithms, which a Trainer turns on."""
     if IS_MOCKED:
         pytest.skip("the mock GPUs compute with the CPU's kernels")
-    script = Path(holdfast.examples.__file__).with_name("pretrain.py")
+    script = Path(holdfast.examples.__file__).with_name("byte_decoder.py")
     states = []
     for name, faults in (("uninterrupted", []), ("killed", ["rank=1,step=5,at=backward"])):
         arguments = ("--preset", "demo", "--steps", "10", "--bf16", "--out", str(tmp_path / name / "out"))

@@ -20,7 +20,7 @@ from support import jobs
 
 ROOT = Path(__file__).resolve().parents[2]
 BAD = ROOT / "tests" / "support" / "scripts" / "bad.py"
-PRETRAIN = ROOT / "examples" / "pretrain.py"
+BYTE_DECODER = ROOT / "examples" / "byte_decoder.py"
 
 
 def load(path: Path) -> ModuleType:
@@ -141,7 +141,9 @@ def test_a_mistake_ends_the_whole_job_with_one_line(mistake: str, words: list[st
 
 @pytest.mark.long
 def test_the_example_is_refused_with_one_line_too(tmp_path: Path) -> None:
-    run = jobs.job(tmp_path, 2, PRETRAIN, "--preset", "tiny", "--steps", "3", "--interleave", "9", "--context", "16")
+    run = jobs.job(
+        tmp_path, 2, BYTE_DECODER, "--preset", "tiny", "--steps", "3", "--interleave", "9", "--context", "16"
+    )
     refused(run, "18 stages need at least 18 layers")
 
 
@@ -153,11 +155,11 @@ def test_a_mistake_in_the_command_is_reported_in_one_line(tmp_path: Path) -> Non
 
 @pytest.mark.long
 def test_the_example_under_torchrun_is_told_to_use_holdfast_run(tmp_path: Path) -> None:
-    command = [sys.executable, str(PRETRAIN), "--preset", "tiny", "--steps", "3"]
+    command = [sys.executable, str(BYTE_DECODER), "--preset", "tiny", "--steps", "3"]
     run = jobs.execute(tmp_path, command, env={"WORLD_SIZE": "2", "RANK": "0"})
     assert run.code == 2
     assert run.err == (
-        "pretrain: 2 ranks without a Holdfast agent: start the script with `holdfast run` instead of torchrun\n"
+        "byte_decoder: 2 ranks without a Holdfast agent: start the script with `holdfast run` instead of torchrun\n"
     )
 
 

@@ -293,7 +293,7 @@ def test_an_interrupt_ends_the_job_and_removes_its_files(tmp_path, number):
         ("protect_accelerate.py", ()),
         ("protect_lightning.py", ()),
         ("protect_transformers.py", ()),
-        ("pretrain.py", ("--preset", "tiny", "--validate-every", 5)),
+        ("byte_decoder.py", ("--preset", "tiny", "--validate-every", 5)),
     ],
 )
 def test_an_example_that_recovers_exactly_passes(check, script, arguments):

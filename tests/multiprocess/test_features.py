@@ -29,7 +29,7 @@ ROOT = Path(__file__).resolve().parents[2]
 
 
 FEATURES = ROOT / "tests" / "support" / "scripts" / "features.py"
-PRETRAIN = ROOT / "examples" / "pretrain.py"
+BYTE_DECODER = ROOT / "examples" / "byte_decoder.py"
 
 
 def assert_equal(run: jobs.Ended, reference: jobs.Ended) -> None:
@@ -127,11 +127,11 @@ def test_tied_bf16_checkpointed_interleaved_chunks_end_as_one_process_does(tmp_p
         "16",
     ]
     arguments += ["--tied", "--bf16", "--checkpoint-activations", "--validate-every", "4"]
-    reference = jobs.reference(tmp_path / "reference", PRETRAIN, *arguments)
+    reference = jobs.reference(tmp_path / "reference", BYTE_DECODER, *arguments)
     faults = ["rank=0,step=3,at=backward:1,kind=kill", "rank=1,step=6,at=optimizer,kind=kill"]
     folder = tmp_path / "job"
     out = ("--out", str(folder / "out"), "--interleave", "2")
-    run = jobs.job(folder, 2, PRETRAIN, *arguments, *out, faults=faults)
+    run = jobs.job(folder, 2, BYTE_DECODER, *arguments, *out, faults=faults)
     assert_survived(run, faults)
     assert [event["outcome"] for event in run.events if event["event"] == "recovery"] == ["exact"] * 2, run.err
     assert_equal(run, reference)

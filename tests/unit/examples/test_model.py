@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from safetensors import safe_open
 
-from holdfast.examples import model, pretrain, text
+from holdfast.examples import byte_decoder, model, text
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
 
@@ -329,7 +329,7 @@ def test_plain_python_trains_prints_and_writes_its_state(alone: Path, capsys: py
     arguments += ["--validate-every", "4", "--data", str(alone / "text.txt"), "--tied"]
     states = []
     for out in ("first", "second"):
-        pretrain.main([*arguments, "--out", str(alone / out)])
+        byte_decoder.main([*arguments, "--out", str(alone / out)])
         (path,) = (alone / out).iterdir()
         assert path.name == "rank-0-of-1.safetensors"
         with safe_open(path, framework="pt") as file:
@@ -348,35 +348,35 @@ def test_plain_python_trains_prints_and_writes_its_state(alone: Path, capsys: py
 
 @pytest.mark.parametrize(("text_bytes", "expected"), [(8 << 20, 32), (2_000, 5)])
 def test_a_validation_of_a_long_text_scores_a_fixed_number_of_sequences(monkeypatch, text_bytes, expected) -> None:
-    monkeypatch.setattr(pretrain, "Trainer", lambda **arguments: arguments["validation"])
-    arguments = pretrain.parse_arguments(["--validate-every", "4"])
+    monkeypatch.setattr(byte_decoder, "Trainer", lambda **arguments: arguments["validation"])
+    arguments = byte_decoder.parse_arguments(["--validate-every", "4"])
     cfg = replace(model.PRESETS["nano"], context=16)
-    scored = pretrain.make_trainer(arguments, cfg, torch.zeros(text_bytes, dtype=torch.uint8))
+    scored = byte_decoder.make_trainer(arguments, cfg, torch.zeros(text_bytes, dtype=torch.uint8))
     assert len(set(scored.indices)) == len(scored) == expected
 
 
 def test_the_rate_warms_up_and_then_falls_to_a_tenth() -> None:
-    factor = pretrain.warmup_cosine(50)
+    factor = byte_decoder.warmup_cosine(50)
     rates = [factor(step) for step in range(51)]
     assert rates[:5] == pytest.approx([0.2, 0.4, 0.6, 0.8, 1.0])
     assert rates[5] == 1.0
     assert rates[5:] == sorted(rates[5:], reverse=True)
     assert rates[50] == pytest.approx(0.1)
     assert factor(10_000) == pytest.approx(0.1)
-    assert pretrain.warmup_cosine(1)(0) == 1.0
+    assert byte_decoder.warmup_cosine(1)(0) == 1.0
 
 
 @pytest.mark.parametrize("wrong", [["--steps", "0"], ["--lr", "0"], ["--preset", "huge"], ["--clip", "-1"]])
 def test_an_invalid_argument_exits_with_code_2(wrong: list[str]) -> None:
     with pytest.raises(SystemExit) as left:
-        pretrain.parse_arguments(wrong)
+        byte_decoder.parse_arguments(wrong)
     assert left.value.code == 2
 
 
 def test_an_impossible_layout_is_one_line_and_exit_code_2(alone: Path, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as left:
-        pretrain.main(["--preset", "tiny", "--stages", "3", "--data", str(alone / "text.txt")])
+        byte_decoder.main(["--preset", "tiny", "--stages", "3", "--data", str(alone / "text.txt")])
     assert left.value.code == 2
     said = capsys.readouterr().err
-    assert said.startswith("pretrain: ")
+    assert said.startswith("byte_decoder: ")
     assert said.count("\n") == 1
