@@ -50,6 +50,7 @@ nav:
       - guides/gpus.md
       - guides/bad-steps.md
       - guides/checkpoints.md
+      - guides/long-runs.md
       - guides/checkpoint-tools.md
       - guides/monitoring.md
   - Reference:
