@@ -39,7 +39,7 @@ def parse_arguments(argv: list[str] | None = None) -> argparse.Namespace:
     add("--steps", type=positive, default=200, help="last step")
     add("--lr", type=float, default=3e-3, help="learning rate between the warm-up and the decay")
     add("--warmup", type=positive, default=20, help="first steps, in which the rate rises")
-    add("--decay", type=positive, default=1, help="last steps, in which the rate falls")
+    add("--decay", type=positive, help="last steps, in which the rate falls")
     add("--layers", type=positive, default=4, help="decoder layers")
     add("--heads", type=positive, default=4, help="attention heads")
     add("--head-size", type=positive, default=32, help="width of each")
@@ -134,9 +134,9 @@ def make_model(arguments: argparse.Namespace, tokenizer: Any) -> LlamaForCausalL
     return LlamaForCausalLM(config)
 
 
-def rate_factor(done: int, *, warmup: int, decay: int, steps: int) -> float:
+def rate_factor(done: int, *, warmup: int, decay: int | None, steps: int) -> float:
     """The share of --lr after `done` steps. Before the decay, it does not depend on the length of the run."""
-    return min((done + 1) / warmup, 1.0, max(0, steps - done) / decay)
+    return min((done + 1) / warmup, 1.0, max(0, steps - done) / decay if decay else 1.0)
 
 
 def main(argv: list[str] | None = None) -> None:

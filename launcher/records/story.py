@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
+from pathlib import PurePath
 from typing import Any, Final, Literal
 
 Kind = Literal["branch", "rollback", "undo", "skip", "data", "settings", "not exact"]
@@ -36,7 +37,7 @@ def _told(event: Mapping[str, Any]) -> Iterator[tuple[Kind, int, list[str]]]:
     """Yield the kind, step and details of the event's turn, if it has one."""
     match event["event"], event:
         case "branched", {"step": step, "checkpoint": checkpoint}:
-            yield "branch", step, [f"starts from {checkpoint}"]
+            yield "branch", step, [f"starts from {'/'.join(PurePath(checkpoint).parts[-2:])}"]
         case "data_changed", {"step": step, "changes": changes}:
             yield "data", step, changes
         case "settings_changed", {"step": step, "changes": changes}:

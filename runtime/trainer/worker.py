@@ -256,9 +256,8 @@ class Worker:
         if (report := self.engine.report) is not None:
             values = StepValues(self.session.trainer, report.step, report.loss, report.grad_norm, report.ledger)
             self.session.lease.page.add_values(values)
-            self.session.lease.measured(
-                report.step, {GRAD_NORM: report.grad_norm, LEARNING_RATE: report.lr}, self.session.trainer
-            )
+            norm = {} if self.engine.skips.covers(report.step) else {GRAD_NORM: report.grad_norm}
+            self.session.lease.measured(report.step, norm | {LEARNING_RATE: report.lr}, self.session.trainer)
 
     def _ready(self, *, redo: bool) -> Holdings:
         """Wait until the optimizer may modify the state: any migration and the previous snapshot are complete."""

@@ -46,7 +46,7 @@ class Phase:
         return pretrain.parse_arguments([*self.words(folder)])
 
     def words(self, folder):
-        return *SIZES.split(), "--validate-every", "10", "--corpus", str(folder), *self.arguments.split()
+        return *SIZES.split(), "--validate-every", "20", "--corpus", str(folder), *self.arguments.split()
 
 
 SPIKE = Phase(0, "base", "--mix code=3 docs=1 --steps 100")

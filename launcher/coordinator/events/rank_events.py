@@ -168,6 +168,8 @@ def on_restored(job: Job, rank: int, restored: Restored) -> list[Action]:
     """A member has loaded the state of the resume step."""
     if restored.data_changes:
         return job.recoveries.on_data_changed(restored)
+    if changes := list(dict.fromkeys(restored.setting_changes)):
+        return [Record({"event": "settings_changed", "step": restored.step, "changes": changes})]
     actions = job.recoveries.on_restored(rank, restored)
     if restored.generation == job.membership.generation and job.planned.completes_flush(rank):
         actions += start.begin(job, restored.restored_ns, "the last step is snapshotted")

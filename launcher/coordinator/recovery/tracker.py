@@ -186,8 +186,6 @@ class RecoveryTracker:
 
     def on_restored(self, rank: int, restored: Restored) -> list[Action]:
         """Record that a member has loaded the state of the resume step."""
-        if changes := list(dict.fromkeys(restored.setting_changes)):
-            return [Record({"event": "settings_changed", "step": restored.step, "changes": changes})]
         before = self.exactness.since
         if restored.note:
             self.exactness.record(restored.inexact_since)

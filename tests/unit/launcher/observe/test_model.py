@@ -423,7 +423,7 @@ def test_a_branch_tells_its_story_from_its_parents_first_step(experiment: Path, 
     model = joined(open_run(str(tmp_path / "branch")), 0)
     summary, figures = summarize(model, 0), figures_of(model, tmp_path)
     assert [tuple(turn.values()) for turn in summary.story] == [
-        ("branch", 15, f"starts from {experiment}/step-00000015"),
+        ("branch", 15, "starts from baseline/step-00000015"),
         ("settings", 15, "lr; --lr"),
         ("data", 18, "<books> is new"),
         ("skip", 19, "no update in steps 20 to 21"),
