@@ -104,6 +104,10 @@ function drawSteps() {
     // Launches are marked only in a run without turns, whose labels they would crowd.
     const turns = [...Map.groupBy(run.turns, turn => turn.step)].map(([x, all]) => [x, all.map(turn => turn.kind)]);
     const labels = turns.length ? turns : run.launches.map(([number, x]) => [x, [`launch ${number}`]]);
+    labels.sort(([x], [other]) => x - other).forEach(([x, words], at) => {  // A close neighbour's label starts lower.
+      const [before, above] = labels[at - 1] ?? [-Infinity];
+      if (x - before < (position.at(-1) - position[0]) / 16 && above.length < 6) words.unshift(...above.map(() => ""));
+    });
     for (const [x, words] of two ? [] : labels) shapes.push({
       type: "line", x0: x, x1: x, yref: "paper", y0: 0, y1: 1, line: {color: color("muted"), width: 1, dash: "dot"},
       label: {text: " " + words.join("<br> "), textposition: "end", textangle: 0, xanchor: "left", yanchor: "top"},
