@@ -171,6 +171,7 @@ def owners(session: nox.Session, environment: str, *more: str) -> None:
 def all_interop(session: nox.Session) -> None:
     """Run all tests against other frameworks."""
     pytest(session, "interop", "tests/interop", **INTEROP)
+    pytest(session, "interop", "tests/interop/test_month.py", **INTEROP, HOLDFAST_LONG="1")
     owners(session, "interop", "-m", "long")
 
 
