@@ -71,7 +71,7 @@ class Rollback:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Course:
-    """What the ranks of a launch are told about it."""
+    """What the ranks of a launch need to know about it."""
 
     named: str = ""
     """The path in --resume, if the launch starts from it instead of from a descendant."""

@@ -16,7 +16,7 @@ FILLS_MAX: Final = 8
 READS_MAX: Final = 32
 """The same for all attributes."""
 REBUILD_MAX_S: Final = 60.0
-"""A cache is rebuilt only if reading its samples has taken at most this long. A larger one fills as the job goes on."""
+"""A cache is rebuilt only if reading its samples has taken at most this long. A larger one fills during training."""
 REBUILD_BYTES_MAX: Final = 1 << 20
 """The same for the text of their indices, which is enough for 150,000 samples."""
 

@@ -135,10 +135,11 @@ cli.command()
 def test_a_job_under_nohup_outlives_its_terminal_and_still_handles_an_interrupt(tmp_path: Path) -> None:
     """The job starts as it would in the background of a shell, with SIGINT ignored.
 
-    The signals arrive when the rank already runs, but torch has not yet recorded its process.
+    The signals arrive when the rank already runs, but torch has not yet recorded its process. The rank sleeps in
+    pieces, because Python does not act on a signal that arrives just before a sleep begins until that sleep ends.
     """
     (tmp_path / "wait.py").write_text(
-        "import time\ntry: print('ready', flush=True); time.sleep(600)\n"
+        "import time\ntry: print('ready', flush=True); [time.sleep(0.1) for _ in range(6000)]\n"
         "except KeyboardInterrupt: open('saved', 'w').write('x')"
     )
     under = ["/bin/sh", "-c", 'trap "" HUP INT; exec "$@"', "sh"]

@@ -6,6 +6,7 @@ import random
 import subprocess
 import sys
 import threading
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -144,7 +145,7 @@ def test_the_users_entries_outlast_kills_a_requeue_and_a_move(tmp_path, unbroken
     assert [content_of(path) for path in (elsewhere, *(moved / name for name in names))] == before
     assert (list(tmp_path.glob("*-at-*")), log.count("resuming from step")) == ([], 1), log
     assert "could not" not in log
-    assert stored_in(moved / "run") == experiment
+    assert stored_in(moved / "run") == replace(experiment, exports=(*experiment.exports, str(moved / "models")))
     steps = committed_steps(moved / "run")
     assert (len(steps), weights_in(steps[STEPS])) == (3, weights), log
     # Whatever reads the last model folder would find the user's entry, so the exit code cannot be 0 then.

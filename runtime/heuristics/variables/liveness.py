@@ -83,7 +83,7 @@ def loop_control(code: CodeType, line: int) -> set[str]:
 
 
 def renewed_by_outer_loop(frames: Iterable[FrameType]) -> set[str]:
-    """The variables that each round of the loop around the training loop sets anew. `frames` are outermost first."""
+    """The variables that each round of the loop around the training loop sets again. `frames` are outermost first."""
     renewed: set[str] | None = None
     for frame in frames:
         code = frame.f_code

@@ -47,7 +47,7 @@ WEIGHT_COPIES: Final = 2
 """What is larger than both, and is created when an epoch begins, is taken for that epoch's data."""
 TEMPORARY_BYTES: Final = 1 << 20
 TEMPORARY_STEPS: Final = 3
-"""A larger variable that only the loop's body creates, anew in so many steps in a row, is taken for a batch."""
+"""A larger variable that only the loop's body creates, again in so many steps in a row, is taken for a batch."""
 TOO_LARGE: Final = "no snapshot can hold {}, so a failure will stop the job. Keep such state in a few large tensors"
 COSTLY_ITEMS: Final = 2048
 _MODULES: Final = "modules"

@@ -25,7 +25,7 @@ EVERY_EIGHTH = list(range(264, 361, 8))
 def test_reports_are_rarer_only_long_after_an_automatic_snapshot(monkeypatch, every, sealed, elastic, expected):
     monkeypatch.setattr(Session, "latest", None)
     member = Mock()
-    session = Session(Mock(rank=0, elastic=elastic), member, Mock(), Mock())
+    session = Session(Mock(rank=0, elastic=elastic), member, Mock(scalars={}), Mock(scalars={}))
     session.snapshot_every = every
     session.snapshot_due = 256
     for step in range(264, 361):

@@ -234,7 +234,8 @@ def test_a_compiled_optimizer_step_calls_the_hooks_as_plain_python() -> None:
     state = protect(model=model, optimizer=optimizer)
     hooks = UpdateHooks(state, [optimizer])
     seen = []
-    hooks.before_update = hooks.after_update = lambda: seen.append((torch.compiler.is_compiling(), model.bias.tolist()))
+    hooks.after_update = lambda *_: seen.append((torch.compiler.is_compiling(), model.bias.tolist()))
+    hooks.before_update = hooks.after_update
     before = model.bias.detach().clone()
     model(torch.ones(2)).sum().backward()
     torch.compile(lambda: optimizer.step(), backend="eager")()
