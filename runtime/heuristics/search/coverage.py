@@ -26,7 +26,7 @@ _NOT_SEARCHED: Final = (*SCALARS, type, types.ModuleType, types.FunctionType, ty
 
 
 class Coverage:
-    """Valid only while the script does not run, because it identifies objects by their addresses."""
+    """What was covered at its creation. It keeps those objects alive, so that no other gets one of their addresses."""
 
     def __init__(self, protection: Protection) -> None:
         self._protection = protection
@@ -38,7 +38,8 @@ class Coverage:
         self._storages = set(self._entries)
         self._given = set(map(id, protection.objects))
         self._ids: set[int] = set()
-        for value in reachable(protection.objects, self._parts, depth=DEPTH):
+        self._alive = list(reachable(protection.objects, self._parts, depth=DEPTH))
+        for value in self._alive:
             self._add(value)
 
     def has(self, value: object) -> bool:

@@ -53,6 +53,16 @@ def shared(code: CodeType) -> frozenset[str]:
     return frozenset(code.co_cellvars).union(code.co_freevars, _globals_inside(code))
 
 
+def counters_of(code: CodeType) -> set[str]:
+    """The variables that a `for` or an augmented assignment advances, and that the code reads."""
+    instructions = list(dis.get_instructions(code))
+    advanced: set[str] = set()
+    for first, second in itertools.pairwise(instructions):
+        if first.opname == "FOR_ITER" or (first.opname == "BINARY_OP" and first.argrepr.endswith("=")):
+            advanced |= _accesses(second)[1]
+    return advanced & set[str]().union(*(_accesses(one)[0] for one in instructions))
+
+
 def assigned_by(code: CodeType) -> set[str]:
     """The names of the outer variables, the attributes and the items that a function sets."""
     instructions = list(dis.get_instructions(code))

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from operator import ne
-from types import FrameType
+from types import FrameType, GeneratorType
 from typing import Any, Final
 
 import torch
@@ -172,7 +172,7 @@ class ScriptVariables(Variables):
                 del losses.iterators[name]
                 if not is_read and reads_loader(node.value):  # It serves an evaluation.
                     lacking.values.append(f"the position of the iterator {name}")
-                elif not (is_read and has_equal_data):
+                elif not (is_read and has_equal_data and _may_be_stateless(node.value)):
                     lacking.data.append(f"the position of the iterator {name}")
         return lacking
 
@@ -419,6 +419,14 @@ def _shown_in(label: str, name: str) -> str:
 
 def _nbytes(stored: Mapping[str, Any]) -> int:
     return sum(tensor.nbytes for tensor in stored["tensors"])
+
+
+def _may_be_stateless(iterator: Any) -> bool:
+    """A file, an iterator over a container and a generator that counts have a position, even if no batch shows it."""
+    if type(iterator) is not GeneratorType:
+        return type(iterator).__module__ not in ("builtins", "_io")
+    variables = iterator.gi_frame.f_locals if iterator.gi_frame is not None else {}
+    return not any(type(variables.get(name)) in (int, float) for name in liveness.counters_of(iterator.gi_code))
 
 
 def _is_resource(value: object) -> bool:

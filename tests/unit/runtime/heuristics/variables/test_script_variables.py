@@ -222,6 +222,26 @@ def test_a_growing_number_is_no_clock_reading_on_a_host_that_has_just_started(mo
     assert_comes_back(script, 3)
 
 
+@pytest.mark.parametrize(
+    ("make", "stops"),
+    [
+        (lambda: iter(list(range(9))), True),
+        (lambda: (number / 2 for number in range(9)), True),
+        (lambda: (torch.ones(1) for _ in range(9)), False),
+    ],
+)
+def test_an_equal_batch_excuses_only_an_iterator_without_a_position(make, stops):
+    def script(run):
+        source = make()
+        for _ in run.steps(4):
+            next(source)
+            run.note(run.variables.first_step_ends(is_committing=False, has_equal_data=True))
+
+    process = Process(killed(script, 2))
+    process(script)
+    assert bool(process.stops) == stops
+
+
 def test_a_block_that_has_saved_a_file_does_not_run_again(tmp_path):
     def script(run):
         saved = False
