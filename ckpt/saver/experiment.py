@@ -154,5 +154,6 @@ def store(folder: Place, experiment: Experiment) -> None:
 
 
 def _relative(path: Path, folder: Place) -> str:
-    real, base = path.resolve(), str(folder.resolve())
+    real = path.resolve()
+    base = str(folder.resolve())
     return str(real.relative_to(base) if real.is_relative_to(base) else real)

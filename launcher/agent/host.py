@@ -384,7 +384,8 @@ class HostServices:
     # ---- requests from other machines (the desk's thread) ---------------------------------------------
 
     def _desk_folders(self) -> set[Place]:
-        daemons, experiment = self._parts.daemons, self.run.options.experiment
+        daemons = self._parts.daemons
+        experiment = self.run.options.experiment
         if self.session.address != daemons.coordinator.address or self.is_cut_off():
             return set()
         folders = (daemons.saving.folder, self.run.folder, locate(experiment).absolute() if experiment else None)

@@ -149,7 +149,8 @@ def _figures(model: RunModel) -> dict[str, Any]:
     def last_step(generation: int) -> int:
         return next((one.last for one in reversed(steps.segments) if one.generation <= generation), 0)
 
-    steps, lineage = model.steps, model.lineage.steps
+    steps = model.steps
+    lineage = model.lineage.steps
     turns = [(turn, lineage.position(turn.trainer, turn.step)) for turn in model.lineage.story.turns][-LANES:]
     departures = [(turn.launch, step) for turn, step in turns if turn.kind in ("branch", "rollback")]
     abandoned = [lineage.abandoned(launch, step) for launch, step in departures if launch not in lineage.undone]

@@ -161,7 +161,8 @@ def _events_lag(model: RunModel) -> bool:
 
 def _gaps(model: RunModel, outcome: str) -> list[str]:
     """Describe what is missing from the records."""
-    segments, found = model.steps.standing(), []
+    segments = model.steps.standing()
+    found = []
     if outcome == "cut off":
         found.append("The records end without an outcome: the job was killed, or continued on other hosts.")
     if model.wall_s and (not model.from_start or _events_lag(model)):

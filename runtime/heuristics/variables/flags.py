@@ -117,7 +117,8 @@ class VariableFlags:
         if self._is_unset(running.frame, name):
             return
         with Contained():
-            before, after = running.before, self._survey(name)
+            before = running.before
+            after = self._survey(name)
             is_written = before.protected != after.protected or not all(map(torch.equal, before.samples, after.samples))
             if before.setup != after.setup:
                 self.left.add(name)

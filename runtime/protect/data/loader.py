@@ -124,7 +124,8 @@ class Batches:
             ConfigError: The loader is empty or not iterable.
         """
         check(loader)
-        self.original, self._ahead = loader, ahead
+        self.original = loader
+        self._ahead = ahead
         self._device = device
         self._earlier: WeakSet[DataLoader[Any]] = WeakSet()  # The loaders of earlier epochs.
         self._generators = Generators(own_generators(loader))
