@@ -119,7 +119,7 @@ def launch(settings: Settings, sides: Sequence[str], chance: random.Random) -> t
             jobs[side] = stack.enter_context(start_job(settings, side, warm))
             jobs[side].advance(1)
         if "holdfast" in jobs:
-            jobs["holdfast"].wait(lambda: _has_standby(jobs["holdfast"]))
+            jobs["holdfast"].wait(lambda: has_standby(jobs["holdfast"]))
             jobs["holdfast"].rest()
         before = {side: _faults(job) for side, job in jobs.items()}
         if settings.workload in LARGE:
@@ -154,7 +154,7 @@ def blocks(rounds: Sequence[Round]) -> list[Round]:
     return [{side: sum(times[side] for times in part) for side in rounds[0]} for part in parts]
 
 
-def _has_standby(job: Job) -> bool:
+def has_standby(job: Job) -> bool:
     """The fork server's imports belong to the start, also where they are postponed."""
     with contextlib.suppress(psutil.NoSuchProcess):
         return any("holdfast standby" in " ".join(process.cmdline()) for process in job.processes())

@@ -31,6 +31,10 @@ BENCHMARKS: Final = {
     "step_cost": {
         "step_cost": Row("throughput.step_cost:main", "a step with the recommended command, against torchrun"),
     },
+    "pipeline": {
+        "real": Row("throughput.pipeline:real", "a Trainer's step on two ranks, against torch's pipelining schedules"),
+        "idle": Row("throughput.pipeline:idle", "the idle time of the same engines on 4 and 8 emulated devices"),
+    },
     "parity": {
         "erasure": Row("throughput.erasure:main", "erasure coding rates, against memcpy, pyeclib and zfec"),
     },
