@@ -62,7 +62,8 @@ def parsed(words: Sequence[str]) -> dict[str, list[str]]:
     found: dict[str, list[str]] = {}
     option = POSITIONAL
     for word in words:
-        is_value = option != POSITIONAL and not found[option] and not word.startswith("-")
+        # After `--mix a=1`, `b=2` is another value. After `--config a.yaml`, it is a setting of its own.
+        is_value = option != POSITIONAL and all(map(_ASSIGNMENT.fullmatch, found[option])) and not word.startswith("-")
         if _OPTION.fullmatch(word):
             option = word
             found.setdefault(option, [])

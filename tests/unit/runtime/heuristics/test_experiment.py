@@ -70,6 +70,7 @@ OTHERS = {
     "--depth": commands("--depth 3", ""),
     "--output_dir": commands("--output_dir a", "--output_dir b"),
     "--widths": commands("--widths 1 2 --x", "--widths 1 3 --x"),
+    "--mix": commands("--mix code=3 docs=1", "--mix code=3 docs=2"),
     "the positional arguments": commands("0.5 a", "0.5 b"),
     "loss.kind": commands("--multirun 1 loss.kind=l1", "--multirun 1 loss.kind=mse"),
     "the file in --config": tuple({"command": "--config a.toml", "config": text} for text in ("a = 1", "a = 2")),
