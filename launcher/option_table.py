@@ -137,7 +137,7 @@ GROUPS: Final = {
             "the key of another framework's checkpoint that each of the script's objects is loaded from, if several "
             "fit; NAME=none keeps the script's values; lr=saved or lr=script chooses the learning rate. With any "
             "checkpoint, data=none starts all data over, once, and data=saved keeps the position in a dataset of "
-            "another length",
+            "another length, or changes a mixture although later stages lose the rows that they hold",
         ),
         Option(
             "--keep-global-batch",

@@ -9,11 +9,14 @@ Invariant: every checkpoint in the folder that is later than a recorded Start de
 import json
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
+from typing import Final
 
 from . import env
 
 Position = tuple[int, int]
 """The number of one of the script's trainers, and its step."""
+_OF_DATA: Final = ("data=none", "data=saved")
+"""A run may need these pairs of --resume-map again, so each launch gets them. The ranks recognize a repeated one."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -134,6 +137,7 @@ class Lineage:
         has_parent = self.ancestor_of(asked, asked.position) is not None
         is_named = bool(asked.given) and not has_parent
         applied = {choice for start in self.starts if start.position < asked.position for choice in start.choices}
+        applied -= {*_OF_DATA}
         return Course(
             named=asked.place if is_named else "",
             has_parent=has_parent,
@@ -152,7 +156,8 @@ class Lineage:
         """The lineage after a launch. The starts at or after its position have left no checkpoint."""
         earlier = tuple(other for other in self.starts if other.position < start.position)
         course = self.course_of(start)
-        return replace(self, starts=(*earlier, start) if course.named or course.resume_map else earlier)
+        applies_choice = any(choice not in ("", *_OF_DATA) for choice in course.resume_map.split(","))
+        return replace(self, starts=(*earlier, start) if course.named or applies_choice else earlier)
 
     def after(self, rollback: Rollback) -> Lineage:
         """The lineage after a rollback or an undo."""

@@ -183,7 +183,10 @@ def test_each_source_continues_through_changes_and_requeues(api: Any, kind: str,
 
 
 @one_api
-def test_a_packing_map_after_the_mixture_starts_with_a_new_block(api: Any, files: Any) -> None:
+def test_a_packing_map_after_the_mixture_starts_with_a_new_block_on_request(
+    api: Any, files: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(env.RESUME_MAP, "data=saved")
     sources = {name: shuffled(source) for name, source in files.items()}
     taken: list[int] = []
     state = None
@@ -196,7 +199,11 @@ def test_a_packing_map_after_the_mixture_starts_with_a_new_block(api: Any, files
 
 
 @one_api
-def test_a_shuffle_after_the_mixture_repeats_no_row_and_skips_at_most_its_buffer(api: Any, files: Any) -> None:
+def test_a_shuffle_after_the_mixture_skips_at_most_its_buffer_on_request(
+    api: Any, files: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(env.RESUME_MAP, "data=saved")
+
     def data(web: float) -> Any:
         parts = [files["web"], files["code"]]
         return shuffled(datasets.interleave_datasets(parts, [web, 1 - web], 0, stopping_strategy=ALL_ROWS))
@@ -205,6 +212,32 @@ def test_a_shuffle_after_the_mixture_repeats_no_row_and_skips_at_most_its_buffer
     used = first.read(20)
     used += api(data(0.25), first.state()).read(57)
     assert len(set(used)) == len(used) == 308  # Of 320, before the next epoch.
+
+
+@one_api
+def test_a_change_that_would_skip_rows_is_refused_and_the_old_data_continues(api: Any, files: Any) -> None:
+    old, new = mixture(files, PHASES[1]), mixture(files, PHASES[2])
+    for reason, before, later in (
+        ("shuffle() after the mixture", shuffled(old), shuffled(new)),
+        ("a batched map() after the mixture", packed(old), packed(new)),
+        ("skip() after the mixture", old.skip(3), new.skip(3)),
+        ("a batched map() of web/train-0.jsonl", packed(files["web"]), packed(new)),
+    ):
+        first = api(before)
+        used = first.read(2)
+        state = first.state()
+        with pytest.raises(ConfigError, match="data=saved") as refusal:
+            api(later, state)
+        assert reason in str(refusal.value)
+        assert used + api(before, state).read(2) == first_rows(before, 4 * BATCH)
+
+
+def test_a_batch_after_the_mixture_holds_no_rows(files: Any) -> None:
+    first = Batches(mixture(files, PHASES[1]).batch(3))
+    used = next(first)["x"] + next(first)["x"]
+    second = Batches(mixture(files, PHASES[2]).batch(3))
+    second.load_state_dict(stored(first.state_dict()))
+    assert next(second)["x"] == first_rows(mixture(after(files, used), PHASES[2]), 3)
 
 
 def test_a_source_continues_its_second_pass_and_after_a_concatenation() -> None:

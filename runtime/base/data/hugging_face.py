@@ -44,6 +44,14 @@ def stages_in(stage: Any) -> list[Any]:
     return [stage, *(found for source in inputs_of(stage) for found in stages_in(source))]
 
 
+def is_batching(stage: Any) -> bool:
+    """Whether the stage comes from batch()."""
+    function = getattr(stage, "function", None)
+    owner = getattr(function, "func", function)
+    name: str = getattr(owner, "__name__", "")
+    return name.startswith("_batch") and getattr(owner, "__module__", "").startswith("datasets.")
+
+
 def generator_of(stage: Any) -> Any:
     """The user's function, if the stage comes from from_generator(); else None."""
     builder = getattr(getattr(stage, "generate_examples_fn", None), "__self__", None)

@@ -2,11 +2,12 @@
 
 Invariant: a recovery never changes the data, and neither does a launch whose sources and mixture are the checkpoint's.
 `--resume-map data=none` counts only if the launch that wrote the checkpoint did not have it, so that a scheduler can
-repeat the command.
+repeat the command, or if the launch starts from the path in --resume.
 """
 
 import os
 from collections import Counter
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
@@ -44,7 +45,7 @@ def planned_change(stored: str | None, ours: Sources, *, is_foreign: bool = Fals
     request = parse_resume_map(os.environ.get(env.RESUME_MAP, "")).get(DATA, "")
     before = "" if is_foreign else parse_resume_map(launch.restored_resume_map()).get(DATA, "")
     saved = Sources.decoded(stored) if stored else None
-    is_repeated = bool(request) and request == before and not launch.is_branch()
+    is_repeated = bool(request) and request == before and not os.environ.get(env.RESUME_NAMED)
     return decide(saved, ours, request, is_repeated=is_repeated)
 
 
@@ -68,14 +69,33 @@ def decide(saved: Sources | None, ours: Sources, request: str, *, is_repeated: b
         return None
     before = {part.id: part for part in saved.parts}
     remaining = frozenset(part.id for part in ours.parts if part.id in before)
-    if not (doubt := _doubt(saved, ours, remaining)):
+    doubt = _doubt(saved, ours, remaining)
+    holder = _holder(before, ours)
+    if not doubt and (not holder or request == "saved"):
         phrases = [_phrase(part, before.get(part.id), is_mixed=len(ours.parts) > 1) for part in ours.parts]
         phrases += [f"{part.name} is no longer read" for part in saved.parts if part.id not in remaining]
+        phrases += [f"the rows that {holder} held are skipped, as --resume-map {DATA}=saved asks"] if holder else []
         return DataChange(tuple(phrases), remaining)
-    if request not in ("none", "saved"):
-        keep = f", or {DATA}=saved to keep the position" if saved.length and ours.length else ""
-        raise ConfigError(f"the data differs from the checkpoint's, and {doubt}: {START_OVER}{keep}")
-    return _STARTS_OVER if request == "none" else None
+    if request in ("none", "saved"):
+        return _STARTS_OVER if request == "none" else None
+    if not doubt:
+        raise ConfigError(
+            f"the data differs from the checkpoint's, and the rows that {holder} has read ahead would be skipped: "
+            f"{START_OVER}, or {DATA}=saved to continue each source without those rows. Stages before the mixture "
+            "lose none"
+        )
+    keep = f", or {DATA}=saved to keep the position" if saved.length and ours.length else ""
+    raise ConfigError(f"the data differs from the checkpoint's, and {doubt}: {START_OVER}{keep}")
+
+
+def _holder(before: Mapping[str, Source], ours: Sources) -> str:
+    """A stage of the earlier stream that does not continue, and may hold rows of a source that does; or ""."""
+    for part in (part for part in ours.parts if part.id in before):
+        if stage := before[part.id].after_mixture:
+            return f"{stage} after the mixture"
+        if not part.blocks.startswith(before[part.id].blocks):
+            return f"a batched map() of {part.name}"
+    return ""
 
 
 def _essence(sources: Sources) -> object:

@@ -15,12 +15,13 @@ import re
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass
+from itertools import takewhile
 from pathlib import PurePath
 from typing import Any, Final
 
 from torch.utils.data import DataLoader
 
-from .hugging_face import generator_of, inputs_of, is_table, stages_in, streams_in
+from .hugging_face import generator_of, inputs_of, is_batching, is_table, stages_in, streams_in
 from .loaders import is_map_style, layers, name_of
 
 MIXTURES: Final = (
@@ -28,6 +29,7 @@ MIXTURES: Final = (
     "RandomlyCyclingMultiSourcesExamplesIterable",
     "VerticallyConcatenatedMultiSourcesExamplesIterable",
 )
+_HOLDERS: Final = {"BufferShuffledExamplesIterable": "shuffle()", "SkipExamplesIterable": "skip()"}
 _HEAD_BYTES: Final = 1 << 16
 _VOLATILE: Final = re.compile(r"(?<=://)[^/]*@|@[0-9a-f]{40}|\?.*")
 """The credentials, the revision and the query of a URL."""
@@ -46,6 +48,10 @@ class Source:
     """The probability that a row of an interleaved stream is from this source."""
     is_certain: bool = True
     """Whether no other data can have this `id`."""
+    blocks: str = ""
+    """The sizes of the batched map() calls before its first mixture, each followed by a space."""
+    after_mixture: str = ""
+    """A later call that takes more rows than it has passed on."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,16 +94,17 @@ class Catalog:
     """The sources of the stream that ends with a stage. It recognizes their shards after the library has dealt them."""
 
     def __init__(self, last: Any) -> None:
-        leaves = [(leaf, _shards(leaf), share) for leaf, share in _leaves(last, 1.0)]
+        leaves = [(path, _shards(path[0]), share) for path, share in _paths(last, 1.0)]
         uses = Counter(shard for _, shards, _ in leaves for shard in set(shards))
         self.parts: list[Source] = []
         self._places: dict[_Shard, tuple[str, int]] = {}
-        for leaf, shards, share in leaves:
+        for path, shards, share in leaves:
             ordered = sorted(set(shards)) or [(_UNDECLARED,)]
-            words = ordered[0] if generator_of(leaf) else ordered[0][:1]  # The rest depends on the library's release.
+            words = ordered[0] if generator_of(path[0]) else ordered[0][:1]  # The rest depends on the release.
             identity = short_digest([*map(_lasting, words)])
             is_certain = _UNDECLARED not in ordered[0] and all(uses[shard] == 1 for shard in ordered)
-            self.parts.append(Source(identity, _title(ordered[0], identity), round(share, 9), is_certain))
+            title = _title(ordered[0], identity)
+            self.parts.append(Source(identity, title, round(share, 9), is_certain, *_holders(path)))
             self._places |= {shard: (identity, number) for number, shard in enumerate(ordered)}
 
     def places(self, leaf: Any) -> list[tuple[str, int]]:
@@ -117,15 +124,29 @@ def _rows_digest(rows: object) -> str:
 type _Shard = tuple[str, ...]
 
 
-def _leaves(stage: Any, share: float) -> Iterator[tuple[Any, float]]:
+def _paths(stage: Any, share: float, *later: Any) -> Iterator[tuple[list[Any], float]]:
+    """For each source, the stages that its rows pass through, and its share."""
     inputs = inputs_of(stage)
     if not inputs:
-        yield stage, share
+        yield [stage, *later], share
     weights = getattr(stage, "probabilities", None)
     if weights is None:
         weights = [1 / len(inputs) if hasattr(stage, "stopping_strategy") else 1 for _ in inputs]
     for source, weight in zip(inputs, weights, strict=False):
-        yield from _leaves(source, share * float(weight))
+        yield from _paths(source, share * float(weight), stage, *later)
+
+
+def _holders(path: list[Any]) -> tuple[str, str]:
+    """The `blocks` and `after_mixture` of a Source."""
+    own = list(takewhile(lambda stage: name_of(stage) not in MIXTURES, path))
+    blocks = "".join(f"{stage.batch_size} " for stage in own if _reads_blocks(stage))
+    calls = ["a batched map()" if _reads_blocks(stage) else _HOLDERS.get(name_of(stage)) for stage in path[len(own) :]]
+    return blocks, next(filter(None, calls), "")
+
+
+def _reads_blocks(stage: Any) -> bool:
+    """batch() passes each block on as one row."""
+    return bool(getattr(stage, "batched", False)) and stage.batch_size != 1 and not is_batching(stage)
 
 
 def _shards(leaf: Any) -> list[_Shard]:

@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 
 import numpy as np
 
-from ..hugging_face import inputs_of, stages_in
+from ..hugging_face import inputs_of, is_batching, stages_in
 from ..loaders import END, name_of
 from ..sources import Catalog
 from .strands import Levels, has_mixture, has_own_position, keeps_order, running, stage_key, strand_name
@@ -71,12 +71,7 @@ def why_no_position(last: Any) -> str:
 
 def makes_batches(last: Any) -> bool:
     """Whether the stream that ends with this stage has called batch()."""
-    functions = [getattr(stage, "function", None) for stage in stages_in(last)]
-    owners = [getattr(function, "func", function) for function in functions]
-    return any(
-        getattr(owner, "__module__", "").startswith("datasets.") and getattr(owner, "__name__", "").startswith("_batch")
-        for owner in owners
-    )
+    return any(map(is_batching, stages_in(last)))
 
 
 def stays_in_first_files(stage: Any) -> bool:

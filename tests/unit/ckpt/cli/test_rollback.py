@@ -79,16 +79,16 @@ def test_a_rollback_sets_the_future_aside_and_its_undo_restores_every_file(tmp_p
 
 def test_an_undo_sets_aside_what_was_trained_since_and_remembers_the_applied_choices(tmp_path):
     train(run := tmp_path / "run", 10, 20)
-    train(run, 30, start=Start(choices=("data=none",), step=20))
+    train(run, 30, start=Start(choices=("ema=none",), step=20))
     assert back(run, 10, "--skip-steps", "12:13") == 0
-    assert course(run, choices=("data=none",)).resume_map == "data=none"
+    assert course(run, choices=("ema=none",)).resume_map == "ema=none"
     (news,) = stored_in(run).lineage.news()
     assert (news.position, news.left) == ((1, 10), (1, 30))
     train(run, 20, trial="second", start=Start(step=10))
     assert (stored_in(run).lineage.news(), course(run).skip_steps) == ([], {"1": "12:13"})
     assert back(run, "--undo") == 0
     assert (trials(run), trials(run / "rolled-back-2")) == (dict.fromkeys((10, 20, 30), "first"), {20: "second"})
-    found = course(run, choices=("data=none",))
+    found = course(run, choices=("ema=none",))
     assert (found.resume_map, found.skip_steps, found.has_left_history) == ("", {}, True)
 
 

@@ -374,9 +374,11 @@ def test_each_choice_applies_once_unless_its_checkpoint_is_named(runs: Path, res
     def applied(choices: str, saves: int, resume: str = resume.format(runs=runs)) -> str:
         return str(launch(runs, "--resume", resume, "--resume-map", choices, saves=saves).course.resume_map)
 
-    assert [applied("data=none", saves) for saves in (0, 30, 40)] == ["data=none", "data=none", ""]
-    assert [applied("data=none, lr=script", saves) for saves in (50, 60)] == ["lr=script", ""]
-    assert [applied("data=none", saves, str(runs / "step-00000060")) for saves in (70, 80)] == ["data=none", ""]
+    assert [applied("ema=none", saves) for saves in (0, 30, 40)] == ["ema=none", "ema=none", ""]
+    assert [applied("ema=none, lr=script", saves) for saves in (50, 60)] == ["lr=script", ""]
+    assert [applied("ema=none", saves, str(runs / "step-00000060")) for saves in (70, 80)] == ["ema=none", ""]
+    for choice in ("data=none", "data=saved"):  # The data may change again.
+        assert [applied(choice, 90 + 2 * (choice == "data=saved") + more) for more in (0, 1)] == [choice] * 2
     assert bool(launch(runs, "--resume", resume.format(runs=runs)).course.named) == (resume != "latest")
 
 
