@@ -8,8 +8,8 @@ A resumed run uses this source in its first generation: no rank has state, so al
 can read. proto/recovery/resume_step.py chooses the step, and remap.py maps old ranks to new ones.
 settings.py compares the script with the checkpoint, and runtime/foreign adapts that of another framework.
 
-Invariants: only the layers that this rank hosts are read; nothing is loaded until everything has been read and
-verified; a checkpoint found to be bad is not offered again.
+Invariants: only the layers that this rank hosts are read; each tensor is verified before it is loaded, and a
+failure leaves the owner without a state; a checkpoint found to be bad is not offered again.
 """
 
 import contextlib
@@ -18,7 +18,8 @@ import os
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import replace
-from typing import Any, Final
+from functools import partial
+from typing import Final
 
 import torch
 
@@ -32,11 +33,9 @@ from holdfast.ckpt.saver.damage_mark import has_wrong_digest, mark_damaged
 from holdfast.ckpt.saver.shared_page import published_checkpoints
 from holdfast.ckpt.saver.step_selection import BRIEF_S, committed_steps, folder_of, name_of, still_exists, stored_at
 from holdfast.ckpt.saver.store import store_at
-from holdfast.ckpt.selection import Selection, shape_of, tiles_of
 from holdfast.ckpt.snapshot_metadata import Origin, SnapshotMetadata, is_from_trainer
 from holdfast.ckpt.universal.accounting import is_of_job, some
 from holdfast.ckpt.universal.errors import CheckpointError, CorruptError, ObjectStoreError
-from holdfast.ckpt.universal.geometry import lengths_of
 from holdfast.ckpt.universal.model import Checkpoint, TensorState
 from holdfast.ckpt.universal.nan_probe import has_nan_weights
 from holdfast.ckpt.universal.open import open_checkpoint
@@ -50,9 +49,10 @@ from holdfast.proto.slow_storage import answers
 
 from ..guard.finite import checks_finite
 from ..rank.session import Session
-from ..state.owner import MODEL_STATES, StateOwner, is_selection
+from ..state.owner import MODEL_STATES, StateOwner
 from ..state.script import ScriptSetup
-from ..state.tensor_views import STORED, arena_entry, bytes_of, read_tensor
+from ..state.tensor_views import STORED, arena_entry, read_tensor
+from .batched import BatchedTensors, SavedRegion
 from .relayered import relayer
 from .remap import Old, compose, trained, wanted
 from .restaged import is_restaged
@@ -62,7 +62,6 @@ from .settings import ResumeReport, reconcile
 
 log = logging.getLogger(__name__)
 
-_BATCH_BYTES: Final = 256 << 20
 _OUTAGES_MAX: Final = 3
 """How many restores of one checkpoint may fail because of the object store, each after the retries of its requests."""
 
@@ -179,6 +178,7 @@ class Checkpoints:
             with found.reader() as reader:
                 tensors = self._tensors(reader, found)
                 meta = self._metadata(reader, found, is_start=step == self._start)
+                self._owner.load(step, tensors, meta)
                 size, pieces = reader.bytes_read, len(tensors)
         except CheckpointError as error:
             if step == self._start and self._session.generation <= 1:
@@ -187,7 +187,6 @@ class Checkpoints:
             if not isinstance(error, ObjectStoreError) or self._outages[step] >= _OUTAGES_MAX:
                 self._bad.add(step)
             raise SnapshotCorrupt(f"the checkpoint cannot be read: {error}", path=path) from error
-        self._owner.load(step, tensors, meta)
         self.assumed = found.assumed
         if step != self._start and found.report.notes and not self._session.identity.rank:
             log.warning("%s", "; ".join(found.report.notes))
@@ -317,32 +316,17 @@ class Checkpoints:
             found.report.add(reconcile(meta, expanded(self._owner.metadata()), found.old, self._script()))
         return meta
 
-    def _tensors(
-        self, reader: Reader, resumed: Restorable, *, with_optimizer: bool = True
-    ) -> dict[tuple[str, str], torch.Tensor]:
-        """Read every tensor of the owner's state, keyed by the owner's names."""
+    def _tensors(self, reader: Reader, resumed: Restorable, *, with_optimizer: bool = True) -> BatchedTensors:
+        """Return every tensor of the owner's state, keyed by the owner's names."""
         own, checkpoint, old = self._owner.metadata(), reader.checkpoint, resumed.old
-        tensors = dict(resumed.kept)
-        batch: list[Any] = []
-        size = 0
+        tensors = {key: kept.to(resumed.dtypes.get(key, kept.dtype)) for key, kept in resumed.kept.items()}
         keys = [key for key in wanted(self._owner.entries(), own, old) if key not in tensors]
         keys += [(name, "buffer") for name in self._script().unset_buffers if _find(checkpoint, name, "buffer")]
+        saved = {}
         for name, state in (key for key in keys if with_optimizer or key[1] in MODEL_STATES):
             found = _own(checkpoint, old, own, name, state) or checkpoint.tensor(name, state)
             region = self._owner.region(name, state, found.shape)
-            if is_selection(region):
-                tensors[name, state] = self._selected(reader, found, region)
-                continue
-            shape = found.shape if region is None else (region[1] - region[0],)
-            tensors[name, state] = made = torch.empty(shape, dtype=STORED[found.dtype])
-            batch.append((found.name, found.state, region, bytes_of(made)))
-            size += made.nbytes
-            if size >= _BATCH_BYTES:
-                self._take(reader, batch)
-                batch, size = [], 0
-        self._take(reader, batch)
-        for key in resumed.dtypes.keys() & tensors.keys():
-            tensors[key] = tensors[key].to(resumed.dtypes[key])
+            saved[name, state] = SavedRegion(found, region, resumed.dtypes.get((name, state)))
         if old.step_dtype:
             for name in trained(own, old):
                 value = checkpoint.steps.get(checkpoint.aliases.get(name, name))
@@ -350,29 +334,14 @@ class Checkpoints:
                     tensors[name, "step"] = read_tensor(reader, count.name, count.state)
                 elif value is not None:
                     tensors[name, "step"] = torch.tensor(value, dtype=STORED[old.step_dtype])
-        return tensors
-
-    def _take(self, reader: Reader, batch: list[Any]) -> None:
-        self._session.lease.renew(Phase.RECOVERING)  # a large state takes a while, so report progress per batch
-        reader.read_many(batch)
-
-    def _selected(self, reader: Reader, found: TensorState, selection: Selection) -> torch.Tensor:
-        """Read a shard that is not a flat range, box by box."""
-        made = torch.empty(shape_of(selection), dtype=STORED[found.dtype])
-        tiles = tiles_of(selection)
-        boxes = [made] if len(tiles) == 1 else [made.new_empty(lengths_of(tile.box)) for tile in tiles]
-        pairs = list(zip(tiles, boxes, strict=True))
-        self._take(reader, [(found.name, found.state, tile.box, bytes_of(box)) for tile, box in pairs])
-        for tile, box in pairs if len(tiles) > 1 else ():
-            made.as_strided(box.shape, tile.strides, tile.offset).copy_(box)
-        return made
+        return BatchedTensors(reader, saved, tensors, partial(self._session.lease.renew, Phase.RECOVERING))
 
     def own_weights(self, step: int) -> dict[tuple[str, str], torch.Tensor]:
         """Read the owner's part of the weights and buffers of one of steps(). Raises SnapshotCorrupt."""
         try:
             found = self._open(self._path_of(step), step)
             with found.reader() as reader:
-                return self._tensors(reader, found, with_optimizer=False)
+                return dict(self._tensors(reader, found, with_optimizer=False))
         except CheckpointError as error:
             self._bad.add(step)
             raise SnapshotCorrupt(f"the checkpoint cannot be read: {error}", path=self._path_of(step)) from error

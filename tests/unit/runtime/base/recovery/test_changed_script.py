@@ -1,6 +1,7 @@
 """A resume compares the script with the checkpoint, and restores from disk whatever it restores from memory."""
 
 import logging
+import weakref
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -10,7 +11,12 @@ import torch
 from torch import nn
 from torch.optim.lr_scheduler import ConstantLR, CosineAnnealingLR, LambdaLR, ReduceLROnPlateau, SequentialLR
 
+from holdfast.ckpt.universal.open import open_checkpoint
+from holdfast.proto.errors import ConfigError
+from holdfast.proto.ids import NO_STEP
+from holdfast.runtime.base.recovery import batched
 from holdfast.runtime.base.repeat import launch
+from holdfast.runtime.base.state.tensor_views import bytes_of
 from holdfast.runtime.protect.state.script_state import ScriptState
 from holdfast.runtime.trainer.rollback import Undo
 
@@ -64,6 +70,43 @@ class Loop:
 
 def cosine(steps):
     return lambda optimizer: CosineAnnealingLR(optimizer, steps)
+
+
+def test_a_resume_holds_one_batch_of_the_checkpoint_and_reads_each_byte_once(host, tmp_path, monkeypatch):
+    def deep():
+        return nn.Sequential(nn.Linear(3, 64), *(nn.Linear(64, 64) for _ in range(20)))
+
+    saved, loop = Loop(model=deep()).train(4), Loop(model=deep())
+    checkpoint = saved.saved(host, tmp_path)
+    state_bytes = 3 * sum(parameter.nbytes for parameter in saved.model.parameters())
+    storages, sizes, peaks = weakref.WeakSet(), [], []
+
+    def counted(tensor):
+        storages.add(tensor.untyped_storage())
+        sizes.append(tensor.nbytes)
+        peaks.append(sum(storage.nbytes() for storage in storages))
+        return bytes_of(tensor)
+
+    monkeypatch.setattr(batched, "BATCH_BYTES", state_bytes // 10)
+    monkeypatch.setattr(batched, "bytes_of", counted)
+    loop.resume(checkpoint)
+    assert sum(sizes) == state_bytes
+    assert batched.BATCH_BYTES / 2 < max(peaks) <= batched.BATCH_BYTES + 2 * max(sizes)
+    for name in ("model", "optimizer"):
+        loaded, original = (vars(one)[name].state_dict() for one in (loop, saved))
+        torch.testing.assert_close(loaded.get("state", loaded), original.get("state", original), rtol=0, atol=0)
+
+
+def test_damage_in_a_later_batch_refuses_the_resume_and_leaves_no_state(host, tmp_path, monkeypatch):
+    checkpoint, loop = Loop().train(4).saved(host, tmp_path), Loop()
+    (slab,) = open_checkpoint(str(checkpoint)).tensor("bias", "exp_avg_sq").slabs
+    data = bytearray((checkpoint / slab.span.file).read_bytes())
+    data[slab.span.offset] ^= 1
+    (checkpoint / slab.span.file).write_bytes(data)
+    monkeypatch.setattr(batched, "BATCH_BYTES", 1)
+    with pytest.raises(ConfigError, match="digest mismatch"):
+        loop.resume(checkpoint)
+    assert loop.state.step == NO_STEP
 
 
 def test_the_scripts_fixed_settings_apply_and_one_message_lists_them(host, tmp_path):
