@@ -26,6 +26,7 @@ from holdfast.proto.messages.agent import (
     Promised,
     RankExited,
     RankStarted,
+    Replacements,
     Retire,
     Retired,
     StopJob,
@@ -205,6 +206,7 @@ class Topology:
     number: int
     parity_services: Mapping[int, str]  # host -> HOST:PORT
     placement: pb.Placement | None = None
+    replacements: Replacements | None = None
     me: int = local(-1)  # the receiving host
 
 

@@ -1,7 +1,7 @@
 """The client of a host's parity service: blocking calls with deadlines, for agents, ranks and tests.
 
     agents:     topology(), reserve(), bye()
-    all roles:  rebuild(), status(), hosts(), keep(), page()
+    all roles:  rebuild(), resumed(), status(), hosts(), keep(), page()
 
 A connection carries one request at a time, so rebuilding two slots concurrently takes two clients. The client neither
 retries nor reconnects, and it is closed after PeerLost. A received descriptor is owned by the returned ProtectedPage.
@@ -10,7 +10,7 @@ retries nor reconnects, and it is closed after PeerLost. A received descriptor i
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from ..ipc.rpc import Client, FrameLimits
@@ -19,6 +19,8 @@ from ..memory.records import PART_BYTES
 from .shared_page import ProtectedPage
 
 if TYPE_CHECKING:
+    from holdfast.proto.messages.agent import Replacements
+
     from .placement.redundancy import Placement
 
 
@@ -26,6 +28,8 @@ LIMITS: Final = FrameLimits(4 << 20, PART_BYTES)
 """A header fits a placement of 128 hosts or the status of its stripes. A payload fits a part of a rank's record."""
 _GRACE_S: Final = 2.0
 """How long past the service's own deadline a caller waits for the reply."""
+_WINDOW_S: Final = 10.0
+"""How long the windows that are in flight may take to arrive."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,15 +56,24 @@ class ParityServiceClient(Client):
 
     # ---- agents -----------------------------------------------------------------------------------------
 
-    def topology(self, number: int, me: int, hosts: Mapping[int, str], placement: Placement | None) -> bool:
+    def topology(
+        self,
+        number: int,
+        me: int,
+        hosts: Mapping[int, str],
+        placement: Placement | None,
+        replacements: Replacements | None = None,
+    ) -> bool:
         """Set the hosts ("address:port" by host number) and the placement. Idempotent; the highest `number` wins.
 
-        Returns False if the service already has a newer topology. The call returns immediately: encoding and memory
-        allocation happen in the background.
+        Returns False if the service already has a newer topology. The call returns immediately: encoding, memory
+        allocation and the rebuilds for `replacements` happen in the background.
         """
         text = placement.to_json() if placement is not None else None
         named = {str(host): address for host, address in hosts.items()}
-        return bool(self._call("topology", number=number, me=me, hosts=named, placement=text)["accepted"])
+        moved = asdict(replacements) if replacements is not None else None
+        reply = self._call("topology", number=number, me=me, hosts=named, placement=text, replacements=moved)
+        return bool(reply["accepted"])
 
     def reserve(self, placement: Placement, *, me: int = -1) -> int:
         """Allocate this host's parity memory for `placement` and return its size in bytes.
@@ -91,6 +104,10 @@ class ParityServiceClient(Client):
         self._call("bye")
 
     # ---- all roles --------------------------------------------------------------------------------------
+
+    def resumed(self, slot: int) -> None:
+        """Return once no rebuild that began during the rank's setup writes to the buffers of `slot`."""
+        self._call("resumed", self._timeout_s + _WINDOW_S, slot=slot)
 
     def status(self) -> dict[str, Any]:
         """{"host", "topology", "placement", "protected", "tolerance", "stripes": [...], "counters", "lag", ...}."""

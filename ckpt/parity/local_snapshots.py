@@ -272,7 +272,7 @@ class Local:
             data_bytes=data_bytes,
             image_end=image_end,
             data_digest=digest,
-            table_digest=digest_of(memoryview(tail)[len(tail) - length :]).hex(),
+            tail_digest=digest_of(tail).hex(),
             placement=number,
             chunks=found,
         )

@@ -6,6 +6,7 @@
     placement(number)           the placement under which parity on this host was computed
     read(…) -> bytes, 1 byte    a range of an image, straight from the arena; the last byte is 1 if not overwritten
     range(…) -> bytes           any range of a snapshot's data with its digest, once the blocks around it are verified
+    decode(…) -> blocks         a window of a lost chunk, decoded here (windows.py)
     write, written              parity from the stripe's encoder
     corrupt(…)                  a reader got bytes that do not match the record; verify the buffer again
 

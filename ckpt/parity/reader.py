@@ -1,35 +1,35 @@
 """Reads other hosts' snapshots, or decodes lost ones, without storing them: for a process beside the parity service.
 
 The reader asks its host's service only for the addresses of all services, and then calls them as a peer does.
-Invariants: every block is verified against its seal record, and a snapshot keeps at most WINDOWS windows in memory.
+Invariants: every byte is verified against its seal record, and a snapshot keeps at most WINDOWS windows in memory
+unless it is loaded.
 """
 
 import contextlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from typing import Final
 
-from holdfast.proto.errors import PeerLost, SnapshotCorrupt, SnapshotError, SnapshotIncomplete
+from holdfast.proto.errors import PeerLost, SnapshotError, SnapshotIncomplete
 from holdfast.proto.recovery.save_duty import HostList, by_seniority
 
 from ..ipc.handshake import Key
 from ..ipc.rpc import WIDE
 from ..memory.client import ManagerClient
-from ..memory.digest import DIGEST_BLOCK_BYTES, block_count, block_term, digest_from
+from . import windows
 from .change_signal import ChangeCounter
 from .client import ParityServiceClient
 from .local_snapshots import Local
 from .options import BLOCK_BYTES, ParityOptions
 from .peers import LOST, Inventory, Peers
 from .placement.coverage import Coverage, coverage
-from .placement.redundancy import Chunk, Stripe
-from .rebuild import decoded_part, table_of
-from .seal_record import blocks_of, digest_of_block
+from .rebuild import table_of
+from .seal_record import digest_of_block
 from .stripe_reader import Sources
-from .survey import Survey, SurveyedStripes, ask_hosts, check_tail
+from .survey import Survey, SurveyedStripes, ask_hosts, check_tail, recoverable
+from .windows import Window, fetch, fetch_all
 
-WINDOW_BLOCKS: Final = 4
 WINDOWS: Final = 8
 """Blocks are decoded a window at a time, and the most recent windows serve neighbouring small tensors."""
 _NO_HOST: Final = -1
@@ -42,35 +42,35 @@ class LostSnapshot:
         self._sealed = layout.mirrored(slot)
         self.record: Final = self._sealed.record
         self.table: Final = table_of(self._sealed)
-        self._chunks = layout.chunks_of(slot)
-        self._window = lru_cache(WINDOWS)(partial(_decode_window, layout))
-        self._is_verified = False
+        self._fetch_all = partial(fetch_all, layout.sources, avoid=layout.found.avoid)
+        self._chunks = list(layout.chunks_of(slot))
+        if max(chunk.wanted.stop for chunk in self._chunks) < self.record.image_bytes:
+            raise SnapshotIncomplete("the snapshot is larger than its stripes", slot=slot)
+        self._window = lru_cache(WINDOWS)(partial(_decode_window, layout, self._chunks))
+        self._image: memoryview | None = None
 
-    def verify_tail(self, progress: Callable[[], None]) -> None:
-        """Verify the entries outside the stripes. Only the digest of all data covers them, so all is decoded once."""
-        if self._is_verified:
-            return
-        total = 0
-        for block in range(block_count(self.record.data_bytes)):
-            progress()
-            start = block * DIGEST_BLOCK_BYTES
-            data = b"".join(self.read(start, min(start + DIGEST_BLOCK_BYTES, self.record.data_bytes)))
-            total += block_term(memoryview(data), block)
-        if digest_from(total).hex() != self.record.data_digest:
-            raise SnapshotCorrupt("the decoded snapshot does not match its seal record", slot=self.record.slot)
-        self._is_verified = True
+    def load(self, progress: Callable[[], None]) -> None:
+        """Decode the entire image into memory, from which read() then takes it."""
+        image = memoryview(bytearray(self.record.image_bytes))
+        parts = (chunk.part(number) for chunk in self._chunks for number in range(chunk.parts))
+        rooms = ((part, image[part.wanted.start : part.wanted.stop]) for part in parts)
+        with contextlib.closing(self._fetch_all(rooms)) as fetched:
+            for _ in fetched:
+                progress()
+        self._image = image
 
     def read(self, start: int, stop: int) -> Iterator[memoryview]:
         """Yield bytes [start, stop) of the snapshot's data, in order."""
         image_bytes = self.record.image_bytes
-        for chunk, stripe in self._chunks:
-            while chunk.start <= start < min(stop, chunk.stop, image_bytes):
-                window, offset = divmod(start - chunk.start, WINDOW_BLOCKS * BLOCK_BYTES)
-                piece = self._window(chunk, stripe, window)[offset : offset + stop - start]
+        for index, chunk in enumerate(self._chunks):
+            while chunk.wanted.start <= start < min(stop, chunk.wanted.stop):
+                if self._image is None:
+                    number, offset = divmod(start - chunk.wanted.start, windows.WINDOW_BLOCKS * BLOCK_BYTES)
+                    piece = self._window(index, number)[offset : offset + stop - start]
+                else:
+                    piece = self._image[start:stop]
                 yield piece
                 start += len(piece)
-        if start < min(stop, image_bytes):
-            raise SnapshotIncomplete("the snapshot is larger than its stripes", slot=self.record.slot)
         if start < stop:
             yield memoryview(self._sealed.tail)[start - image_bytes : stop - image_bytes]
 
@@ -106,16 +106,10 @@ class HeldSnapshot:
             raise SnapshotIncomplete(f"cannot read from host {self._host}: {error}", **self._place) from error
 
 
-def _decode_window(layout: SurveyedStripes, chunk: Chunk, stripe: Stripe, window: int) -> memoryview:
-    blocks = layout.mirrored(chunk.slot).record.chunk(chunk.start)
-    first = window * WINDOW_BLOCKS
-    until = min(first + WINDOW_BLOCKS, blocks_of(blocks.stop - blocks.start))
-    decoded = memoryview(bytearray(blocks.span(until - 1)[1] - blocks.span(first)[0]))
-    part = decoded_part(layout, chunk, stripe, until)
-    with part.reader:
-        part.reader.ask(first)
-        for block in range(first, until):
-            part.take(block, decoded[(block - first) * BLOCK_BYTES :][:BLOCK_BYTES])
+def _decode_window(layout: SurveyedStripes, chunks: Sequence[Window], index: int, number: int) -> memoryview:
+    window = chunks[index].part(number)
+    decoded = memoryview(bytearray(window.wanted.stop - window.wanted.start))
+    fetch(layout.sources, window, decoded, layout.found.avoid)
     return decoded
 
 
@@ -173,15 +167,9 @@ class ParityReader:
         nothing_local = Local(manager, self._job, ChangeCounter())
         sources = Sources(nothing_local, self._peers, ParityOptions(), lambda: _NO_HOST, lambda held: None)
         found = ask_hosts(sources, Survey(0, _NO_HOST))
-        parity = {host: inventory.parity for host, inventory in found.items()}
-        layouts = []
-        for number, step in sorted({key for kept in parity.values() for key in kept}, reverse=True):
-            with contextlib.suppress(SnapshotIncomplete):  # its hosts were lost since they answered
-                layouts.append(SurveyedStripes.of(sources, None, Survey(step, _NO_HOST).add(found), number))
-        snapshots = [key for inventory in found.values() for key in inventory.slots]
-        covered = coverage(snapshots, parity, [layout.placement for layout in layouts])
+        covered, layouts = recoverable(sources, None, found)
         addresses = by_seniority({host: self._hosts[host] for host, inventory in found.items() if inventory.slots})
-        return Survivors(tuple(addresses), covered, tuple(layouts), found)
+        return Survivors(tuple(addresses), covered, layouts, found)
 
     def open(self, survivors: Survivors, slot: int, step: int, partition: int) -> HeldSnapshot | LostSnapshot:
         """Open a snapshot on a host that holds it, or else in parity. Raises SnapshotError."""

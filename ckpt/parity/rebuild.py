@@ -1,25 +1,22 @@
-"""Rebuilds a slot by copying it from a host that holds it, or by decoding any k intact shards of its stripes.
+"""Rebuilds a slot by copying it from a host that holds it, or by having the survivors decode it (windows.py).
 
-Sources are tried in order: the local snapshot manager, a copy on another host, then parity, newest placement first. The
-image's blocks are fetched in order with several in flight, and each is digested in place while it is still in the
-cache. The buffer, with its table and tail, is sealed once the digest of all data matches the record.
+Sources are tried in order: the local snapshot manager, a copy on another host, then parity, newest placement first.
+Several windows of the image are in flight at once. The buffer, with its table and tail, is sealed once the digest of
+all data matches the record.
 
-If a source fails, the next one continues at the block where it stopped. The caller chooses the step. Invariants:
+If a source fails, the next one continues at the window where it stopped. The caller chooses the step. Invariants:
 
 - The buffer is FILLING from the first byte to the last. A sealed buffer matches the record's block digests and overall
   digest, computed from the destination memory after the bytes were stored.
-- There is a result by the deadline, and an error names what is missing.
+- There is a result by the deadline, and an error names what is missing. No thread writes to the buffer after that.
 """
-
-from __future__ import annotations
 
 import contextlib
 import itertools
 import threading
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
 
 from holdfast.proto.errors import SnapshotCorrupt, SnapshotError, SnapshotIncomplete
 
@@ -30,18 +27,11 @@ from ..memory.table import HEADER_BYTES, Table, arena_bytes
 from ..util.madvise import populate
 from .client import Rebuilt
 from .peers import LOST, Sealed
-from .seal_record import BlockDigests, digest_of_block
+from .seal_record import BlockDigests
 from .store import ParityStore
-from .stripe_reader import Sources, StripeReader, StripeShard
+from .stripe_reader import Sources, StripeShard
 from .survey import SnapshotHost, Survey, SurveyedStripes, check_tail, counts, survey
-
-if TYPE_CHECKING:
-    from .erasure import Code
-    from .placement.redundancy import Chunk, Stripe
-
-
-_AHEAD_BYTES: Final = 16 << 20
-"""Pages are populated in batches of this size. A batch takes about a millisecond, during which the sockets fill."""
+from .windows import Window, fetch_all
 
 
 @dataclass(slots=True)
@@ -62,62 +52,17 @@ class _Target:
     running_digest: RunningDigest
     done: int = 0
     """Length of the verified prefix of the image."""
-    _mapped: int = 0
 
-    def room(self, start: int, stop: int) -> memoryview:
-        """Return a writable view of a byte range of the image."""
-        if stop > self._mapped:
-            self._mapped = stop + _AHEAD_BYTES
-            populate(self.buffer.memory, HEADER_BYTES + start, HEADER_BYTES + self._mapped)
-        return self.buffer.memory[HEADER_BYTES + start : HEADER_BYTES + stop]
+    def room(self, blocks: BlockDigests) -> memoryview:
+        """Return a writable view of a range of the image, which must then be verified again."""
+        self.done = min(self.done, blocks.start)
+        populate(self.buffer.memory, HEADER_BYTES + blocks.start, HEADER_BYTES + blocks.stop)
+        return self.buffer.memory[HEADER_BYTES + blocks.start : HEADER_BYTES + blocks.stop]
 
     def mark_verified(self, stop: int) -> None:
         """Record that all blocks up to `stop` match their digests."""
         self.running_digest.add(self.done, stop - stop % DIGEST_BLOCK_BYTES)
         self.done = stop
-
-
-@dataclass(slots=True)
-class _ImagePart:
-    """A range of the image and the reader that supplies it."""
-
-    reader: StripeReader
-    blocks: BlockDigests
-    named: Mapping[str, object]
-    code: Code | None = None
-    """None if the range is copied without decoding."""
-    column: int = 0
-    _spare: memoryview | None = None
-
-    def first(self, done: int) -> int | None:
-        """Return the first block that ends after `done`."""
-        return next((block for block, _, stop in self.blocks.spans() if stop > done), None)
-
-    def take(self, block: int, room: memoryview) -> None:
-        """Store one block in `room` and verify it there."""
-        if self.code is None:
-            self.reader.read(block, room)
-            return
-        size = self.reader.size(block)
-        full_block = len(room) == size
-        if full_block and self.code.k == 1:
-            self.reader.read(block, room)  # a mirror's parity equals its data
-        else:
-            self._decode(self.code, block, room, size)
-        if digest_of_block(room) != self.blocks.digest(block):
-            raise SnapshotCorrupt("a decoded block does not match its seal record", block=block, **self.named)
-
-    def _decode(self, code: Code, block: int, room: memoryview, size: int) -> None:
-        from . import erasure
-
-        have = self.reader.read(block)
-        have.pop(self.column, None)
-        if len(room) == size:
-            erasure.decode(code, have, {self.column: room})
-            return
-        self._spare = self._spare or memoryview(bytearray(self.reader.size(0)))
-        erasure.decode(code, have, {self.column: self._spare[:size]})
-        room[:] = self._spare[: len(room)]
 
 
 @dataclass(slots=True, eq=False)
@@ -133,27 +78,32 @@ class SlotRebuild:
     partition: int
     buffers: Sequence[int]
     deadline: float
+    await_new_host: Callable[[SlotRebuild], bool] = lambda rebuild: False
+    """Waits while another host decodes the snapshot, and returns whether one may have."""
     _used: dict[str, None] = field(default_factory=dict)
     _failed: list[str] = field(default_factory=list)
     _target: _Target | None = None
 
     def give_up(self) -> None:
-        """Make run() stop before its next write. Thread-safe."""
+        """Make run() start no further window. Thread-safe."""
         self.deadline = 0.0
 
-    def run(self) -> Rebuilt:
+    def run(self, before_seal: Callable[[], object] = lambda: None) -> Rebuilt:
+        """Fill a buffer, call `before_seal`, and seal it. Raises SnapshotError."""
         began = time.monotonic()
         held = self._held_here()
         if held is not None:
             return Rebuilt(held[0], held[1], "held", (), time.monotonic() - began)
         source = self._fetch()
+        seconds = time.monotonic() - began
         target = self._target
         assert target is not None
+        before_seal()
+        self.check_deadline()
         self._seal(target)
         self.counters.rebuilt += 1
         self.counters.rebuilt_bytes += target.sealed.record.data_bytes
-        nbytes = target.sealed.record.data_bytes
-        return Rebuilt(target.index, nbytes, source, tuple(self._used), time.monotonic() - began)
+        return Rebuilt(target.index, target.sealed.record.data_bytes, source, tuple(self._used), seconds)
 
     def _held_here(self) -> tuple[int, int] | None:
         """Return (buffer, bytes) if the local manager has the snapshot. Opening a COPIED buffer seals it."""
@@ -180,6 +130,10 @@ class SlotRebuild:
         stale: once another host has rebuilt this slot, the next placement's parity may overwrite what is being decoded.
         """
         found = survey(self.sources, self.step)
+        if self.slot not in found.slots and self.await_new_host(self):
+            found = survey(self.sources, self.step)
+            if self._copy(found):
+                return "parity"
         tried = []
         while True:
             if (found.slots, found.parity) not in tried:
@@ -194,7 +148,7 @@ class SlotRebuild:
                 raise SnapshotIncomplete(
                     "that snapshot cannot be rebuilt", slot=self.slot, step=self.step, failed=failed, **counts(found)
                 )
-            self._check_deadline()
+            self.check_deadline()
             found = survey(self.sources, self.step, thorough=True)
 
     def _copy(self, found: Survey) -> str:
@@ -205,11 +159,12 @@ class SlotRebuild:
             header = {"op": "record", "slot": self.slot, "step": self.step, "token": holder.token}
             try:
                 sealed = self._checked(self.sources.peers.fetch_sealed(holder.host, header))
-                parts = (self._copied_part(blocks, holder, found) for blocks in sealed.record.chunks)
-                self._fill(self._begin(sealed), parts)
+                self._fill(
+                    self._begin(sealed), (self._copied(blocks, holder) for blocks in sealed.record.chunks), found
+                )
             except LOST as error:
                 self._failed.append(f"host {holder.host} slot {self.slot}: {error}")
-                self._check_deadline()
+                self.check_deadline()
                 continue
             return "copy"
         return ""
@@ -223,15 +178,14 @@ class SlotRebuild:
             )
         return sealed
 
-    def _copied_part(self, blocks: BlockDigests, holder: SnapshotHost, found: Survey) -> _ImagePart:
+    def _copied(self, blocks: BlockDigests, holder: SnapshotHost) -> Window:
         name = f"host {holder.host} slot {self.slot}"
         shard = StripeShard(0, holder.host, self.slot, self.step, holder.token, blocks, name)
         length = blocks.stop - blocks.start
         named = {"slot": self.slot, "step": self.step}
-        reader = StripeReader(
-            self.sources, [shard], k=1, chunk=length, lengths={0: length}, named=named, avoid=found.avoid
+        return Window(
+            k=1, m=1, column=0, wanted=blocks, shards=(shard,), lengths={0: length}, padded_bytes=length, named=named
         )
-        return _ImagePart(reader, blocks, named)
 
     def _decode(self, found: Survey) -> str:
         """Decode from parity, trying the newest placement first. Returns "parity", or "" if none suffices."""
@@ -239,35 +193,30 @@ class SlotRebuild:
             try:
                 layout = SurveyedStripes.of(self.sources, self.store, found, number)
                 target = self._begin(sealed := self._checked(layout.mirrored(self.slot)))
-                self._fill(target, (decoded_part(layout, *place) for place in layout.chunks_of(self.slot)))
+                self._fill(target, layout.chunks_of(self.slot), found)
                 if target.done < sealed.record.image_bytes:
                     raise SnapshotIncomplete("the snapshot is larger than its stripes", slot=self.slot)
             except LOST as error:
                 self._failed.append(f"placement {number}: {error}")
-                self._check_deadline()
+                self.check_deadline()
                 continue
             return "parity"
         return ""
 
-    def _fill(self, target: _Target, parts: Iterator[_ImagePart]) -> None:
-        """Fill the target part by part, prefetching the next part's first blocks."""
-        following = next(parts, None)
-        try:
-            while (part := following) is not None:
-                with part.reader:
-                    part.reader.shun()
-                    following = next(parts, None)
-                    if following is not None and (first := following.first(target.done)) is not None:
-                        following.reader.ask(first)
-                    for block, start, stop in part.blocks.spans():
-                        if stop > target.done:
-                            self._check_deadline()
-                            part.take(block, target.room(start, stop))
-                            target.mark_verified(stop)
-                    self._used |= part.reader.used
-        finally:
-            if following is not None:
-                following.reader.close()
+    def _fill(self, target: _Target, chunks: Iterable[Window], found: Survey) -> None:
+        """Fill the rest of the target."""
+        done = target.done
+
+        def missing() -> Iterator[tuple[Window, memoryview]]:
+            for window in (chunk.part(number) for chunk in chunks for number in range(chunk.parts)):
+                if window.wanted.stop > done:
+                    self.check_deadline()
+                    yield window, target.room(window.wanted)
+
+        with contextlib.closing(fetch_all(self.sources, missing(), found.avoid)) as fetched:
+            for window, used in fetched:
+                target.mark_verified(window.wanted.stop)
+                self._used |= dict.fromkeys(used)
 
     # ---- the buffer-------------------------------------------------------------------------------------
 
@@ -304,7 +253,8 @@ class SlotRebuild:
             "the rebuilt snapshot does not match its seal record", slot=self.slot, step=self.step, failed=self._failed
         )
 
-    def _check_deadline(self) -> None:
+    def check_deadline(self) -> None:
+        """Raise SnapshotIncomplete if it has passed."""
         if time.monotonic() > self.deadline:
             named = {"slot": self.slot, "step": self.step, "failed": self._failed}
             raise SnapshotIncomplete("not rebuilt by the deadline", **named)
@@ -323,6 +273,11 @@ class RebuildTurns:
         self._running: dict[int, tuple[int, int, SlotRebuild]] = {}
         """Slot -> the request's sequence number, its step, and the running rebuild."""
 
+    def is_running(self, slot: int, step: int) -> bool:
+        """Whether that snapshot is being rebuilt."""
+        with self._changed:
+            return slot in self._running and self._running[slot][1] == step
+
     @contextlib.contextmanager
     def turn(self, rebuild: SlotRebuild) -> Iterator[None]:
         """Hold the slot for a `with` block. Raises SnapshotIncomplete if another step has been requested since."""
@@ -330,7 +285,7 @@ class RebuildTurns:
         with self._changed:
             order = next(self._orders)
             while slot in self._running:
-                rebuild._check_deadline()
+                rebuild.check_deadline()
                 since, other, running = self._running[slot]
                 if other != step and since > order:
                     raise SnapshotIncomplete("another step was requested since", slot=slot, step=step, other=other)
@@ -344,29 +299,6 @@ class RebuildTurns:
             with self._changed:
                 del self._running[slot]
                 self._changed.notify_all()
-
-
-def decoded_part(layout: SurveyedStripes, chunk: Chunk, stripe: Stripe, until: int | None = None) -> _ImagePart:
-    """Prepare to decode a chunk, or its blocks before `until`."""
-    from . import erasure
-
-    # The target's record may come from a source with another placement and other chunk boundaries.
-    placement = layout.placement
-    blocks = layout.mirrored(chunk.slot).record.chunk(chunk.start)
-    column = next(i for i, one in enumerate(stripe.data) if one == chunk)
-    shards, lengths = layout.shards(stripe)
-    named = {"slot": chunk.slot, "step": layout.found.step, "stripe": stripe.number, "missing": layout.missing(stripe)}
-    reader = StripeReader(
-        layout.sources,
-        [shard for shard in shards if shard.index != column],
-        k=placement.k,
-        chunk=placement.chunk,
-        lengths=lengths,
-        named=named,
-        avoid=layout.found.avoid,
-        until=until,
-    )
-    return _ImagePart(reader, blocks, named, erasure.Code(placement.k, placement.m), column)
 
 
 def least_needed(buffers: Iterable[int], held: Iterable[BufferInfo]) -> int:

@@ -58,6 +58,11 @@ class BlockDigests:
         for block in range(blocks_of(self.stop - self.start)):
             yield block, *self.span(block)
 
+    def part(self, first: int, count: int) -> BlockDigests:
+        """Return those of `count` blocks from `first` on that exist."""
+        start, stop = (min(self.start + block * BLOCK_BYTES, self.stop) for block in (first, first + count))
+        return BlockDigests(start, stop, self.digests[first * DIGEST_BYTES : (first + count) * DIGEST_BYTES])
+
 
 @dataclass(frozen=True, slots=True)
 class SealRecord:
@@ -73,7 +78,7 @@ class SealRecord:
     data_bytes: int
     image_end: int
     data_digest: str
-    table_digest: str
+    tail_digest: str
     placement: int
     """The placement that defines the chunks. With -1 there is none, and the image is one chunk."""
     chunks: tuple[BlockDigests, ...]
@@ -131,7 +136,7 @@ class SealRecord:
 
 
 _INTEGERS: Final = tuple(name for name, kind in get_type_hints(SealRecord).items() if kind is int)
-_HEXES: Final = ("plan", "data_digest", "table_digest")
+_HEXES: Final = ("plan", "data_digest", "tail_digest")
 _HEX_BYTES: Final = (32, 16, 16)
 
 

@@ -10,27 +10,33 @@ through ChangeCounter. The process exits when its snapshot manager does or when 
 when a thread fails unexpectedly, because a service that protects nothing must not appear healthy.
 """
 
+import contextlib
 import logging
 import os
 import socket
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict
+from functools import partial
 from typing import Any, Final
 
 from holdfast.proto.errors import HoldfastError, PeerLost, ProtocolViolation, SnapshotError
+from holdfast.proto.messages.agent import Replacements
 from holdfast.proto.net.address import split
 
 from ..ipc.handshake import Key
 from ..ipc.rpc import WIDE, Call, FrameLimits, LocalAuthenticator, Operations, Server
+from ..memory.arena import BUFFERS
 from ..memory.client import ManagerClient
+from . import windows
 from .change_signal import ChangeCounter
 from .client import LIMITS
+from .early import EarlyRebuilds
 from .encode import Duty, Encoder
 from .local_snapshots import Local, LocalBuffer
 from .options import BLOCK_BYTES, ParityOptions
-from .peer_requests import PeerService
+from .peer_requests import PEERS, PeerService
 from .peers import Peers
 from .placement.redundancy import Placement
 from .rebuild import RebuildCounters, RebuildTurns, SlotRebuild
@@ -43,6 +49,7 @@ from .stripe_reader import Sources
 log = logging.getLogger("holdfast.protect")
 
 _MANAGER_S: Final = 10.0
+_REBUILD_MAX_S: Final = 86400.0
 ROLES: Final = ("agent", "rank", "admin", "saver")
 AGENTS: Final = ("agent", "admin")
 
@@ -80,9 +87,12 @@ class ParityService:
         self._encoder = Encoder(self._sources, self._store, self._changes)
         self._rebuilds = RebuildCounters()
         self._turns = RebuildTurns()
+        self._early = EarlyRebuilds(self._sources, self._store, self._turns, self._rebuilding)
         self._peer_service = PeerService(self._local, self._store, suspect=self._suspect, changes=self._local_changes)
         self._relay = RecordRelay(self._peers, self._local, lambda: self._me)
         for_peers = {**self._peer_service.operations, **self._relay.for_peers}
+        for_peers["decode"] = PEERS, partial(windows.serve, self._sources)
+        for_peers["claim"] = PEERS, self._early.claim
         limits = FrameLimits(WIDE.header_bytes, BLOCK_BYTES)
         patience = {"patience_s": options.serve_s, "idle_s": options.idle_s}
         self._remote = Server(peers, key.welcome, for_peers, limits=limits, **patience)
@@ -185,6 +195,7 @@ class ParityService:
             "topology": (AGENTS, self._topology),
             "reserve": (AGENTS, self._reserve),
             "rebuild": (ROLES, self._rebuild),
+            "resumed": (ROLES, self._resumed),
             "status": (ROLES, self._status),
             "hosts": (ROLES, self._hosts),
             "keep": (ROLES, self._keep),
@@ -195,6 +206,7 @@ class ParityService:
 
     def _topology(self, call: Call) -> dict[str, Any]:
         number, me, hosts, placement = _parse_topology(call)
+        replacements = _replacements(call.header.get("replacements"))
         with self._lock:
             if number < self._number:
                 return {"accepted": False}
@@ -204,6 +216,8 @@ class ParityService:
             self._peers.set_hosts({host: address for host, address in hosts.items() if host != me})
             if changed:
                 self._apply_placement(placement, me)
+            if replacements is not None:
+                self._early.follow(replacements)
         return {"accepted": True}
 
     def _apply_placement(self, placement: Placement | None, me: int) -> None:
@@ -239,27 +253,38 @@ class ParityService:
         wait_s = call.header.get("deadline_s")
         if not isinstance(buffers, list) or not buffers or any(type(h) is not int or h not in (0, 1) for h in buffers):
             raise ProtocolViolation("buffers must be a list of 0 and 1", buffers=repr(buffers)[:40])
-        if not isinstance(wait_s, (int, float)) or not 0 < wait_s < 86400:
+        if not isinstance(wait_s, (int, float)) or not 0 < wait_s < _REBUILD_MAX_S:
             raise ProtocolViolation("deadline_s must be a number of seconds", deadline_s=repr(wait_s)[:40])
-        deadline = time.monotonic() + wait_s
+        try:
+            with self._rebuilding(slot, step, call.integer("partition"), buffers, wait_s) as rebuild:
+                if (rebuilt := self._early.take(rebuild)) is not None:
+                    return asdict(rebuilt)
+                with self._turns.turn(rebuild):
+                    return asdict(rebuild.run())
+        except PeerLost as error:
+            raise SnapshotError(error.message, **error.fields) from error
+
+    @contextlib.contextmanager
+    def _rebuilding(
+        self, slot: int, step: int, partition: int, buffers: Sequence[int] = BUFFERS, wait_s: float = _REBUILD_MAX_S
+    ) -> Iterator[SlotRebuild]:
         with self._client() as client:
-            rebuild = SlotRebuild(
+            yield SlotRebuild(
                 self._sources,
                 self._store,
                 client,
                 self._rebuilds,
                 slot=slot,
                 step=step,
-                partition=call.integer("partition"),
+                partition=partition,
                 buffers=buffers,
-                deadline=deadline,
+                deadline=time.monotonic() + wait_s,
+                await_new_host=self._early.await_new_host,
             )
-            try:
-                with self._turns.turn(rebuild):
-                    rebuilt = rebuild.run()
-            except PeerLost as error:
-                raise SnapshotError(error.message, **error.fields) from error
-        return asdict(rebuilt)
+
+    def _resumed(self, call: Call) -> dict[str, Any]:
+        self._early.end(call.integer("slot"))
+        return {}
 
     def _hosts(self, call: Call) -> dict[str, Any]:
         with self._lock:
@@ -343,6 +368,16 @@ def _parse_topology(call: Call) -> tuple[int, int, dict[int, str], Placement | N
             raise ProtocolViolation("invalid host number or address", host=name[:20], address=str(address)[:60])
         addresses[int(name)] = str(address)
     return number, me, addresses, _placement(call) if call.header.get("placement") is not None else None
+
+
+def _replacements(value: Any) -> Replacements | None:
+    if value is None:
+        return None
+    try:
+        hosts = {int(slot): int(host) for slot, host in value["hosts"].items()}
+        return Replacements(**value | {"hosts": hosts, "decoded": tuple(value["decoded"])})
+    except (AttributeError, KeyError, TypeError, ValueError) as error:
+        raise ProtocolViolation("malformed replacements", reason=repr(error)) from error
 
 
 def _placement(call: Call) -> Placement:

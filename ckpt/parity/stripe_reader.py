@@ -248,15 +248,6 @@ class StripeReader:
             except LOST as error:
                 self._drop(stream, error)
 
-    def shun(self) -> None:
-        """Close streams from hosts that have failed since ask(). Their shards remain as a last resort."""
-        for index, stream in list(self._active.items()):
-            if stream.shard.host in self._avoid:
-                del self._active[index]
-                stream.drop()
-                self._spare.append(stream.shard)
-        self._spare.sort(key=lambda shard: shard.host in self._avoid)
-
     def close(self) -> None:
         """Release all channels."""
         while self._active:

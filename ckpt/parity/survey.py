@@ -4,11 +4,12 @@
                               └─▶ parity of that step: placement and mirrored records ─▶ shards of each stripe
 
 No data blocks are read here. A host that does not respond in time is treated as holding nothing. Placements and records
-from any sender are validated when they are parsed, and a tail is verified against the digest of its table.
+from any sender are validated when they are parsed, and a tail is verified against its digest.
 """
 
+import contextlib
 import threading
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 
 from holdfast.proto.errors import SnapshotCorrupt, SnapshotIncomplete
@@ -16,10 +17,12 @@ from holdfast.proto.errors import SnapshotCorrupt, SnapshotIncomplete
 from ..memory.budget import PARITY_SLOT
 from ..memory.digest import digest_of
 from .peers import LOST, Inventory, Sealed
-from .placement.redundancy import Chunk, Placement, Stripe
+from .placement.coverage import Coverage, coverage
+from .placement.redundancy import Placement, Stripe
 from .seal_record import SealRecord
 from .store import ParityStore
 from .stripe_reader import Sources, StripeShard
+from .windows import Window
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,12 +143,29 @@ class SurveyedStripes:
             return sealed
         raise SnapshotIncomplete("no host has the slot's seal record", slot=slot, step=step, failed=failed)
 
-    def chunks_of(self, slot: int) -> list[tuple[Chunk, Stripe]]:
-        """Return a slot's chunks in the order of its image, each with its stripe."""
-        found = [(chunk, stripe) for stripe in self.placement.stripes for chunk in stripe.data if chunk.slot == slot]
-        return sorted(found, key=lambda place: place[0].start)
+    def chunks_of(self, slot: int) -> Iterator[Window]:
+        """Yield a slot's chunks in the order of its image, each with the other shards of its stripe."""
+        placement = self.placement
+        places = [(chunk, stripe) for stripe in placement.stripes for chunk in stripe.data if chunk.slot == slot]
+        turn = slot
+        for chunk, stripe in sorted(places, key=lambda place: place[0].start):
+            column = stripe.data.index(chunk)
+            shards, lengths = self._shards(stripe)
+            window = Window(
+                k=placement.k,
+                m=placement.m,
+                column=column,
+                wanted=self.mirrored(slot).record.chunk(chunk.start),
+                shards=tuple(shard for shard in shards if shard.index != column),
+                lengths=lengths,
+                padded_bytes=placement.chunk,
+                named={"slot": slot, "step": self.found.step, "stripe": stripe.number, "missing": self.missing(stripe)},
+                turn=turn,
+            )
+            turn += window.parts
+            yield window
 
-    def shards(self, stripe: Stripe) -> tuple[list[StripeShard], dict[int, int]]:
+    def _shards(self, stripe: Stripe) -> tuple[list[StripeShard], dict[int, int]]:
         """Return the available shards of a stripe, and the real length of each data shard."""
         step, shards, lengths = self.found.step, [], {}
         for column, chunk in enumerate(stripe.data):
@@ -221,11 +241,23 @@ class SurveyedStripes:
         return record
 
 
+def recoverable(
+    sources: Sources, store: ParityStore | None, inventories: Mapping[int, Inventory]
+) -> tuple[Coverage, tuple[SurveyedStripes, ...]]:
+    """Return what these hosts can provide, and the stripes of each step with parity, the newest placement first."""
+    parity = {host: inventory.parity for host, inventory in inventories.items()}
+    layouts = []
+    for number, step in sorted({key for kept in parity.values() for key in kept}, reverse=True):
+        with contextlib.suppress(SnapshotIncomplete):  # its hosts were lost since they answered
+            layouts.append(SurveyedStripes.of(sources, store, Survey(step, sources.me()).add(inventories), number))
+    snapshots = [key for inventory in inventories.values() for key in inventory.slots]
+    return coverage(snapshots, parity, [layout.placement for layout in layouts]), tuple(layouts)
+
+
 def check_tail(sealed: Sealed) -> None:
-    """Raise SnapshotCorrupt unless the table in the tail matches the record's digest."""
-    table = memoryview(sealed.tail)[len(sealed.tail) - sealed.record.table_bytes :]
-    if digest_of(table).hex() != sealed.record.table_digest:
-        raise SnapshotCorrupt("the mirrored table does not match its digest", slot=sealed.record.slot)
+    """Raise SnapshotCorrupt unless the tail matches the record's digest."""
+    if digest_of(sealed.tail).hex() != sealed.record.tail_digest:
+        raise SnapshotCorrupt("the mirrored tail does not match its digest", slot=sealed.record.slot)
 
 
 def counts(found: Survey) -> Mapping[str, object]:

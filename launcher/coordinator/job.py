@@ -64,7 +64,9 @@ class Job:
         self.planned = PlannedChange(partitioner)
         self.recoveries = RecoveryTracker(membership, searches=searches)
         self.parity = parity = ParityPlacements(membership, book, partitioner, redundancy)
-        self.publisher = publisher = ClusterPublisher(membership, book, partitioner, assignment, parity)
+        self.publisher = publisher = ClusterPublisher(
+            membership, book, partitioner, assignment, parity, self.recoveries.avoided_step
+        )
         self.handover = Handover(book, partitioner, assignment, parity)
         self.restart = ScriptRestart(membership, assignment, publisher)
         self.host_wait = HostWait(book)

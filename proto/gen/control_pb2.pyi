@@ -1398,7 +1398,7 @@ class Voters(_message.Message):
     def __init__(self, hosts: _Optional[_Mapping[int, int]] = ...) -> None: ...
 
 class Topology(_message.Message):
-    __slots__ = ("number", "parity_services", "placement")
+    __slots__ = ("number", "parity_services", "placement", "replacements")
     class ParityServicesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -1409,10 +1409,33 @@ class Topology(_message.Message):
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     PARITY_SERVICES_FIELD_NUMBER: _ClassVar[int]
     PLACEMENT_FIELD_NUMBER: _ClassVar[int]
+    REPLACEMENTS_FIELD_NUMBER: _ClassVar[int]
     number: int
     parity_services: _containers.ScalarMap[int, str]
     placement: Placement
-    def __init__(self, number: _Optional[int] = ..., parity_services: _Optional[_Mapping[int, str]] = ..., placement: _Optional[_Union[Placement, _Mapping]] = ...) -> None: ...
+    replacements: Replacements
+    def __init__(self, number: _Optional[int] = ..., parity_services: _Optional[_Mapping[int, str]] = ..., placement: _Optional[_Union[Placement, _Mapping]] = ..., replacements: _Optional[_Union[Replacements, _Mapping]] = ...) -> None: ...
+
+class Replacements(_message.Message):
+    __slots__ = ("generation", "hosts", "decoded", "partition", "avoided_step")
+    class HostsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: int
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
+    GENERATION_FIELD_NUMBER: _ClassVar[int]
+    HOSTS_FIELD_NUMBER: _ClassVar[int]
+    DECODED_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    AVOIDED_STEP_FIELD_NUMBER: _ClassVar[int]
+    generation: int
+    hosts: _containers.ScalarMap[int, int]
+    decoded: _containers.RepeatedScalarFieldContainer[int]
+    partition: int
+    avoided_step: int
+    def __init__(self, generation: _Optional[int] = ..., hosts: _Optional[_Mapping[int, int]] = ..., decoded: _Optional[_Iterable[int]] = ..., partition: _Optional[int] = ..., avoided_step: _Optional[int] = ...) -> None: ...
 
 class Placement(_message.Message):
     __slots__ = ("number", "k", "m", "chunk", "stripes", "slots", "hosts", "warnings")

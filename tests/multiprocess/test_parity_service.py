@@ -22,12 +22,14 @@ from holdfast.benchmarks.testing import parity_cluster
 from holdfast.ckpt.ipc.handshake import MAGIC, NONCE_BYTES, PROOF_BYTES, Key, connect
 from holdfast.ckpt.memory.budget import PARITY_SLOT
 from holdfast.ckpt.memory.digest import digest_of
+from holdfast.ckpt.memory.memfd import Room
 from holdfast.ckpt.memory.table import ArenaEntry
-from holdfast.ckpt.parity import reader
+from holdfast.ckpt.parity import reader, windows
 from holdfast.ckpt.parity.client import ParityServiceClient
 from holdfast.ckpt.parity.options import BLOCK_BYTES
 from holdfast.ckpt.parity.placement.place import decodable
 from holdfast.ckpt.parity.shared_page import NO_DUTY
+from holdfast.ckpt.saver import decoded_share
 from holdfast.ckpt.saver.decoded_share import DecodedShare
 from holdfast.proto.errors import ConfigError, HoldfastError, PeerLost, SnapshotError, SnapshotIncomplete
 
@@ -125,7 +127,8 @@ def test_one_loss_too_many_gives_an_error_that_names_what_is_missing(k: int, m: 
 @pytest.mark.parametrize("k", [1, 2])
 def test_a_saver_reads_a_lost_snapshot_without_room_for_it(k: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reader, "WINDOWS", 1)
-    monkeypatch.setattr(reader, "WINDOW_BLOCKS", 2)
+    monkeypatch.setattr(windows, "WINDOW_BLOCKS", 2)
+    monkeypatch.setattr(decoded_share, "room", lambda: Room(0, "host"))
     nbytes = 24_000_001
     with cluster({**sizes(k + 1), 0: nbytes}, k + 1) as made:
         made.tell(made.place((k, 1)))

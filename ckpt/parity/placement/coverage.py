@@ -18,10 +18,10 @@ class Coverage:
     lost: Reachable = field(default_factory=dict)
     """Those that no host holds, but that parity covers."""
 
-    def newest(self, slots: Iterable[int]) -> int:
-        """The newest step that all `slots` can recover, or NO_STEP."""
-        steps = [{*self.held.get(slot, ()), *self.lost.get(slot, ())} for slot in slots]
-        return max(set.intersection(*steps), default=NO_STEP)
+    def newest(self, slots: Iterable[int], *, avoided: int = NO_STEP) -> int:
+        """The newest step that all `slots` can recover, or NO_STEP. It is `avoided` only if there is no other."""
+        steps = set.intersection(*({*self.held.get(slot, ()), *self.lost.get(slot, ())} for slot in slots))
+        return max(steps - {avoided} or steps, default=NO_STEP)
 
 
 def coverage(

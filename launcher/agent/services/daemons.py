@@ -290,7 +290,8 @@ class Protection(Service):
             placement = placement_of(topology.placement) if topology.placement is not None else None
             try:
                 with ParityServiceClient(self.name, job=self.here.job, token=self.here.token, role="agent") as client:
-                    client.topology(topology.number, topology.me, topology.parity_services, placement)
+                    hosts = topology.parity_services
+                    client.topology(topology.number, topology.me, hosts, placement, topology.replacements)
                     self._reserve(client, placement)
             except HoldfastError as error:
                 with self._changed:

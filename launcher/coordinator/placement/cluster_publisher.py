@@ -5,6 +5,7 @@ every agent. Invariant: ranks act on new hosts or a new placement only after the
 coordinator have acknowledged them (quorum.py).
 """
 
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
@@ -34,6 +35,8 @@ class ClusterPublisher:
     partitioner: Partitioner
     assignment: RankAssignment
     parity: ParityPlacements
+    avoided_step: Callable[[], int]
+    """See Replacements."""
 
     def __post_init__(self) -> None:
         self.term = FIRST
@@ -82,7 +85,10 @@ class ClusterPublisher:
             partitions=tuple(self.partitioner.known.values()),
         )
         committed = self._message(self._committed) if self._committed is not None else None
-        return Publish(cluster, Topology(self.number, book.parity_services(), committed), tuple(book.live()))
+        is_resizing = self.assignment.waiting.keys() - self.assignment.unused()
+        replacements = None if is_resizing else self.parity.replacements(self._committed, self.avoided_step())
+        topology = Topology(self.number, book.parity_services(), committed, replacements)
+        return Publish(cluster, topology, tuple(book.live()))
 
     def propose(self, form: Form) -> list[Action]:
         """Publish a generation's members. Its Form is sent at once only if hosts and placement are unchanged."""

@@ -14,7 +14,7 @@ from typing import Final
 from holdfast.ckpt.parity.placement.place import decodable, place, survivable
 from holdfast.ckpt.parity.placement.redundancy import NONE, SHARDS_MAX, HostInfo, Placement, Redundancy, SlotInfo
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.messages.agent import Announce
+from holdfast.proto.messages.agent import Announce, Replacements
 from holdfast.proto.messages.rank import Committed, HeldParity, Join
 from holdfast.proto.planning.plan import Partition
 from holdfast.proto.recovery.fallback import stages
@@ -24,7 +24,7 @@ from ...messages import ClusterState, placement_of
 from ..state.actions import Action, Record
 from ..state.hosts import HostBook
 from ..state.join_checks import why_lost
-from ..state.membership import Membership
+from ..state.membership import Membership, State
 from ..state.status import redundancy_row
 from .protection_monitor import ProtectionMonitor
 from .repartition import Division, Partitioner
@@ -187,6 +187,24 @@ class ParityPlacements:
             for slot, steps in decodable(placement, data, parity.get(placement.number, {})).items():
                 found[slot] = found.get(slot, frozenset()) | steps
         return found
+
+    def replacements(self, placement: Placement | None, avoided_step: int) -> Replacements | None:
+        """The new hosts of the ranks whose snapshots under `placement` are lost, until their generation is formed."""
+        membership, live = self._membership, self._book.live()
+        if placement is None or membership.state is not State.FORMING:
+            return None
+        hosts = {slot.slot: membership.ranks[slot.slot].host for slot in placement.slots if slot.host not in live}
+        hosts = {rank: host for rank, host in hosts.items() if host in live}
+        if not hosts:
+            return None
+        replicas = {(slot.replicas, slot.host) for slot in placement.slots if slot.replicas >= 0 and slot.host in live}
+        moved = [slot for slot in placement.slots if slot.slot in hosts]
+        if membership.policy.owns_step:  # A Trainer copies the state of a living replica.
+            surviving = {group for group, _ in replicas}
+            decoded = [slot.slot for slot in moved if slot.replicas not in surviving]
+        else:  # A script's replica on the same host may be writing the lost share of its last step into those buffers.
+            decoded = [slot.slot for slot in moved if (slot.replicas, hosts[slot.slot]) not in replicas]
+        return Replacements(membership.generation, hosts, tuple(decoded), self._partitioner.now.number, avoided_step)
 
     def limit_rebuilds(self, division: Division) -> Division:
         """Count an attempt to rebuild a step from parity, and turn it into Impossible after too many."""

@@ -159,6 +159,10 @@ class RecoveryTracker:
         self.has_never_held = chosen.step == 0
         return chosen
 
+    def avoided_step(self) -> int:
+        """The step that prepare_verification() will pass over, as far as is known before the ranks have joined."""
+        return self._verifier.avoided_step()
+
     def _before_suspects(self, chosen: Resume, kept: int, reachable: Callable[[int], Reachable]) -> Resume:
         """Avoid a step that is disputed, or after which the replicas should not have differed."""
         verifier = self._verifier

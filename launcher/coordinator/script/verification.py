@@ -148,6 +148,11 @@ class Verifier:
             return False
         return self._is_recorded(newest) and newest > self._redone and not self._comparable(newest)
 
+    def avoided_step(self) -> int:
+        """The newest recorded step if a recovery would rather resume before it, or else NO_STEP."""
+        newest = max(filter(self._is_recorded, self._record), default=NO_STEP)
+        return newest if self.wants_earlier(newest) and self.accepts(newest - 1) else NO_STEP
+
     def accepts(self, earlier: int) -> bool:
         """Whether resuming from `earlier` keeps the promises made to the ranks, and leads to a comparison."""
         return earlier >= max(1, self.safe_step) and bool(self._comparable(earlier))

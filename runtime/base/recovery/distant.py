@@ -46,8 +46,6 @@ class DistantSnapshot(StoredKeeper):
 
     def _fetch(self, offset: int, nbytes: int) -> memoryview:
         start = offset - HEADER_BYTES
-        if isinstance(self._source, LostSnapshot) and start + nbytes > self._source.record.image_bytes:
-            self._source.verify_tail(self._waiting)
         data = memoryview(bytearray(nbytes))
         done = 0
         self._waiting()

@@ -176,7 +176,7 @@ class Memory:
     def _rebuild(self, step: int, before: Partition, slots: Iterable[int]) -> str:
         """Bring these ranks' snapshots into this host's memory. Returns "parity" if any was decoded, else "remote"."""
         kind, here = "remote", dict(self._where(step, before.number))
-        for peer in slots:
+        for peer in sorted(slots, key=lambda slot: slot != self._slot):  # Other hosts may wait for this one.
             if peer in here:
                 if peer == self._slot:  # a replica may have written it after this rank joined
                     self._snapshots.arenas.table.record(here[peer], step, before.number)

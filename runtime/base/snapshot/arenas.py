@@ -152,6 +152,14 @@ class Arenas:
             if buffer.slot == slot and step in (None, buffer.step):
                 self.connect().drop(slot, buffer.index)
 
+    def drop_unfinished(self) -> None:
+        """Give up the memory of this rank's buffers that another process may still be filling."""
+        with contextlib.suppress(PeerLost):  # The parity service ends with its manager.
+            for buffer in self.connect().list() if self.enabled else ():
+                if buffer.slot == self._slot and buffer.state == "FILLING":
+                    self._unmap(buffer.index)
+                    self.connect().drop(self._slot, buffer.index)
+
     def drop_foreign(self, step: int) -> None:
         """Drop the snapshots before `step` that a recovery has left here for the ranks of other hosts."""
         hosts = self._session.hosts

@@ -106,6 +106,17 @@ class ParityClient:
         finally:
             self._rebuilding = None
 
+    def end_early_rebuild(self) -> bool:
+        """End any rebuild that began during this rank's setup. Returns False if one may still write to a buffer."""
+        if not self._identity.parity_service or not self._identity.incarnation:
+            return True
+        try:
+            self._connected().resumed(self._identity.rank)
+        except HoldfastError as error:
+            self._lost(error)
+            return False
+        return True
+
     def interrupt(self) -> None:
         """Abort a rebuild in progress, because a newer generation supersedes it (any thread)."""
         if (client := self._rebuilding) is not None:

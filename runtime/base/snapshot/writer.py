@@ -179,6 +179,8 @@ class Snapshots:
 
     def resumed(self, step: int) -> None:
         """Continue after `step`, in a new generation."""
+        if not self.redundancy.end_early_rebuild():
+            self.arenas.drop_unfinished()
         self.just_in_time.reset()
         self.schedule.resumed(step)
         self.is_ending = self._scanned_nan = False

@@ -24,7 +24,7 @@ from holdfast.launcher.messages import (
     placement_of,
 )
 from holdfast.proto.gen import control_pb2 as pb
-from holdfast.proto.messages.agent import RankStarted, StopJob, Term
+from holdfast.proto.messages.agent import RankStarted, Replacements, StopJob, Term
 from holdfast.proto.messages.rank import (
     Address,
     Addresses,
@@ -93,6 +93,7 @@ FORM = Form(3, (Participant(0, 0, 0, Source("live")), Participant(1, 2, 1, Sourc
         (pb.AgentMessage, AgentMessage, AgentHello(Host(-1, "a"), (RankStarted(0, 1, 9),), 2, CLUSTER, Term(5, "x"))),
         (pb.AgentOrder, AgentOrder, CLUSTER),
         (pb.AgentOrder, AgentOrder, Topology(8, {0: "a:1"})),
+        (pb.AgentOrder, AgentOrder, Topology(8, {0: "a:1"}, None, Replacements(3, {1: 0}, (1,), 2))),
         (pb.AgentOrder, AgentOrder, Topology(8, {0: "a:1"}, placement_message(PLACEMENT))),
     ],
     ids=lambda value: type(value).__name__,

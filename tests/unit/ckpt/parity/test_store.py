@@ -69,7 +69,7 @@ def sealed(metadata: Any = None) -> tuple[ArenaBuffer, SealRecord, bytes]:
         data_bytes=data_bytes,
         image_end=end,
         data_digest=digest,
-        table_digest=digest_of(tail[-length:]).hex(),
+        tail_digest=digest_of(tail).hex(),
         placement=-1,
         chunks=chunks,
     )
@@ -337,7 +337,7 @@ def test_a_rebuild_of_another_step_ends_the_one_before_and_begins_when_that_has_
 
     def go_on() -> None:
         while not begun.wait(0.005) and time.monotonic() < deadline:
-            before._check_deadline()
+            before.check_deadline()
 
     thread = threading.Thread(target=ask)
     with turns.turn(before):

@@ -160,16 +160,10 @@ def test_bytes_of_the_next_fill_are_never_returned_and_are_not_reported_as_corru
     assert machine.suspected == []
 
 
-def test_a_host_that_fails_after_the_prefetch_is_replaced_by_another(start: Start) -> None:
+def test_a_host_that_has_failed_before_is_the_last_resort(start: Start) -> None:
     machines, sources = start(3 * BLOCK_BYTES, 3 * BLOCK_BYTES)
-    avoid: set[int] = set()
-    with reader(sources, machines, avoid=avoid) as one:
-        one.ask(0)
-        avoid.add(1)
-        one.shun()
+    with reader(sources, machines, avoid={1}) as one:
         assert taken(one, 0) == machines[1].right(0)
-    assert list(one.used) == ["host 1", "host 2"]
-    with reader(sources, machines[:1], avoid=avoid) as alone:
-        alone.ask(0)
-        alone.shun()
+    assert list(one.used) == ["host 2"]
+    with reader(sources, machines[:1], avoid={1}) as alone:
         assert taken(alone, 0) == machines[0].right(0), "it is better than nobody"

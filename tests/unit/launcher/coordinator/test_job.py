@@ -11,8 +11,17 @@ from holdfast.launcher.coordinator.placement.parity_placement import PLACEMENTS_
 from holdfast.launcher.coordinator.state.actions import Action, Probe, Publish, Record, StepDown
 from holdfast.launcher.coordinator.state.membership import State
 from holdfast.launcher.messages import SILENT_NS
-from holdfast.proto.messages.agent import Adopt, AgentWelcome, Announce, JobDone, RankExited, StopJob, Term
-from holdfast.proto.messages.rank import Fence, Form, HeldBefore, Hello, Join
+from holdfast.proto.messages.agent import (
+    Adopt,
+    AgentWelcome,
+    Announce,
+    JobDone,
+    RankExited,
+    Replacements,
+    StopJob,
+    Term,
+)
+from holdfast.proto.messages.rank import Fence, Form, HeldBefore, Hello, Join, RestartPolicy
 from holdfast.proto.recovery.resume_step import Impossible
 
 from support.coordinator import (
@@ -531,6 +540,39 @@ def test_survivors_go_back_to_the_step_that_has_parity() -> None:
     assert isinstance(form, Form)
     assert form.resume_step == 4
     assert {rank: source.kind for rank, source in form.sources.items()} == {0: "snapshot", 1: "snapshot", 2: "parity"}
+
+
+def test_the_parity_services_learn_a_lost_ranks_new_host_before_it_joins_and_until_the_form() -> None:
+    cluster = Cluster(3, redundancy="xor")
+    cluster.hello(host(3))
+    order = topology_of(cluster.kill(2), 3).replacements
+    assert order == Replacements(cluster.job.membership.generation, {2: 3}, decoded=(2,))
+    cluster.start(2)
+    assert topology_of(cluster.join({0: 5, 1: 5, 2: -1}), 3).replacements is None
+
+
+@pytest.mark.parametrize(
+    ("policy", "has_spare", "decoded"),
+    [
+        (RestartPolicy.REPLACE_ONE, True, ()),
+        (RestartPolicy.RESTART_ALL, True, (2,)),
+        (RestartPolicy.RESTART_ALL, False, ()),
+    ],
+)
+def test_a_share_is_not_decoded_early_where_a_replica_may_provide_it(
+    policy: RestartPolicy, has_spare: bool, decoded: tuple[int, ...]
+) -> None:
+    cluster = Cluster(3, redundancy="xor")
+    placement = cluster.job.parity.current
+    assert placement is not None
+    replicated = replace(placement, slots=tuple(replace(slot, replicas=0) for slot in placement.slots))
+    if has_spare:
+        cluster.hello(host(3))
+    cluster.kill(2)
+    cluster.job.membership.policy = policy
+    order = cluster.job.parity.replacements(replicated, -1)
+    assert order is not None
+    assert order.decoded == decoded
 
 
 def test_parity_of_another_step_does_not_help() -> None:

@@ -239,6 +239,14 @@ def test_a_step_that_a_survivor_finds_non_finite_after_the_failure_is_not_compar
     assert "NOT exact" not in job.line
 
 
+@pytest.mark.parametrize(("passive", "avoided", "resumed"), [(False, 6, 5), (True, -1, 6)])
+def test_the_step_that_a_recovery_passes_over_is_known_before_the_ranks_join(passive, avoided, resumed):
+    job = Script(passive=passive)
+    job.train(4, 5, 6)
+    assert job.coordinator.recoveries.avoided_step() == avoided
+    assert job.restart(5, 6) == resumed
+
+
 def test_no_step_is_given_up_if_a_recorded_one_is_recomputed_anyway():
     job = Script()
     job.train(4, 5, 6)
