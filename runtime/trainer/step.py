@@ -42,9 +42,9 @@ from .layers.masters import widened
 from .layers.state import ModelState
 from .layers.tied_weights import Tie
 from .parallel.collectives import InPass
-from .parallel.grad_norm import assign_norm_ranks, squared_norms
+from .parallel.grad_norm import assign_norm_ranks, block_norms
 from .parallel.grad_reducer import GradientReducer
-from .parallel.metrics import gather_metrics
+from .parallel.metrics import gather_metrics, read_scalars
 from .parallel.shard_reducer import ShardReducer
 from .parallel.step_barrier import BarrierResult, BarrierValues, DataRead, add, check_data, entered, exact
 from .parallel.zero1 import Shards
@@ -63,6 +63,8 @@ if TYPE_CHECKING:
     from .guard.audit import Audit
 
 _UPDATE = 0x09DA7E
+Squares = Mapping[tuple[int, str], tuple[float, ...]]
+"""The squared norms of gradients by parameter, each as terms of a sum."""
 
 
 class StepRunner:
@@ -233,7 +235,7 @@ class StepRunner:
         engine.prefetcher.source.resume()  # Its workers begin again with the next step.
         gradients: Gradients = dict.fromkeys(engine.state.parameters)
         self._final = gradients
-        return self._gather(engine.group, engine.step + 1, Outcome(), gradients, ready(), None), gradients
+        return self._gather(engine.group, engine.step + 1, Outcome(), {}, ready(), None), gradients
 
     def attempt(self, ready: Callable[[], Holdings], evidence: Evidence | None) -> tuple[BarrierResult, Gradients]:
         """Run one pass through the next step, up to its barrier. Only compute() undoes and judges a pass."""
@@ -247,8 +249,10 @@ class StepRunner:
             self._reducer.begin(group.tensors.shares(), evidence)
         self._tied.begin(group, engine.plan, self._trained_ties, engine.state.gradient_like)
         outcome = self._executor.run(step, self, self._reducer, scaler=engine.scaler, evidence=evidence)
-        gradients = self._final = self._exchange(group, step, evidence)
-        return self._gather(group, step, outcome.on_host(), gradients, ready(), evidence), gradients
+        gradients = self._exchange(group, step, evidence)
+        outcome, squares = self._read(group, outcome, gradients)
+        self._final = gradients
+        return self._gather(group, step, outcome, squares, ready(), evidence), gradients
 
     def microbatch(self, step: int, microbatch: int) -> Batch:
         """See Microbatches."""
@@ -268,36 +272,45 @@ class StepRunner:
             evidence.tied((key[0], gradients.get(key)) for tie in self._trained_ties for key in tie.places)
         self._tied.finish(gradients)
         engine.shadows.hand_on(group, gradients)
-        group.tensors.confirm()
         if engine.config.master_weights:  # norms, scaling and clipping are then computed in float32
             return {key: None if gradient is None else widened(gradient) for key, gradient in gradients.items()}
         return gradients
 
-    def _squares(self, gradients: Gradients, evidence: Evidence | None) -> list[float]:
-        """Return this rank's terms of the squared gradient norm."""
+    def _read(self, group: Group, outcome: Outcome, gradients: Gradients) -> tuple[Outcome, Squares]:
+        """Confirm the pass's transfers, and read its results and gradient norms, with one wait for the device."""
         engine = self.engine
+        self._lease.renew(Phase.EXCHANGE)
         # A shadow's norm may differ from its worker's in the last bits, because strides set the order of the sum.
         # Each member of a tensor-parallel group computes the common gradients itself, so each looks for faults in them.
         everything = engine.lossy.allowed or engine.tensor_group.index
         measured = [key for key in engine.worked if everything or key in self._counted]
         present = {key: (g, engine.state.parameters[key]) for key in measured if (g := gradients[key]) is not None}
         blocks = [slicing.block if (slicing := slicing_of(weight)) else 0 for _, weight in present.values()]
-        found = squared_norms([(gradient, weight.numel()) for gradient, weight in present.values()], blocks)
-        squares = dict(zip(present, found, strict=True))
+        norms = block_norms([(gradient, weight.numel()) for gradient, weight in present.values()], blocks)
+        self._lease.renew(Phase.WAITING)
+        on_device = outcome.losses, outcome.tokens, outcome.metrics, norms.values
+        losses, tokens, metrics, values = read_scalars(on_device, group.tensors.read)
+        group.tensors.confirm()  # unless there was something to read
+        squares = dict(zip(present, replace(norms, values=values).squared(), strict=True))
+        return replace(outcome, losses=losses, tokens=tokens, metrics=metrics), squares
+
+    def _norm_terms(self, squares: Squares, evidence: Evidence | None) -> list[float]:
+        """Return this rank's terms of the squared gradient norm."""
+        engine = self.engine
         engine.lossy.measured({key: math.sqrt(own[0] * parts_of(engine.state, key)) for key, own in squares.items()})
         if evidence is not None:
             evidence.final((key[0], own[0]) for key, own in squares.items())
         return [part for key, own in squares.items() if key in self._counted or math.isinf(own[0]) for part in own]
 
     def _gather(
-        self, group: Group, step: int, outcome: Outcome, gradients: Gradients, held: Holdings, evidence: Evidence | None
+        self, group: Group, step: int, outcome: Outcome, squares: Squares, held: Holdings, evidence: Evidence | None
     ) -> BarrierResult:
         """Run the step's barrier, which combines losses, data digests, gradient norms and snapshot holdings."""
         engine = self.engine
         self._lease.renew(Phase.EXCHANGE)
         losses = outcome.losses
         digests = {} if step == self._omitted else engine.prefetcher.source.digests(step)
-        squares, tensor_group = self._squares(gradients, evidence), engine.tensor_group
+        tensor_group = engine.tensor_group
         read = DataRead.of(digests, engine.plan, engine.rank, every_hop=engine.prefetcher.every_hop)
         rate = engine.state.learning_rate
         buffers = replica_buffers.balance(engine.state, engine.plan, engine.rank) if replica_buffers.is_due(step) else 0
@@ -310,7 +323,7 @@ class StepRunner:
             exact(float(value) for value, _ in losses.values()),
             exact(float(count) for _, count in losses.values()),
             exact(float(int(outcome.tokens[microbatch])) for microbatch in losses),
-            exact(squares),
+            exact(self._norm_terms(squares, evidence)),
             hooked=count_hooked(engine.state),
             buffers=buffers,
             shares=engine.share_balance,

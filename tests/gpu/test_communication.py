@@ -57,10 +57,10 @@ def test_flash_attention_is_made_deterministic(run):
     assert run(4, options=ZERO, stages=2).told()["flash_attention"] == "1"
 
 
-def test_host_synchronizations_do_not_grow_with_the_microbatches(run):
+def test_a_step_waits_for_the_device_only_before_its_barrier_and_after_gathering_the_shards(run):
     few, many = run(4, options=ZERO, stages=2), run(4, options=ZERO, stages=2, microbatches=12)
     for rank in range(4):
-        assert 0 < many.told(rank)["synchronizations"] == few.told(rank)["synchronizations"]
+        assert many.told(rank)["synchronizations"] == few.told(rank)["synchronizations"] == 2
 
 
 def test_replicas_with_different_initial_weights_need_one_communicator_each(run):

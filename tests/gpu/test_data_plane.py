@@ -12,6 +12,7 @@ from holdfast.runtime.trainer.comm import communicator
 from holdfast.runtime.trainer.comm.backends import backends_of, choose_transport
 from holdfast.runtime.trainer.comm.communicator import Communicators
 
+from support.launches import Launches
 from support.network import Network
 from support.waiting import wait_for
 
@@ -149,8 +150,8 @@ def test_all_gather_takes_parts_of_different_sizes(kind):
         assert on_all(network.form(), work) == [[[], [1, 1], [2, 2, 2, 2]]] * 3
 
 
-def flip_next_arrival(group):
-    """Flip a bit in the first byte that the group's next operation receives."""
+def flip_next_arrival(group, byte=0):
+    """Flip a bit in a byte that the group's next operation receives."""
     connections = group.tensors.connections
 
     class Flipping:
@@ -160,7 +161,7 @@ def flip_next_arrival(group):
         def __getattr__(self, name):
             def call(received, *others):
                 (work := getattr(self.backend, name)(received, *others)).wait()
-                received[:1].bitwise_xor_(4)
+                received[byte].bitwise_xor_(4)
                 return work
 
             return call
@@ -195,6 +196,35 @@ def test_each_kind_of_operation_finds_a_flipped_bit_and_names_the_link(kind):
             assert on_all(groups, work) == [None, None]
             flip_next_arrival(groups[1])
             assert on_all(groups, work)[1] == "communication failed: data from rank 0 to rank 1 arrived damaged"
+
+
+def scatter_unevenly(group, device):
+    """Send each peer as many words as a hundred times the sum of both ranks, and count the operators."""
+    peers = [peer for peer in group.ranks if peer != group.rank]
+    outgoing = {peer: [torch.full((100 * (group.rank + peer),), group.rank - 0.1, device=device)] for peer in peers}
+    incoming = {peer: [torch.empty_like(outgoing[peer][0])] for peer in peers}
+    group.tensors.connect([tuple(group.ranks)])
+    with Launches() as launches:
+        group.wait(group.tensors.all_to_all(outgoing, incoming))
+    group.tensors.confirm()
+    assert all((room == peer - 0.1).all() for peer, (room,) in incoming.items())
+    return len(launches.operators)
+
+
+def test_the_checksums_of_a_collective_take_no_launches_for_each_peer(mock):
+    for ranks in (3, 4):
+        with network_on("cuda", ranks) as network:
+            assert on_all(network.form(), scatter_unevenly) == [15] * ranks
+
+
+@pytest.mark.parametrize(("byte", "source"), [(0, 0), (-1, 2)])
+def test_a_flipped_bit_is_traced_to_its_sender_among_messages_of_different_sizes(kind, byte, source):
+    with network_on(kind, 3) as network:
+        flip_next_arrival((groups := network.form())[1], byte)
+        with pytest.raises(PeerLost):
+            on_all(groups, scatter_unevenly)
+        with pytest.raises(PeerLost, match=f"from rank {source} to rank 1 arrived damaged"):
+            groups[1].mailbox.check()
 
 
 def test_a_later_stage_names_the_link_that_has_damaged_an_activation(kind):

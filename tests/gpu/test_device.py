@@ -12,8 +12,10 @@ import torch
 from holdfast.runtime.base.device import backend
 from holdfast.runtime.base.device.placement import on_devices, with_devices
 from holdfast.runtime.base.rank.layer_timer import LayerTimer
-from holdfast.runtime.trainer.parallel.grad_norm import squared_norms
+from holdfast.runtime.trainer.parallel.grad_norm import MATRIX_ELEMENTS, block_norms
 from holdfast.runtime.trainer.parallel.zero1_ranges import grain_of
+
+from support.launches import Launches
 
 
 def test_a_snapshot_copy_waits_for_the_update_on_every_device(mock):
@@ -86,8 +88,8 @@ def test_gradient_norms_reduce_one_shape_however_the_gradient_is_sharded(monkeyp
     monkeypatch.setattr(torch.linalg, "vector_norm", lambda x, dim: shapes.add((x.shape, x.dtype)) or norm(x, dim=dim))
     gradient = (torch.randn(elements) * 5000).half().to("cuda")  # its norms overflow float16
     cut = 3 * grain_of(elements)
-    whole = squared_norms([(gradient, elements)])
-    shards = squared_norms([(shard, elements) for shard in (gradient[:cut], gradient[:0], gradient[cut:])])
+    whole = block_norms([(gradient, elements)]).squared()
+    shards = block_norms([(shard, elements) for shard in (gradient[:cut], gradient[:0], gradient[cut:])]).squared()
     assert math.fsum(whole[0]) == math.fsum(part for shard in shards for part in shard)
     assert math.fsum(whole[0]) == pytest.approx(gradient.cpu().double().square().sum().item(), rel=1e-5)
     assert [dtype for _, dtype in shapes] == [torch.float32]
@@ -95,8 +97,24 @@ def test_gradient_norms_reduce_one_shape_however_the_gradient_is_sharded(monkeyp
 
 def test_gradient_norms_keep_their_order_across_sizes_and_matrices():
     sizes = [4, 900, *[16] * 300, 100]
-    found = squared_norms([(torch.full((size,), float(n), device="cuda"), size) for n, size in enumerate(sizes)])
+    found = block_norms(
+        [(torch.full((size,), float(n), device="cuda"), size) for n, size in enumerate(sizes)]
+    ).squared()
     assert [math.fsum(parts) for parts in found] == [size * n * n for n, size in enumerate(sizes)]
+
+
+@pytest.mark.parametrize(
+    ("dtype", "offset", "each"), [(torch.float32, 0, 1), (torch.float32, 1, 2), (torch.half, 0, 2)]
+)
+def test_gradient_norms_take_at_most_two_launches_a_matrix_and_no_wait(mock, dtype, offset, each):
+    elements = 2 * MATRIX_ELEMENTS
+    gradient = torch.ones(offset + elements, dtype=dtype, device="cuda")[offset:]
+    before = mock.host_synchronizations(this_thread=True)
+    with Launches() as launches:
+        norms = block_norms([(gradient, elements)])
+    assert mock.host_synchronizations(this_thread=True) == before
+    assert len(launches.operators) == 2 * each + 1
+    assert norms.squared() == [(elements, 0, 0)]
 
 
 def test_layers_are_timed_on_the_device_without_waiting_for_it(mock):

@@ -51,14 +51,14 @@ def test_the_forward_of_a_stage_never_waits_for_the_device(mock, terms, monkeypa
 
 
 @pytest.mark.parametrize("terms", ["one term", "two entropies"])
-def test_the_host_synchronizations_of_a_step_do_not_grow_with_the_microbatches(mock, terms):
+def test_a_step_waits_for_the_device_once_with_any_number_of_microbatches(mock, terms):
     counts = []
     for size in (4, 8):
         job = one_step(Net(terms), samples()[:size], 1)
         before = mock.host_synchronizations()
         job.train(2)
         counts.append(mock.host_synchronizations() - before)
-    assert counts[0] == counts[1]
+    assert counts == [1, 1]
 
 
 @pytest.mark.slow("imports transformers")

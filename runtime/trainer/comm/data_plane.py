@@ -65,6 +65,9 @@ class DataPlane(Protocol):
         Received data is valid once all ranks that it depends on have confirmed. A collective of the Group shows that.
         """
 
+    def read(self, values: torch.Tensor) -> torch.Tensor:
+        """Like confirm(), and return a device's float64 vector in host memory. Both take one wait for the device."""
+
     def isend(self, tensor: torch.Tensor, dst: int, tag: int) -> Work:
         """Start sending a tensor."""
 
@@ -97,6 +100,10 @@ class SocketPlane:
 
     def confirm(self, peers: Collection[int] = ()) -> None:
         """Nothing to do, because a message that has arrived is valid."""
+
+    def read(self, values: torch.Tensor) -> torch.Tensor:
+        """See DataPlane."""
+        return values.cpu()
 
     def isend(self, tensor: torch.Tensor, dst: int, tag: int) -> Work:
         """See DataPlane."""

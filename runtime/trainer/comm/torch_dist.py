@@ -5,16 +5,17 @@ is an all-to-all, which NCCL runs as one group of a send and a receive. Tensors 
 nothing. Invariants:
 
 - The training thread launches every operation, in an order that all ranks share (pipeline/launch_order.py).
-- Streams order the operations, and the host waits only in confirm(). An aborted NCCL kernel leaves garbage without an
-  error, also on its peers. Received data may therefore change the state only once every rank that it depends on has
-  confirmed its own operations.
-- All data has a checksum, which the device computes and confirm() reads.
+- Streams order the operations, and the host waits only in confirm() or read(). An aborted NCCL kernel leaves garbage
+  without an error, also on its peers. Received data may therefore change the state only once every rank that it depends
+  on has confirmed its own operations.
+- All data has a checksum, which the device computes and confirm() reads. Its kernels do not grow with the peers.
 - No layer gets garbage for an index, which would be fatal to a healthy rank's CUDA context. The device replaces damaged
   activations with zeros. Collectives carry only floating-point values.
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import cached_property
+from itertools import accumulate
 from typing import Final
 
 import torch
@@ -31,6 +32,8 @@ from .shares import ByRank, Shares, ShareTransport
 from .tags import CONFIRMATIONS, EXCHANGE
 
 _WORD_BYTES: Final = 8
+_ROW_WORDS: Final = 32
+"""A message is padded to complete rows, so that one reduction sums the rows of all messages."""
 _INTACT: Final = -1
 """The sum of a message's words, including its checksum. Memory that is all zeros does not pass."""
 _RANKS: Final = 1 << 20
@@ -48,7 +51,8 @@ class DistributedPlane:
         self._sockets = SocketPlane(control)
         self.connections = Connections(control, mailbox, pool)
         self._unconfirmed: Work | None = None  # the latest operation
-        self._sums: list[tuple[int, torch.Tensor]] = []  # of the unconfirmed messages but activations, by source
+        self._sums: list[tuple[Sequence[int | None], torch.Tensor]] = []
+        """The sources and sums of the unconfirmed messages, other than activations. None marks an unused message."""
 
     def form(self, ranks: Sequence[int]) -> None:
         """The generation's ranks are known. Raises ConfigError if the backend keeps failing."""
@@ -63,13 +67,6 @@ class DistributedPlane:
     def _link_from(self, source: int) -> int:
         return source * _RANKS + self._control.rank
 
-    def _damaged_link(self) -> int:
-        """The number of a link that has damaged any data, or 0. This waits for the device."""
-        sums, self._sums = self._sums, []
-        link, *totals = torch.stack([self._damaged, *(total for _, total in sums)]).tolist()
-        sources = (source for (source, _), total in zip(sums, totals, strict=True) if total != _INTACT)
-        return link or next(map(self._link_from, sources), 0)
-
     def connect(self, routes: Collection[Route]) -> None:
         """See DataPlane."""
         self.connections.keep_only(routes)
@@ -83,18 +80,29 @@ class DistributedPlane:
         """See DataPlane."""
         control = self._control
         if self._unconfirmed is not None:
-            control.wait(self._unconfirmed)
-            link = self._damaged_link()
-            self.connections.check()  # An aborted operation explains the damage.
-            if link:
-                self.connections.fail(damage_on(*divmod(link, _RANKS)))
-                self.connections.check()
-            self._pool.succeeded()
-            self._unconfirmed = None
+            self.read(torch.empty(0, dtype=torch.float64, device=self.device))
         works = [
             start(torch.zeros(1), to, CONFIRMATIONS[0]) for start in (control.irecv, control.isend) for to in peers
         ]
         control.wait(Compound(works))
+
+    def read(self, values: torch.Tensor) -> torch.Tensor:
+        """See DataPlane."""
+        if self._unconfirmed is None:
+            return values.cpu()
+        self._control.wait(self._unconfirmed)
+        sums, self._sums = self._sums, []
+        words = torch.cat([values.view(torch.int64), self._damaged.view(1), *(totals for _, totals in sums)]).cpu()
+        link, *totals = words[len(values) :].tolist()
+        pairs = zip((source for sources, _ in sums for source in sources), totals, strict=True)
+        damaged = (source for source, total in pairs if source is not None and total != _INTACT)
+        self.connections.check()  # An aborted operation explains the damage.
+        if link := link or next(map(self._link_from, damaged), 0):
+            self.connections.fail(damage_on(*divmod(link, _RANKS)))
+            self.connections.check()
+        self._pool.succeeded()
+        self._unconfirmed = None
+        return words[: len(values)].view(torch.float64)
 
     # ---- between two ranks
 
@@ -129,7 +137,7 @@ class DistributedPlane:
             ours = (_INTACT - self._sum(sent)).view(1).view(torch.uint8)
             theirs = self._empty(_WORD_BYTES)
             self._all_to_all(link, theirs, ours, {peer: _WORD_BYTES}, {peer: _WORD_BYTES})
-            self._sums.append((peer, self._sum(received) + self._sum(theirs)))
+            self._sums.append(([peer], (self._sum(received) + self._sum(theirs)).view(1)))
 
         return self._submit([peer], launch, [sent, received])
 
@@ -152,7 +160,7 @@ class DistributedPlane:
             is_passed_on = (error % _PASSED_ON == 0) & (error >= 0)
             link = torch.where(is_passed_on, error // _PASSED_ON, self._link_from(peer))
             self._damaged.add_(link * (self._damaged == 0))
-            _unpack(words.masked_fill_(self._damaged != 0, 0).view(torch.uint8), incoming)
+            _unpack([words.masked_fill_(self._damaged != 0, 0).view(torch.uint8)], [incoming])
 
         done = self._submit([peer], launch, [sent] if len(sent) else [])
         return Compound([done], finish) if size else Compound(())
@@ -205,14 +213,14 @@ class DistributedPlane:
         rows = self._empty(sum(coming.values()))
         sent = self._seal([outgoing[peer] for peer in going], [*going.values()])
         self._all_to_all(communicator, rows, sent, coming, going)
-        self._open(dict(zip(coming, rows.split([*coming.values()]), strict=True)), incoming)
+        self._open(rows, coming, incoming)
 
     def _all_gather(self, communicator: Communicator, outgoing: Sequence[torch.Tensor], incoming: ByRank) -> None:
         """Each rank's tensors are padded to the size of the largest."""
         if size := max(map(_sealed_size, (outgoing, *incoming.values()))):
             sent, rows = self._seal([outgoing], [size]), self._empty(len(communicator.route) * size)
             self.connections.run(communicator, lambda backend: backend._allgather_base(rows, sent))
-            self._open(dict(zip(communicator.route, rows.split(size), strict=True)), incoming)
+            self._open(rows, dict.fromkeys(communicator.route, size), incoming)
 
     def _empty(self, nbytes: int) -> torch.Tensor:
         return torch.empty(nbytes, dtype=torch.uint8, device=self.device)
@@ -222,15 +230,17 @@ class DistributedPlane:
         gaps = [size - _size(tensors) for tensors, size in zip(messages, sizes, strict=True)]
         padded = zip(messages, self._empty(sum(gaps)).zero_().split(gaps), strict=True)
         joined = torch.cat([_bytes(part) for tensors, gap in padded for part in (*tensors, gap)])
-        for words in (row.view(torch.int64) for row in joined.split([*sizes]) if len(row)):
-            words[-1] = _INTACT - words.sum()
+        if sizes := [size for size in sizes if size]:
+            places = [message.view(torch.int64)[-1] for message in joined.split(sizes)]
+            torch._foreach_copy_(places, (_INTACT - _totals(joined, sizes)).unbind())
         return joined
 
-    def _open(self, rows: Mapping[int, torch.Tensor], incoming: ByRank) -> None:
-        """Copy each peer's message into its tensors, and keep its sum for confirm()."""
-        for peer in (peer for peer in incoming if len(rows[peer])):
-            self._sums.append((peer, rows[peer].view(torch.int64).sum()))
-            _unpack(rows[peer], incoming[peer])
+    def _open(self, joined: torch.Tensor, sizes: Mapping[int, int], incoming: ByRank) -> None:
+        """Copy each peer's message into its tensors, and keep the sums for confirm(). `sizes` are by source."""
+        if sizes := {source: size for source, size in sizes.items() if size}:
+            sources = [source if source in incoming else None for source in sizes]
+            self._sums.append((sources, _totals(joined, [*sizes.values()])))
+            _unpack(joined.split([*sizes.values()]), [incoming.get(source, ()) for source in sizes])
 
     def _sum(self, data: torch.Tensor) -> torch.Tensor:
         """The sum of some bytes as words. They are copied only if they are not aligned."""
@@ -281,11 +291,28 @@ def _size(tensors: Iterable[torch.Tensor]) -> int:
 
 
 def _sealed_size(tensors: Iterable[torch.Tensor]) -> int:
-    """The bytes of a message that is padded to complete words and followed by its checksum; 0 if it is empty."""
-    words = -(-_size(tensors) // _WORD_BYTES)
-    return (words + 1) * _WORD_BYTES if words else 0
+    """The bytes of a message with its padding and its checksum; 0 if it is empty."""
+    size = _size(tensors)
+    row_bytes = _ROW_WORDS * _WORD_BYTES
+    return -(-(size + _WORD_BYTES) // row_bytes) * row_bytes if size else 0
 
 
-def _unpack(row: torch.Tensor, tensors: Sequence[torch.Tensor]) -> None:
-    if targets := [_bytes(tensor) for tensor in tensors if tensor.numel()]:
-        torch._foreach_copy_(targets, row[: _size(targets)].split([len(target) for target in targets]))
+def _totals(joined: torch.Tensor, sizes: Sequence[int]) -> torch.Tensor:
+    """The sum of each message's words. Sums wrap around, so differences of running sums are exact."""
+    words = joined.view(torch.int64)
+    if len(set(sizes)) == 1:
+        return words.view(len(sizes), -1).sum(1)
+    running = words.view(-1, _ROW_WORDS).sum(1).cumsum(0)
+    at_ends = [running[end // (_ROW_WORDS * _WORD_BYTES) - 1] for end in accumulate(sizes)]
+    return torch.stack([running.new_zeros(()), *at_ends]).diff()
+
+
+def _unpack(messages: Sequence[torch.Tensor], incoming: Sequence[Sequence[torch.Tensor]]) -> None:
+    targets: list[torch.Tensor] = []
+    parts: list[torch.Tensor] = []
+    for message, tensors in zip(messages, incoming, strict=True):
+        own = [_bytes(tensor) for tensor in tensors if tensor.numel()]
+        targets += own
+        parts += message[: _size(own)].split([len(target) for target in own])
+    if targets:
+        torch._foreach_copy_(targets, parts)

@@ -36,6 +36,8 @@ from .zero1_ranges import Range
 
 BUCKET_BYTES = 8 << 20
 """A bucket is closed when it has this size. Its gradients are then still in the CPU's cache when they are added."""
+DEVICE_BUCKET_BYTES = 128 << 20
+"""The same on an accelerator, where each bucket costs the host some launches for each replica."""
 Parameters = Mapping[int, Sequence[nn.Parameter]]
 Slot = tuple[int, int]
 """Identifies a parameter by its layer and its index among that layer's trainable parameters."""
@@ -305,7 +307,7 @@ def _buckets(parameters: Parameters, layers: Sequence[int]) -> list[list[Slot]]:
         for place, parameter in reversed(list(enumerate(parameters[layer]))):
             filling.setdefault(parameter.dtype, []).append((layer, place))
             nbytes[parameter.dtype] += parameter.nbytes
-            if nbytes[parameter.dtype] >= BUCKET_BYTES:
+            if nbytes[parameter.dtype] >= (BUCKET_BYTES if parameter.is_cpu else DEVICE_BUCKET_BYTES):
                 closed.append(filling.pop(parameter.dtype))
                 del nbytes[parameter.dtype]
     return [*closed, *filling.values()]

@@ -25,14 +25,15 @@ def scalar(value: Any) -> Scalar:
     return float(own) if own.device.type == "cpu" else own.reshape(()).to(torch.float64, copy=True)
 
 
-def read_scalars(values: Any) -> Any:
-    """Move the tensors of one element in nested dictionaries and tuples to the host, in one copy."""
+def read_scalars(values: Any, read: Callable[[torch.Tensor], torch.Tensor] = torch.Tensor.cpu) -> Any:
+    """Move the small tensors in nested dictionaries and tuples to the host as float64, with one call of `read`."""
     found: list[torch.Tensor] = []
     _on_device(values, found.append)
     if not found:
         return values
-    read = iter(torch.stack([tensor.reshape(()).double() for tensor in found]).cpu())
-    return _on_device(values, lambda tensor: next(read))
+    joined = read(torch.cat([tensor.reshape(-1).double() for tensor in found]))
+    parts = iter(joined.split([tensor.numel() for tensor in found]))
+    return _on_device(values, lambda tensor: next(parts).view(tensor.shape))
 
 
 def _on_device(values: Any, replace: Callable[[torch.Tensor], Any]) -> Any:

@@ -98,7 +98,8 @@ def main():
     parser.add_argument("--out", type=Path, required=True)
     arguments = parser.parse_args()
     arguments.out.mkdir(parents=True, exist_ok=True)
-    grad_reducer.BUCKET_BYTES, grad_exchange.ONE_HOP_BYTES = 2048, 0  # two buckets a stage, and both collectives
+    grad_reducer.DEVICE_BUCKET_BYTES = 2048  # two buckets a stage
+    grad_exchange.ONE_HOP_BYTES = 0  # both collectives
     seen = Observer(arguments.failures, arguments.out)
     words = (torch.arange(5) * torch.arange(1, 65)[:, None] + 3) % WORDS
     data = torch.utils.data.TensorDataset(words[:, :-1], words[:, 1:])

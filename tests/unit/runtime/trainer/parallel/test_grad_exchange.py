@@ -19,7 +19,7 @@ from holdfast.runtime.trainer.parallel import grad_buckets as buckets
 from holdfast.runtime.trainer.parallel import grad_exchange as exchange
 from holdfast.runtime.trainer.parallel import grad_reducer as reducing
 from holdfast.runtime.trainer.parallel.grad_buckets import Values
-from holdfast.runtime.trainer.parallel.grad_norm import squared_norms
+from holdfast.runtime.trainer.parallel.grad_norm import block_norms
 from holdfast.runtime.trainer.parallel.grad_reducer import GradientReducer
 from holdfast.runtime.trainer.parallel.zero1_ranges import shard_layer
 
@@ -199,13 +199,13 @@ def test_a_norm_does_not_depend_on_which_rank_measured_which_blocks(threads: int
     try:
         for dtype in (torch.float32, torch.bfloat16):
             gradient = (torch.randn(700, 301) * torch.logspace(-12, 9, 700).unsqueeze(1)).to(dtype)
-            (alone,) = squared_norms([(gradient, gradient.numel())])
+            (alone,) = block_norms([(gradient, gradient.numel())]).squared()
             for holders in (2, 3, 8):
                 cuts = shard_layer([gradient.numel()], holders)[0]
                 parts = [(gradient.view(-1)[start:stop], gradient.numel()) for start, stop in cuts]
-                assert math.fsum(value for sums in squared_norms(parts) for value in sums) == math.fsum(alone)
-        assert squared_norms([(torch.tensor([3.0, 4.0]), 2)]) == [(25.0, 0.0, 0.0)]
-        assert squared_norms([(torch.tensor([math.inf, 1.0]), 2)])[0][0] == math.inf
+                assert math.fsum(value for sums in block_norms(parts).squared() for value in sums) == math.fsum(alone)
+        assert block_norms([(torch.tensor([3.0, 4.0]), 2)]).squared() == [(25.0, 0.0, 0.0)]
+        assert block_norms([(torch.tensor([math.inf, 1.0]), 2)]).squared()[0][0] == math.inf
     finally:
         torch.set_num_threads(before)
 
