@@ -152,7 +152,7 @@ def split_of(model: ModelShape, training: Training, layout: Layout) -> Runs:
     """Trainer's default split. Stage s has every `layout.stages`-th run, from the s-th on."""
     degree = layout.tensor_parallel
     sizes = [TRAINED_BYTES * sum(part.parameters // part.slices(degree) for part in layer) for layer in model.layers]
-    return Loads(work_of(model, training, layout), sizes).split(layout.stages * training.interleave)
+    return Loads(work_of(model, training, layout), sizes).split(layout.stages, training.interleave)
 
 
 def layers_by_stage(runs: Runs, stages: int) -> list[list[int]]:
@@ -162,9 +162,7 @@ def layers_by_stage(runs: Runs, stages: int) -> list[list[int]]:
 
 def _in_flight(stage: int, stages: int, interleave: int, microbatches: int) -> float:
     """The most microbatches for which a stage holds the activations of all its layers."""
-    if interleave == 1:
-        return min(stages - stage, microbatches)
-    return min((2 * (stages - stage - 1) + (interleave - 1) * stages + 1) / interleave, microbatches)
+    return min(stages - stage / interleave, microbatches)
 
 
 def footprints(model: ModelShape, training: Training, layout: Layout) -> Iterator[Footprint]:

@@ -38,7 +38,7 @@ def overhead(model: ModelShape, training: Training, layout: Layout, host_ranks: 
     work = work_of(model, training, layout)
     stages = layers_by_stage(split_of(model, training, layout), layout.stages)
     busiest = max(sum(work[layer] for layer in stage) for stage in stages)
-    elapsed = rounds * busiest + (sum(work) - busiest) / training.interleave
+    elapsed = rounds * busiest + (sum(work) - busiest) / (3 * training.interleave)  # Only forward passes leave gaps.
     traffic = (_traffic(model, training, layout, host_ranks, stage=stage, rounds=rounds) for stage in stages)
     host_bytes, network_bytes = max(traffic, key=lambda sent: _transfer_s(*sent))
     product_s = 2 * training.tokens / FLOPS

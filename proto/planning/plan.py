@@ -28,7 +28,7 @@ from dataclasses import dataclass
 from itertools import accumulate, groupby, pairwise
 from typing import Final, Literal
 
-ScheduleKind = Literal["1f1b", "gpipe"]
+ScheduleKind = Literal["zero_bubble", "1f1b", "gpipe"]
 NO_STATE: Final = ""
 """The kind of a layer without parameters or buffers. It is not a block, and does not interrupt a run of blocks."""
 

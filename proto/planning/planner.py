@@ -16,6 +16,7 @@ import math
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from itertools import accumulate, pairwise
+from typing import get_args
 
 from ..errors import ConfigError
 from .plan import Hop, Path, Plan, ScheduleKind
@@ -138,8 +139,8 @@ def grid_plan(
     """
     for name, value in (("stages", stages), ("replicas", replicas), ("interleave", interleave)):
         _at_least_one(name, value)
-    if schedule not in ("1f1b", "gpipe"):
-        raise ConfigError(f"unknown schedule {schedule!r}: use '1f1b' or 'gpipe'")
+    if schedule not in get_args(ScheduleKind):
+        raise ConfigError(f"unknown schedule {schedule!r}: use 'zero_bubble', '1f1b' or 'gpipe'")
     if interleave > 1 and stages == 1:
         raise ConfigError("interleave needs at least 2 stages; add stages or set interleave=1")
     chunks = _chunks(layers, stages * interleave, costs, split)

@@ -24,6 +24,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import torch
+import torch.utils.checkpoint
 from torch.autograd.graph import saved_tensors_hooks
 from torch.distributed import BuiltinCommHookType, HashStore, PrefixStore, Store, distributed_c10d
 from torch.nn.parallel import DistributedDataParallel
@@ -359,6 +360,20 @@ def checkpoint_region() -> object | None:
     """Identify the innermost non-reentrant torch.utils.checkpoint call around the caller; None if there is none."""
     hooks = torch._C._autograd._top_saved_tensors_default_hooks(False)
     return hooks[0] if hooks and getattr(hooks[0], "__qualname__", "").startswith("_checkpoint_hook") else None
+
+
+class _LastingHandles(dict[Any, Any]):
+    """Ignores the None by which a checkpoint marks a recomputed tensor as read."""
+
+    def __setitem__(self, key: Any, handle: Any) -> None:
+        if handle is not None:
+            super().__setitem__(key, handle)
+
+
+def allow_second_read(saved: Any) -> None:
+    """Let a hook read a node's saved tensor before the node does, which an activation checkpoint would refuse."""
+    if isinstance(holder := saved.data, torch.utils.checkpoint._Holder):
+        holder.handles = _LastingHandles(holder.handles)
 
 
 def saving_through(pack: Callable[[torch.Tensor], Any], unpack: Callable[[Any], torch.Tensor]) -> saved_tensors_hooks:

@@ -200,8 +200,10 @@ class Trainer:
         stages: Number of pipeline stages. By default, all ranks form one pipeline.
         replicas: Number of data-parallel replicas. Ranks are numbered `replica * stages + stage`.
         split: Number of layers in each stage. By default, the stages are balanced automatically.
-        interleave: Number of pipeline chunks (virtual stages) per rank.
-        schedule: The pipeline schedule.
+        interleave: Number of pipeline chunks (virtual stages) per rank. By default, the fastest number that fits, or 1
+            if the script passes `split` or another schedule than "zero_bubble", or the job may recover inexactly.
+        schedule: The pipeline schedule. The default, "zero_bubble", has the order and the bits of "1f1b", and postpones
+            the weight gradients of linear layers until a rank would be idle.
         swap: Send every second microbatch through the first two and the last two stages in reverse order, as `holdfast
             run --recovery neighbours+` does. Requires at least 4 stages. On a single rank, `swap` with `stages`
             reproduces the layer order of that many stages.
@@ -278,8 +280,8 @@ class Trainer:
         stages: int | None = None,
         replicas: int | None = None,
         split: Sequence[int] | None = None,
-        interleave: int = 1,
-        schedule: Literal["1f1b", "gpipe"] = "1f1b",
+        interleave: int | None = None,
+        schedule: Literal["zero_bubble", "1f1b", "gpipe"] | None = None,
         swap: bool = False,
         shadows: bool = False,
         blocks: tuple[int, int] | None = None,

@@ -3,12 +3,13 @@
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, Literal
+from typing import Any, Literal, get_args
 
 import torch
 from torch import nn
 
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.planning.plan import ScheduleKind
 from holdfast.proto.recovery.interval import AUTO, DEFAULT_EVERY, Every
 from holdfast.proto.recovery.neighbours import NeighbourOptions
 
@@ -43,8 +44,8 @@ class TrainerConfig:
     swap: bool = False
     shadows: bool = False
     blocks: tuple[int, int] | None = None
-    interleave: int = 1
-    schedule: Literal["1f1b", "gpipe"] = "1f1b"
+    interleave: int | None = None
+    schedule: ScheduleKind | None = None
     clip_norm: float | None = None
     autocast: torch.dtype | None = None
     checkpoint_activations: bool = False
@@ -73,9 +74,17 @@ class TrainerConfig:
         self._check_spikes()
         if self.snapshot_every != AUTO:
             _positive("snapshot_every", self.snapshot_every, ' or "auto"')
-        for name in ("microbatch_size", "interleave", "accumulate", "tensor_parallel"):
+        for name in ("microbatch_size", "accumulate", "tensor_parallel"):
             _positive(name, getattr(self, name))
-        for name in ("microbatches", "batch_size", "stages", "replicas", "tensor_slices", "expert_slices"):
+        for name in (
+            "microbatches",
+            "batch_size",
+            "stages",
+            "replicas",
+            "interleave",
+            "tensor_slices",
+            "expert_slices",
+        ):
             if getattr(self, name) is not None:
                 _positive(name, getattr(self, name))
         if self.validation_microbatches not in (None, "all"):
@@ -91,8 +100,8 @@ class TrainerConfig:
                 f"{self.step_microbatches} microbatches do not divide into groups of accumulate={self.accumulate}"
             )
         self._check_sharding()
-        if self.schedule not in ("1f1b", "gpipe"):
-            raise ConfigError(f"schedule must be '1f1b' or 'gpipe', got {self.schedule!r}")
+        if self.schedule not in (None, *get_args(ScheduleKind)):
+            raise ConfigError(f"schedule must be 'zero_bubble', '1f1b' or 'gpipe', got {self.schedule!r}")
         if self.shadows and not self.swap:
             raise ConfigError("shadows=True applies only to swapped stages: also pass swap=True")
         if self.clip_norm is not None and not self.clip_norm > 0:
@@ -130,7 +139,7 @@ class TrainerConfig:
             raise ConfigError(f"zero must be 0, 1, 2 or 3, got {self.zero!r}")
         if self.gradient_dtype not in (None, torch.float32):
             raise ConfigError(f"gradient_dtype must be torch.float32 or None, got {self.gradient_dtype!r}")
-        pipelined = (self.stages or 1) > 1 or self.interleave > 1 or self.swap or self.schedule == "gpipe"
+        pipelined = (self.stages or 1) > 1 or (self.interleave or 1) > 1 or self.swap or self.schedule == "gpipe"
         if self.expert_slices:
             self._check_experts(pipelined=pipelined)
         if self.in_rounds and pipelined:

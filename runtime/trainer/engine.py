@@ -114,6 +114,8 @@ class Engine:
         """How a repeated computation differed. None until guard/repeatability.py has checked, if it has to."""
         self.model: SplitModel | None = None
         self.layout = layout or self._split_model()
+        if not (self.rank or identity.incarnation) and (choices := self.layout.choices()):
+            terminal.info(f"pipeline of {self.layout.stages} stages: chose {choices}")
         self.division = INITIAL_PARTITION
         self.plan = self.layout.training()
         self._home = replace(self.layout, group=TensorGroup()).training().digest()

@@ -25,6 +25,7 @@ from holdfast.proto.planning.plan import (
     INITIAL_PARTITION,
     Partition,
     Plan,
+    ScheduleKind,
     Stage,
     grouped,
     longest_run,
@@ -32,7 +33,7 @@ from holdfast.proto.planning.plan import (
     stages_of,
     ungrouped,
 )
-from holdfast.proto.planning.planner import choose_grid, grid_plan, partition, share
+from holdfast.proto.planning.planner import choose_grid, grid_plan, share
 from holdfast.proto.recovery.fallback import Mode
 from holdfast.proto.recovery.kinds import component_of
 
@@ -62,6 +63,7 @@ class Layout:
     """Balances the stages if the script passes no split. None means that all layers are equal."""
     group: TensorGroup = field(default_factory=TensorGroup)
     """With tensor parallelism, the stages and replicas are made of groups of ranks."""
+    interleave: int = 1
 
     @staticmethod
     def of(
@@ -85,18 +87,40 @@ class Layout:
                     f"{replicas} replicas need {replicas * config.accumulate} microbatches per step with accumulate="
                     f"{config.accumulate}, got {config.step_microbatches}: each replica runs complete groups"
                 )
-            return Layout(config, len(layers), stages, replicas, loads=loads, group=group or TensorGroup())
+            layout = Layout(config, len(layers), stages, replicas, loads=loads, group=group or TensorGroup())
+            return replace(layout, interleave=config.interleave or layout._default_interleave(recovery))
         if config.accumulate > 1:
             raise ConfigError(
                 "accumulate is incompatible with swapped stages, which alternate microbatches: remove one"
             )
-        if config.interleave > 1:
+        if (config.interleave or 1) > 1:
             raise ConfigError("swapped stages and interleave cannot be combined: use one of them")
         single = world_size == 1 and not plus
         ranks = (config.stages or 1) * (config.replicas or 1) if single else world_size
         stages, replicas = choose_grid(ranks, config.stages, config.replicas)
         blocks = longest_run(kinds_of(layers)) if config.blocks is None else _given(config.blocks, len(layers))
         return Layout(config, len(layers), stages, replicas, True, config.shadows or plus, single, blocks)
+
+    def _default_interleave(self, recovery: Mode) -> int:
+        """An inexact recovery's result depends on the stages, so they are then left as they are."""
+        each, left = divmod(self.config.step_microbatches, self.replicas * self.config.accumulate)
+        if left or recovery != "exact" or self.schedule != "zero_bubble" or self.config.split is not None:
+            return 1
+        loads = self.loads or Loads([1.0] * self.layers, [0] * self.layers)
+        return loads.fastest_interleave(self.stages, each * self.config.accumulate)
+
+    @property
+    def schedule(self) -> ScheduleKind:
+        """The script's schedule, or else the fastest."""
+        return self.config.schedule or "zero_bubble"
+
+    def choices(self) -> str | None:
+        """The arguments that the script has left open, with their values. None without a pipeline."""
+        if self.stages == 1 or self.swap:
+            return None
+        split = [len(hop.layers) for hop in self.of_groups().paths[0].hops]
+        chosen = {"schedule": f'"{self.schedule}"', "interleave": self.interleave, "split": split}
+        return ", ".join(f"{name}={value}" for name, value in chosen.items() if getattr(self.config, name) is None)
 
     def training(self, division: Partition = INITIAL_PARTITION) -> Plan:
         """Return the plan of a training step."""
@@ -119,7 +143,7 @@ class Layout:
             stages=self.stages,
             replicas=self.replicas,
             microbatches=self.config.step_microbatches,
-            schedule=self.config.schedule,
+            schedule=self.schedule,
             split=self.config.split,
             shadows=self.shadows,
         )
@@ -149,9 +173,10 @@ class Layout:
         """A split that is clearly faster than the default, and needs more memory than that allows."""
         if self.config.split is not None or self.loads is None:
             return None
-        chunks = self.stages * self.config.interleave
-        fastest = partition(self.loads.work, chunks)
-        is_faster = self.loads.busiest(self.loads.split(chunks)) > WORTH_A_HINT * self.loads.busiest(fastest)
+        stages, loads = self.stages, self.loads
+        fastest = Loads(loads.work, [0] * self.layers).split(stages, self.config.interleave or 1)
+        default = loads.split(stages, self.interleave)
+        is_faster = loads.busiest(default, stages) > WORTH_A_HINT * loads.busiest(fastest, stages)
         return lengths(fastest) if is_faster else None
 
     def initial_stages(self) -> tuple[Stage, ...]:
@@ -160,18 +185,18 @@ class Layout:
 
     def _staged(self, stages: Sequence[Stage]) -> Plan:
         size = max(self.stages * self.replicas, *(rank + 1 for stage in stages for rank in stage.ranks))
-        return self.group.own_view(staged_plan(size, stages, self.config.schedule))
+        return self.group.own_view(staged_plan(size, stages, self.schedule))
 
     def _chain(self, microbatches: int, split: Sequence[int] | None) -> Plan:
         if split is None and self.loads is not None:
-            split = lengths(self.loads.split(self.stages * self.config.interleave))
+            split = lengths(self.loads.split(self.stages, self.interleave))
         plan = grid_plan(
             layers=self.layers,
             stages=self.stages,
             replicas=self.replicas,
             microbatches=microbatches,
-            interleave=self.config.interleave,
-            schedule=self.config.schedule,
+            interleave=self.interleave,
+            schedule=self.schedule,
             split=split,
         )
         return self.group.own_view(plan)

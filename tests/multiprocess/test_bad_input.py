@@ -81,7 +81,7 @@ def refused(run: jobs.Ended, *words: str) -> None:
         ("validation", "validate_every is set but no validation data"),
         ("validation kind", "data must be a map-style dataset .* got builtins.int"),
         ("clip", "clip_norm must be above 0, got 0.0"),
-        ("schedule", "schedule must be '1f1b' or 'gpipe', got 'zigzag'"),
+        ("schedule", "schedule must be 'zero_bubble', '1f1b' or 'gpipe', got 'zigzag'"),
         ("split", "split has 2 parts, but the plan has 1"),
         ("interleave", "interleave needs at least 2 stages"),
         ("device", "device must be 'cpu' or 'cuda', got 'tpu'"),

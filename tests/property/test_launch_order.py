@@ -27,7 +27,7 @@ def uneven_plan(rng):
         Stage(rng.randint(1, 3), tuple(ranks.pop() for _ in range(size)), parts(rng, microbatches, size))
         for size in sizes
     ]
-    return staged_plan(sum(sizes), stages, rng.choice(["1f1b", "1f1b", "gpipe"]))
+    return staged_plan(sum(sizes), stages, rng.choice(["zero_bubble", "1f1b", "gpipe"]))
 
 
 def test_no_uneven_plan_deadlocks_and_all_of_its_routes_are_connected_in_advance():
@@ -42,7 +42,7 @@ def test_no_uneven_plan_deadlocks_and_all_of_its_routes_are_connected_in_advance
             assert {route for route, _ in program} == routes_of(plan, rank, ties), seed
 
 
-@pytest.mark.parametrize("kind", ["1f1b", "gpipe"])
+@pytest.mark.parametrize("kind", ["zero_bubble", "1f1b", "gpipe"])
 def test_no_regular_schedule_deadlocks(kind):
     for stages, replicas, each in product(range(2, 7), (1, 2), range(2, 10)):
         layout = {"stages": stages, "replicas": replicas, "microbatches": each * replicas, "schedule": kind}

@@ -18,6 +18,7 @@ from holdfast.runtime.trainer.pipeline.swapped_schedule import Stop, weave
 from support.schedules import check, check_launches, consumer, programs_of, receives, send_order, sends
 
 thorough = settings(derandomize=True, deadline=None, max_examples=120)
+kinds = st.sampled_from(["zero_bubble", "1f1b", "gpipe"])
 
 
 def chain(ranks: list[int], edges: list[int]) -> Path:
@@ -52,7 +53,7 @@ def grids(draw: st.DrawFn) -> Plan:
         replicas=replicas,
         microbatches=draw(st.integers(replicas, 14)),
         interleave=interleave,
-        schedule=draw(st.sampled_from(["1f1b", "gpipe"])),
+        schedule=draw(kinds),
         split=split,
     )
 
@@ -67,7 +68,7 @@ def uneven_replicas(draw: st.DrawFn) -> Plan:
     ):
         cuts = sorted(draw(st.sets(st.integers(1, 5), min_size=length - 1, max_size=length - 1)))
         paths += [chain(list(range(first, first + length)), [0, *cuts, 6])] * len(block)
-    return Plan(sum(lengths), 6, tuple(paths), draw(st.sampled_from(["1f1b", "gpipe"])))
+    return Plan(sum(lengths), 6, tuple(paths), draw(kinds))
 
 
 @st.composite
@@ -81,7 +82,7 @@ def any_paths(draw: st.DrawFn) -> Plan:
         spans = pairwise([0, *cuts, layers])
         ways.append(Path(tuple(Hop(draw(st.integers(0, world_size - 1)), tuple(order[b:e])) for b, e in spans)))
     paths = draw(st.lists(st.sampled_from(ways), min_size=1, max_size=10))
-    return Plan(world_size, layers, tuple(paths), draw(st.sampled_from(["1f1b", "gpipe"])))
+    return Plan(world_size, layers, tuple(paths), draw(kinds))
 
 
 @st.composite
@@ -94,7 +95,7 @@ def checkfree_plus(draw: st.DrawFn) -> Plan:
         stages=stages,
         replicas=replicas,
         microbatches=draw(st.integers(2 * replicas, 14)),
-        schedule=draw(st.sampled_from(["1f1b", "gpipe"])),
+        schedule=draw(kinds),
         shadows=draw(st.booleans()),
     )
 
@@ -114,7 +115,7 @@ def asked(draw: st.DrawFn) -> tuple[Plan, Schedule]:
         forward_cost=draw(st.sampled_from([1.0, 0.0, 0.3, 5.0])),
         backward_cost=draw(st.sampled_from([2.0, 0.0, 0.7])),
         layer_costs=costs,
-        in_flight=limits if plan.schedule == "1f1b" else None,
+        in_flight=limits if plan.schedule != "gpipe" else None,
     )
     return plan, schedule
 
@@ -163,12 +164,15 @@ def clock(plan: Plan, schedule: Schedule, cost: Callable[[Action], float]) -> di
                 last = len(plan.paths[m].hops) - 1
                 if kind == "F":
                     needs = [Action("F", m, hop - 1)] if hop else []
+                elif kind == "W":
+                    needs = [Action("B", m, hop)]
                 else:
                     needs = [Action("B", m, hop + 1)] if hop < last else [Action("F", m, hop)]
                 if any(need not in times for need in needs):
                     break
                 start = max([free, *(times[need][1] for need in needs)])
-                times[action] = start, start + cost(action)
+                is_half = kind != "F" and Action("W", m, hop) in mine.actions
+                times[action] = start, start + (cost(replace(action, kind="B")) / 2 if is_half else cost(action))
                 free = times[action][1]
         assert len(times) > known, "deadlock"
     return times
@@ -242,6 +246,21 @@ def test_a_chain_takes_as_long_as_the_textbook_says(stages: int, microbatches: i
     plan = grid_plan(layers=stages, stages=stages, replicas=replicas, microbatches=microbatches * replicas)
     assert make_schedule(plan).makespan == (microbatches + stages - 1) * 3
     assert make_schedule(replace(plan, schedule="gpipe")).makespan == (microbatches + stages - 1) * 3
+
+
+@pytest.mark.parametrize(("stages", "microbatches"), [(2, 4), (4, 4), (4, 8), (8, 24)])
+@pytest.mark.parametrize("interleave", [1, 2, 4])
+def test_zero_bubble_waits_only_for_the_first_forwards_and_holds_no_more_than_1f1b(stages, microbatches, interleave):
+    layout = {"stages": stages, "replicas": 1, "microbatches": microbatches, "interleave": interleave}
+    plan = grid_plan(layers=stages * interleave, schedule="zero_bubble", **layout)
+    schedule = make_schedule(plan)
+    assert schedule.makespan == 3 * microbatches * interleave + stages - 1
+    assert [mine.peak_in_flight for mine in schedule.ranks] == [stages * interleave - at for at in range(stages)]
+
+
+def test_a_single_stage_postpones_nothing():
+    plan = grid_plan(layers=3, stages=1, replicas=2, microbatches=4, schedule="zero_bubble")
+    assert words(make_schedule(plan), 0) == "F0 B0 F1 B1"
 
 
 def test_1f1b_of_four_stages_as_it_is_drawn() -> None:

@@ -1,6 +1,7 @@
 """Checks the invariants of pipeline/schedule.py for a given schedule, independently of its algorithms."""
 
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from itertools import accumulate
 
 from holdfast.proto.planning.plan import Plan
@@ -21,6 +22,8 @@ def sends(plan: Plan, rank: int, action: Action) -> int | None:
 def _peer(plan: Plan, rank: int, action: Action, direction: int) -> int | None:
     hops = plan.paths[action.microbatch].hops
     assert hops[action.hop].rank == rank, f"{action} is not at rank {rank}"
+    if action.kind == "W":
+        return None
     at = action.hop + direction
     return hops[at].rank if 0 <= at < len(hops) and hops[at].rank != rank else None
 
@@ -52,6 +55,8 @@ def check(plan: Plan, schedule: Schedule, *, lookahead: int = 1) -> None:
     every = {Action("F", *visit) for visit in visits} | {Action("B", *visit) for visit in visits}
     assert len(schedule.ranks) == plan.world_size, "each rank needs one action list"
     place = {a: (rank, i) for rank, mine in enumerate(schedule.ranks) for i, a in enumerate(mine.actions)}
+    if plan.schedule == "zero_bubble":
+        every |= {Action("W", *visit) for visit in visits} & place.keys()
     assert place.keys() == every, "each action must occur exactly once"
     assert sum(len(mine.actions) for mine in schedule.ranks) == len(every), "each action must occur exactly once"
     pairs: set[tuple[int, int]] = set()
@@ -62,8 +67,10 @@ def check(plan: Plan, schedule: Schedule, *, lookahead: int = 1) -> None:
         assert len(mine.reap) == len(mine.actions), f"rank {rank}: `reap` needs one tuple for each action"
         assert len({j for _, j in reaped}) == len(reaped), f"rank {rank} reaps a send twice"
         assert all(0 <= j < i and targets[j] is not None for i, j in reaped), f"rank {rank} reaps what it did not send"
-        held = accumulate(1 if action.kind == "F" else -1 for action in mine.actions)
+        held = accumulate({"F": 1, "B": -1, "W": 0}[action.kind] for action in mine.actions)
         assert max(held, default=0) == mine.peak_in_flight, f"rank {rank}: peak_in_flight is wrong"
+        postponed = [replace(action, kind="B") for action in mine.actions if action.kind == "W"]
+        assert postponed == [action for action in mine.actions if action in postponed], "W must keep the order of B"
     for a, b in pairs:
         send_order(plan, schedule, a, b)
     _run_dry(plan, schedule, place, None)
@@ -77,7 +84,9 @@ def _run_dry(plan: Plan, schedule: Schedule, place: Mapping[Action, tuple[int, i
 
     def needs(action: Action) -> Iterator[Action]:
         last = len(plan.paths[action.microbatch].hops) - 1
-        if action.kind == "B":
+        if action.kind == "W":
+            yield Action("B", action.microbatch, action.hop)
+        elif action.kind == "B":
             yield Action("F", action.microbatch, action.hop)
             if action.hop < last:
                 yield Action("B", action.microbatch, action.hop + 1)

@@ -101,7 +101,7 @@ _TENSORS_AND_MODULES: Final = (
     Use(_BOTH, "torch.overrides", "_get_current_function_mode_stack"),
     Use((TRAINER,), "torch.overrides", "_pop_mode_temporarily"),
     Use((TRAINER,), "torch.utils._python_dispatch", "_disable_current_modes"),
-    Use((TRAINER,), "torch.utils.checkpoint", "_checkpoint_hook"),
+    Use((TRAINER,), "torch.utils.checkpoint", "_checkpoint_hook _Holder"),
     Use((TRAINER,), "torch:Tensor", "_backward_hooks _post_accumulate_grad_hooks"),
     Use((TRAINER,), "torch.optim.optimizer", "_global_optimizer_pre_hooks _global_optimizer_post_hooks"),
     Use((TRAINER,), "torch.optim:Optimizer", "self._optimizer_step_pre_hooks self._optimizer_step_post_hooks"),

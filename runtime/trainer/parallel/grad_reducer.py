@@ -145,7 +145,8 @@ class GradientReducer:
     def collecting(self, microbatch: int, layers: Collection[int]) -> Iterator[None]:
         """Wrap one microbatch's backward pass through these layers, and collect their parameters' gradients."""
         entries = [entry for entry in self._entries if entry.slots[0][0] in layers]
-        seen: list[list[int]] = [[] for _ in entries]
+        # The first half of a split backward pass has left some gradients.
+        seen = [[id(one) for one in entry.bucket.parameters if one.grad is not None] for entry in entries]
         taken: set[int] = set()
 
         def arrived(index: int, parameter: torch.Tensor) -> None:

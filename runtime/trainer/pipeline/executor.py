@@ -51,6 +51,7 @@ from ..parallel.tensor_group import TensorGroup
 from ..parallel.zero1 import Key, Shards
 from .custom_backward import custom_function_in, nodes_of
 from .evidence import Checked, Evidence
+from .postponed import Backwards, Room, Visit
 from .schedule import Action, RankSchedule
 
 LossFn = Callable[[Any, Any], Any]
@@ -165,6 +166,8 @@ class Executor:
         self._seconds: dict[int, float] = {}
         self._latest: dict[int, float] = {}
         self._unread: LayerTimer | None = None
+        self._splits = {(action.microbatch, action.hop) for action in schedule.actions if action.kind == "W"}
+        self._room = Room(device)
         self._wire: Wire | None = None
         self._group: Group | None = None
         self.custom_backward = _HOOK if model is not None and model.weighting.hooks_tensors else None
@@ -286,6 +289,8 @@ class _Run:
         self.returned: dict[tuple[int, int], Gradients] = {}
         self.outcome = Outcome()
         self.timer = LayerTimer(executor._device)
+        collecting = _uncollected if reducer is None or executor._shards is not None else reducer.collecting
+        self.backwards = Backwards(collecting, self.timer, executor._room.nbytes)
         self.read_early: dict[int, tuple[Any, Any]] = {}
         self.targets: StepTargets | None = None
         self.mean_count = 1.0
@@ -363,13 +368,7 @@ class _Run:
                 continue
             for earlier in x._schedule.reap[index] if self.train else ():
                 self.settle(earlier)
-            self.running.microbatch = action.microbatch
-            if action.kind == "F":
-                self.forward(index, action)
-            else:
-                self.backward(index, action)
-            if self.walk is not None and (action.kind == "B" or not self.train):
-                self.walk.end_round()
+            self.perform(index, action)
         self.idle_rounds()
         self.start_transfers(len(actions))
         for index in sorted(self.sends):
@@ -379,7 +378,21 @@ class _Run:
             return self.outcome.on_host()
         x._read_timer()
         x._unread = self.timer
+        if x._splits:
+            x._room.measure(self.backwards.used_bytes)
         return self.outcome
+
+    def perform(self, index: int, action: Action) -> None:
+        self.running.microbatch = action.microbatch
+        if action.kind == "F":
+            self.forward(index, action)
+        elif action.kind == "B":
+            self.backward(index, action)
+        else:
+            self.x._lease.renew(Phase.BACKWARD)
+            self.backwards.finish(self.visit(action))
+        if self.walk is not None and (action.kind == "B" or not self.train):
+            self.walk.end_round()
 
     def idle_rounds(self) -> None:
         """Take part in the collectives of the rounds in which only other replicas have a microbatch."""
@@ -621,17 +634,13 @@ class _Run:
                 gradients = tuple(gradient if exists else None for gradient, exists in self.received(action))
         x._lease.renew(Phase.BACKWARD)
         x._injector.at("backward", self.step, microbatch)
-        held, began = self.held.pop((microbatch, action.hop)), self.timer.begin()
-        assert self.reducer is not None
-        with self.reducer.collecting(microbatch, hops[action.hop].layers) if self.walk is None else nullcontext():
-            if held.loss is None:
-                tracked = [t for t in held.outputs if t.requires_grad]
-                used = [(t, g) for t, g in zip(tracked, gradients, strict=True) if g is not None]
-                torch.autograd.backward([t for t, _ in used], [g for _, g in used])
-            elif held.loss.requires_grad:  # a loss may return a constant for a microbatch whose count is 0
-                divisor = self.outcome.divisor
-                held.loss.backward(torch.full_like(held.loss, self.scaler.scale_for(divisor) / divisor))
-        self.timer.backward(hops[action.hop].layers, began)
+        held = self.held.pop((microbatch, action.hop))
+        self.backwards.run(
+            self.visit(action),
+            *self.roots(held, gradients),
+            may_split=(microbatch, action.hop) in x._splits,
+            has_hooks=x.custom_backward == _HOOK,
+        )
         if action.hop > 0:
             inputs = tuple(t for t in held.inputs if t.requires_grad)
             outgoing = tuple(t.grad for t in inputs)
@@ -642,6 +651,20 @@ class _Run:
                 self.returned[microbatch, action.hop - 1] = outgoing
             else:
                 self.sends[index] = self.wire.send_backward(outgoing, inputs, dst, microbatch, action.hop)
+
+    def roots(self, held: Held, gradients: Gradients) -> tuple[list[torch.Tensor], list[torch.Tensor]]:
+        """Return the tensors at which a hop's backward pass starts, and their gradients."""
+        if held.loss is None:
+            tracked = [t for t in held.outputs if t.requires_grad]
+            used = [(t, g) for t, g in zip(tracked, gradients, strict=True) if g is not None]
+            return [t for t, _ in used], [g for _, g in used]
+        if not held.loss.requires_grad:  # a loss may return a constant for a microbatch whose count is 0
+            return [], []
+        divisor = self.outcome.divisor
+        return [held.loss], [torch.full_like(held.loss, self.scaler.scale_for(divisor) / divisor)]
+
+    def visit(self, action: Action) -> Visit:
+        return Visit(action.microbatch, self.x._plan.paths[action.microbatch].hops[action.hop].layers)
 
 
 class _Crossed(torch.autograd.Function):
@@ -659,6 +682,11 @@ class _Crossed(torch.autograd.Function):
 def _crossed(tensor: torch.Tensor) -> torch.Tensor:
     found: torch.Tensor = _Crossed.apply(tensor)
     return found
+
+
+def _uncollected(microbatch: int, layers: Collection[int]) -> AbstractContextManager[None]:
+    """With ZeRO-2 and ZeRO-3, the walk through the layers collects each one's gradients."""
+    return nullcontext()
 
 
 def _collect(collector: Collector, running: InPass, layer: int) -> None:

@@ -16,6 +16,8 @@ separately. The algorithm depends on the paths:
   result is about as short as the schedule of a single order.
 - "1f1b" with any other paths (rerouted or uneven): greedy list scheduling with a limit on each rank's forwards in
   flight. Actions nearest to the loss go first. Ties go to the oldest microbatch, or rotate evenly over the routes.
+- "zero_bubble": the order of "1f1b", in which a backward pass (B) leaves its weights' gradients to a later action (W).
+  A rank runs its oldest W when it would wait, or when too many are pending. Interleaving has a shorter warm-up.
 - "gpipe": the same greedy algorithm without limits, and with no backward on a rank before its last forward. Backwards
   run in ascending microbatch order, not in reverse, so that siblings in the gradient tree are merged early.
 
@@ -52,9 +54,12 @@ INTERLEAVED_MAX = 1.1
 
 @dataclass(frozen=True, slots=True)
 class Action:
-    """One forward ("F") or backward ("B") pass of a microbatch. `hop` is an index into the microbatch's path."""
+    """One pass of a microbatch: forward ("F"), backward ("B"), or the weight gradients that B has left ("W").
 
-    kind: Literal["F", "B"]
+    `hop` is an index into the microbatch's path. A B without a W computes all gradients.
+    """
+
+    kind: Literal["F", "B", "W"]
     microbatch: int
     hop: int
 
@@ -109,10 +114,13 @@ def make_schedule(
         if plan.schedule == "gpipe":
             orders.update(_Greedy(work, ranks, microbatches, None).run()[1])
         elif rounds is not None and not ranks & limits.keys():
-            orders.update(_classical(work, *rounds, microbatches))
+            orders.update(_classical(work, *rounds, microbatches, lean=plan.schedule == "zero_bubble"))
         else:
             interleaved = None if ranks & limits.keys() else _interleaved(work, len(ranks), microbatches)
             orders.update(interleaved or _least_memory(work, microbatches, limits))
+        if plan.schedule == "zero_bubble" and len(ranks) > 1:
+            orders.update(_with_weight_passes(work, {rank: orders[rank] for rank in ranks}))
+    work = work.split(action for order in orders.values() for action in order)
     starts, ends = _replay(work, orders)
     launches = _launches(work, orders, starts, ends)
     ranks_done = tuple(
@@ -126,8 +134,8 @@ def make_schedule(
 class _Work:
     """A plan's visits, that is, its (microbatch, hop) pairs, numbered in that order.
 
-    Action 2x is the forward of visit x, and action 2x + 1 is its backward. Actions are plain integers because the
-    greedy planner handles each one about ten times.
+    Action 2x is the forward of visit x, action 2x + 1 is its backward, and action ~x is its W. Actions are plain
+    integers because the greedy planner handles each one about ten times.
     """
 
     first: tuple[int, ...]
@@ -161,8 +169,21 @@ class _Work:
             tick=costs[dearest] / ticks[dearest] if dearest is not None and ticks[dearest] else 0.0,
         )
 
+    def split(self, actions: Iterable[int]) -> _Work:
+        """Halve each backward whose W is among `actions`. A W takes as long as the rest of its backward."""
+        ticks = list(self.ticks)
+        for backward in (2 * ~action + 1 for action in actions if action < 0):
+            ticks[backward] = max(1, ticks[backward] // 2)
+        return replace(self, ticks=tuple(ticks))
+
+    def duration(self, action: int) -> int:
+        """The ticks of any action."""
+        return self.ticks[2 * ~action + 1 if action < 0 else action]
+
     def before(self, action: int) -> int | None:
-        """Return the action whose result this one needs. A backward also implicitly needs its own forward."""
+        """Return the action whose result this one needs. Its visit's earlier actions are implied."""
+        if action < 0:
+            return None
         visit, backward = divmod(action, 2)
         if backward:
             return action + 2 if self.left[visit] else action - 1
@@ -170,6 +191,8 @@ class _Work:
 
     def after(self, action: int) -> int | None:
         """The action that needs this one's result."""
+        if action < 0:
+            return None
         visit, backward = divmod(action, 2)
         if backward:
             return action - 2 if self.hop[visit] else None
@@ -185,6 +208,8 @@ class _Work:
 
     def public(self, action: int) -> Action:
         """Convert an action's number to an Action."""
+        if action < 0:
+            return Action("W", self.microbatch[~action], self.hop[~action])
         visit, backward = divmod(action, 2)
         return Action("B" if backward else "F", self.microbatch[visit], self.hop[visit])
 
@@ -217,13 +242,14 @@ def _rounds(plan: Plan, microbatches: Sequence[int]) -> tuple[list[tuple[int, in
 
 
 def _classical(
-    work: _Work, runs: Sequence[tuple[int, int]], stages: int, microbatches: Sequence[int]
+    work: _Work, runs: Sequence[tuple[int, int]], stages: int, microbatches: Sequence[int], *, lean: bool
 ) -> dict[int, list[int]]:
     """Classical 1F1B: warm up, alternate, drain. With several rounds, microbatches run in groups of `stages`.
 
     An incomplete last group is padded with dummy microbatches, which are then removed from the lists. Removing actions
     cannot introduce a deadlock or reorder messages. Without the padding, Megatron's order for such a group can
-    deadlock.
+    deadlock. Megatron's warm-up leaves time for transfers. A `lean` one leaves that to the W actions, and no rank then
+    holds more activations than the first one does without interleaving.
     """
     rounds = len(runs) // stages
     slots = [*microbatches, *[None] * (-len(microbatches) % stages)]
@@ -242,7 +268,7 @@ def _classical(
     orders: dict[int, list[int]] = {}
     for stage in range(stages):
         follow = stages - 1 - stage
-        warm_up = min(len(forwards), follow if rounds == 1 else 2 * follow + (rounds - 1) * stages)
+        warm_up = min(len(forwards), (follow if rounds == 1 or lean else 2 * follow) + (rounds - 1) * stages)
         order = orders[runs[stage][0]] = []
         for turn in range(len(forwards) + warm_up):
             if turn < len(forwards):
@@ -401,27 +427,61 @@ class _Greedy:
         self._queues[self._work.rank[action >> 1]][self._work.queue(action)].append(action)
 
 
-def _replay(work: _Work, orders: Mapping[int, Sequence[int]]) -> tuple[dict[int, int], dict[int, int]]:
-    """Return each action's start and end tick if it runs as early as possible. This defines the global order."""
+def _with_weight_passes(work: _Work, orders: Mapping[int, Sequence[int]]) -> dict[int, list[int]]:
+    """Add the W actions to the orders of one group of ranks."""
+    every = [~(action >> 1) for order in orders.values() for action in order if action & 1]
+    starts, _ = _replay(work.split(every), orders, pending_max=len(orders))
+    found: dict[int, list[int]] = {rank: [] for rank in orders}
+    for action in sorted(starts, key=starts.__getitem__):
+        order = found[work.rank[~action if action < 0 else action >> 1]]
+        is_useless = action < 0 and order[-1] == 2 * ~action + 1 and work.after(order[-1]) is None
+        if not is_useless:  # No rank waits for the B of a first hop.
+            order.append(action)
+    return found
+
+
+def _replay(
+    work: _Work, orders: Mapping[int, Sequence[int]], pending_max: int = 0
+) -> tuple[dict[int, int], dict[int, int]]:
+    """Return each action's start and end tick if it runs as early as possible. This defines the global order.
+
+    With `pending_max`, each backward leaves a W. It runs when its rank would wait for at least half of its duration, or
+    once that many are pending.
+    """
     starts: dict[int, int] = {}
     ends: dict[int, int] = {}
     done = dict.fromkeys(orders, 0)
     free = dict.fromkeys(orders, 0)
+    pending: dict[int, deque[int]] = {rank: deque() for rank in orders}
+
+    def run(rank: int, action: int, earliest: int = 0) -> None:
+        starts[action] = max(free[rank], earliest)
+        ends[action] = free[rank] = starts[action] + work.duration(action)
+
     ready = deque(orders)
     while ready:
         rank = ready.popleft()
-        order = orders[rank]
+        order, postponed = orders[rank], pending[rank]
         while done[rank] < len(order):
             action = order[done[rank]]
             before, after = work.before(action), work.after(action)
             if before is not None and before not in ends:
                 break
-            starts[action] = max(free[rank], 0 if before is None else ends[before])
-            ends[action] = free[rank] = starts[action] + work.ticks[action]
+            arrival = 0 if before is None else ends[before]
+            while postponed and (
+                len(postponed) >= pending_max or 2 * (arrival - free[rank]) >= work.duration(postponed[0])
+            ):
+                run(rank, postponed.popleft())
+            run(rank, action, arrival)
+            if pending_max and action & 1:
+                postponed.append(~(action >> 1))
             done[rank] += 1
             if after is not None and work.rank[after >> 1] != rank:
                 ready.append(work.rank[after >> 1])
     assert all(done[rank] == len(order) for rank, order in orders.items()), "the order deadlocks"
+    for rank, postponed in pending.items():
+        for action in postponed:
+            run(rank, action)
     return starts, ends
 
 
@@ -449,5 +509,5 @@ def _rank_schedule(
         after = work.after(action)
         if after is not None and work.rank[after >> 1] != work.rank[action >> 1]:
             heapq.heappush(sent, (ends[after], index))
-    held = accumulate(-1 if action & 1 else 1 for action in order)
+    held = accumulate(-1 if action & 1 else 1 for action in order if action >= 0)
     return RankSchedule(tuple(work.public(action) for action in order), tuple(reap), max(held, default=0))

@@ -1,0 +1,100 @@
+"""Holds the weight gradients that a rank's backward passes have postponed, within the memory that its device has left.
+
+The schedule says when a W is due. W does not communicate and changes no bit, so a rank that lacks memory runs it
+earlier, or does not split the pass at all, without notifying any other rank.
+"""
+
+import math
+from collections.abc import Callable, Collection, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from typing import Final
+
+import torch
+
+from ...base.device.backend import spare_bytes
+from ...base.rank.layer_timer import LayerTimer
+from .split_backward import SplitBackward
+
+_ROOM_MIN_BYTES: Final = 64 << 20
+_MEASURED_AFTER: Final = 2
+"""The steps after which a device's spare memory is known, since the first update allocates the optimizer's state."""
+
+
+@dataclass(frozen=True, slots=True)
+class Visit:
+    """A microbatch at one hop."""
+
+    microbatch: int
+    layers: tuple[int, ...]
+
+
+class Room:
+    """The memory for postponed weight gradients: half of what an accelerator would have left without them."""
+
+    def __init__(self, device: torch.device) -> None:
+        self._device = device
+        self._steps = 0
+        self.nbytes = math.inf if device.type == "cpu" else _ROOM_MIN_BYTES
+
+    def measure(self, used_bytes: int) -> None:
+        """Call this after a step's passes, with the most that they have taken."""
+        self._steps += 1
+        if self._device.type != "cpu" and self._steps >= _MEASURED_AFTER:
+            self.nbytes = max(_ROOM_MIN_BYTES, (spare_bytes(self._device) + used_bytes) // 2)
+
+
+class Backwards:
+    """The backward passes of one step. `collecting` wraps the computation of a visit's weight gradients."""
+
+    def __init__(
+        self,
+        collecting: Callable[[int, Collection[int]], AbstractContextManager[None]],
+        timer: LayerTimer,
+        room_bytes: float,
+    ) -> None:
+        self._collecting = collecting
+        self._timer = timer
+        self._room_bytes = room_bytes
+        self._pending: dict[Visit, SplitBackward] = {}  # oldest first
+        self.used_bytes = 0
+        """The most that was pending."""
+
+    def run(
+        self,
+        visit: Visit,
+        roots: Sequence[torch.Tensor],
+        gradients: Sequence[torch.Tensor],
+        *,
+        may_split: bool,
+        has_hooks: bool,
+    ) -> None:
+        """B. `has_hooks` means that the script has hooks on tensors, which may modify a gradient in place."""
+        split = SplitBackward.of(roots) if may_split else SplitBackward()
+        if split.nodes and split.nbytes <= self._room_bytes:
+            while self._pending_bytes() + split.nbytes > self._room_bytes:
+                self.finish(next(iter(self._pending)))
+            began = self._timer.begin()
+            split.run(roots, gradients, has_hooks=has_hooks)
+            self._pending[visit] = split
+            self.used_bytes = max(self.used_bytes, self._pending_bytes())
+        else:
+            # A sum that is not a tree needs each layer's microbatches in the schedule's order.
+            for earlier in [other for other in self._pending if not {*other.layers}.isdisjoint(visit.layers)]:
+                self.finish(earlier)
+            began = self._timer.begin()
+            with self._collecting(visit.microbatch, visit.layers):
+                torch.autograd.backward(roots, gradients)
+        self._timer.backward(visit.layers, began)
+
+    def finish(self, visit: Visit) -> None:
+        """W, unless it has already run."""
+        if (split := self._pending.pop(visit, None)) is not None:
+            began = self._timer.begin()
+            split.restore()
+            with self._collecting(visit.microbatch, visit.layers):
+                split.finish()
+            self._timer.backward(visit.layers, began)
+
+    def _pending_bytes(self) -> int:
+        return sum(split.nbytes for split in self._pending.values())

@@ -1,0 +1,159 @@
+"""A split backward pass gives autograd's bits, and postpones exactly the weights that one product uses."""
+
+import gc
+import weakref
+from functools import partial
+
+import pytest
+import torch
+from torch import nn
+from torch.nn import functional as F
+from torch.utils.checkpoint import CheckpointPolicy, checkpoint, create_selective_checkpoint_contexts
+
+from holdfast import ConfigError
+from holdfast.examples.model import Block, DecoderConfig
+from holdfast.runtime.trainer.pipeline.split_backward import SplitBackward
+
+WIDTH = 48
+
+
+class Overwrites(torch.autograd.Function):
+    """Like a fused kernel, it writes its result into the gradient that it receives, and autograd does not see that."""
+
+    @staticmethod
+    def forward(ctx, x):
+        return x * 3
+
+    @staticmethod
+    def backward(ctx, gradient):
+        gradient.data.mul_(3)
+        return gradient
+
+
+class Model(nn.Module):
+    def __init__(self, forward):
+        super().__init__()
+        torch.manual_seed(0)
+        self.a, self.b, self.c = nn.Linear(WIDTH, WIDTH), nn.Linear(WIDTH, WIDTH, bias=False), nn.Linear(WIDTH, WIDTH)
+        self.matrix = nn.Parameter(torch.randn(WIDTH, WIDTH))
+        self.block = Block(DecoderConfig(dim=WIDTH, layers=1, heads=2, dropout=0.1))
+        self.register_buffer("memory", torch.randn(5, WIDTH))
+        self.forward = partial(forward, self)
+
+
+def overwritten(m, x):
+    early = Overwrites.apply(m.a(x))
+    return (m.b(x) + early).sin()
+
+
+def selective(m, x):
+    def keep_products(context, operator, *args, **kwargs):
+        is_product = operator is torch.ops.aten.mm.default
+        return CheckpointPolicy.MUST_SAVE if is_product else CheckpointPolicy.PREFER_RECOMPUTE
+
+    contexts = partial(create_selective_checkpoint_contexts, keep_products)
+    return checkpoint(m.block, x, use_reentrant=False, context_fn=contexts)
+
+
+def offloaded(m, x):
+    with torch.autograd.graph.save_on_cpu():
+        return m.b(m.a(x))
+
+
+def penalty(m, x):
+    y = m.b(m.a(x).tanh())
+    return m.c(y + torch.autograd.grad(y.sum(), x, create_graph=True)[0])
+
+
+CASES = {  # the forward, and how many weights are postponed
+    "a block": (lambda m, x: m.block(x), 7),
+    "a checkpoint": (lambda m, x: checkpoint(m.block, x, use_reentrant=False), 7),
+    "nested checkpoints": (
+        lambda m, x: checkpoint(lambda x: m.a(checkpoint(m.block, x, use_reentrant=False)), x, use_reentrant=False),
+        8,
+    ),
+    "a selective checkpoint": (selective, 7),
+    "a reentrant checkpoint": (lambda m, x: m.a(checkpoint(m.block, x, use_reentrant=True)), 0),
+    "saved tensors on the host": (offloaded, 2),
+    "a compiled block": (lambda m, x: m.a(torch.compile(m.block, backend="aot_eager")(m.b(x))), 2),
+    "one weight three times": (lambda m, x: m.b(m.a(m.a(m.a(x)))), 1),
+    "a weight in a penalty": (lambda m, x: m.b(m.a(x)) + m.b.weight.square().sum(), 1),
+    "a gradient in the forward": (penalty, 1),
+    "an input with gaps": (lambda m, x: m.b(m.a(x.transpose(0, 1)[::2]).transpose(0, 1)), 2),
+    "a matrix that is not transposed": (lambda m, x: x @ m.matrix, 1),
+    "a scaled product": (lambda m, x: torch.addmm(m.a.bias, x[0], m.matrix, alpha=2), 0),
+    "a slice of a weight": (lambda m, x: F.linear(x, m.a.weight[:8]), 0),
+    "a result that is modified in place": (lambda m, x: m.b(m.a(x).relu_()).mul_(2), 2),
+    "a buffer as the input": (lambda m, x: x[:, :5] * m.a(m.memory) * m.b(m.memory), 1),
+    "a kernel that overwrites its gradient": (overwritten, 2),
+}
+
+
+def passes(forward, dtype, *, split):
+    """Return the gradients of an input and of all parameters, and the number of postponed weights."""
+    model = Model(forward)
+    x = torch.randn(2, 16, WIDTH, requires_grad=True)
+    with torch.autocast("cpu", dtype=dtype, enabled=dtype is not None):
+        y = model(x.view_as(x))
+    gradient = torch.randn_like(y)
+    found = SplitBackward.of([y]) if split else SplitBackward()
+    if postponed := len(found.nodes):
+        found.run([y], [gradient])
+        assert all(parameter.grad is None for parameter in model.parameters())
+        sent = x.grad.clone()
+        model.memory.add_(1)
+        found.restore()
+        found.finish()
+        assert torch.equal(sent, x.grad)
+    else:
+        y.backward(gradient)
+    return [x.grad, *(parameter.grad for parameter in model.parameters())], postponed
+
+
+@pytest.mark.parametrize("dtype", [None, torch.bfloat16])
+@pytest.mark.parametrize("case", CASES)
+def test_every_gradient_has_the_bits_and_the_strides_of_one_pass(case, dtype):
+    forward, expected = CASES[case]
+    plain, _ = passes(forward, dtype, split=False)
+    split, postponed = passes(forward, dtype, split=True)
+    assert postponed == expected
+    torch.testing.assert_close(split, plain, rtol=0, atol=0, check_stride=True)
+
+
+def test_the_hooks_of_a_weight_run_once_and_in_the_second_half():
+    model, calls = nn.Linear(4, 4, bias=False), []
+    model.weight.register_hook(lambda gradient: calls.append("gradient") or gradient * 0)
+    model.weight.register_post_accumulate_grad_hook(lambda _: calls.append("accumulated"))
+    y = model(torch.ones(2, 4, requires_grad=True))
+    split = SplitBackward.of([y])
+    split.run([y], [torch.ones_like(y)])
+    assert calls == []
+    split.finish()
+    assert calls == ["gradient", "accumulated"]
+    assert not model.weight.grad.any()
+
+
+def test_a_checkpoint_is_recomputed_once_and_only_the_operands_stay_in_memory():
+    model, inner = nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Sigmoid(), nn.Linear(8, 4)), []
+    model[1].register_forward_hook(lambda _, __, output: inner.append(weakref.ref(output.untyped_storage())))
+    model[2].register_forward_hook(lambda _, __, output: inner.append(weakref.ref(output.untyped_storage())))
+    y = checkpoint(model, torch.ones(2, 4, requires_grad=True), use_reentrant=False)
+    split = SplitBackward.of([y])
+    assert split.nbytes == 4 * (2 * 2 * (4 + 8) + 8 + 4)
+    gc.disable()
+    try:
+        split.run([y], [torch.ones_like(y)])
+        assert [storage() is not None for storage in inner] == [False, False, False, True]
+        split.finish()
+        assert [storage() is not None for storage in inner] == [False] * 4
+    finally:
+        gc.enable()
+
+
+def test_an_operand_that_changes_between_the_halves_is_refused():
+    y = nn.Linear(4, 4)(torch.ones(2, 4, requires_grad=True))
+    split, gradient = SplitBackward.of([y]), torch.ones_like(y)
+    split.run([y], [gradient])
+    gradient.add_(1)
+    with pytest.raises(ConfigError, match='pass schedule="1f1b"'):
+        split.finish()
