@@ -38,7 +38,9 @@ def overhead(model: ModelShape, training: Training, layout: Layout, host_ranks: 
     work = work_of(model, training, layout)
     stages = layers_by_stage(split_of(model, training, layout), layout.stages)
     busiest = max(sum(work[layer] for layer in stage) for stage in stages)
-    elapsed = rounds * busiest + (sum(work) - busiest) / (3 * training.interleave)  # Only forward passes leave gaps.
+    # Weight gradients fill all gaps but those of the first forward passes, unless the microbatches are too few.
+    filled = rounds * busiest + (sum(work) - busiest) / (3 * training.interleave)
+    elapsed = max(filled, (2 * sum(work) + (2 * rounds - 1) * busiest / training.interleave) / 3)
     traffic = (_traffic(model, training, layout, host_ranks, stage=stage, rounds=rounds) for stage in stages)
     host_bytes, network_bytes = max(traffic, key=lambda sent: _transfer_s(*sent))
     product_s = 2 * training.tokens / FLOPS

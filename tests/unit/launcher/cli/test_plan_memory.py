@@ -2,7 +2,7 @@
 
 import itertools
 import json
-from dataclasses import asdict
+from dataclasses import asdict, replace
 
 import pytest
 import torch
@@ -107,7 +107,8 @@ def test_deep_pipelines_and_slices_across_hosts_are_slow():
     def cost(*layout):
         return overhead(model, Training(4096, 2, 2), Layout(*layout), 8)
 
-    assert cost(64, 1, 1, 0).bubble == pytest.approx(63 / (63 + 8))
+    deep = grid_plan(layers=64, stages=64, replicas=1, microbatches=8, schedule="zero_bubble")
+    assert cost(64, 1, 1, 0).bubble == pytest.approx(1 - 3 * 8 / make_schedule(deep).makespan)
     assert cost(1, 8, 8, 1).slowdown < cost(1, 16, 4, 1).slowdown < cost(64, 1, 1, 0).slowdown
     assert cost(1, 1, 8, 3).network_bytes == 0
     # In each round, half of the model leaves a host once as gradients and twice as weights.
@@ -149,7 +150,7 @@ def test_the_default_split_is_within_five_percent_of_the_best_by_the_scheduler(n
 
     def step(split):
         plan = grid_plan(layers=len(work), stages=stages, replicas=1, microbatches=4 * stages, split=split)
-        return make_schedule(plan, layer_costs=work).makespan
+        return make_schedule(replace(plan, schedule="zero_bubble"), layer_costs=work).makespan
 
     def candidates():  # The blocks are equal, so the best split has stages of equal length between its ends.
         for first, last in itertools.product(range(len(work) // stages - 1, len(work) // stages + 4), range(1, 23)):
@@ -183,6 +184,7 @@ def test_interleaving_recomputation_and_a_chunked_loss_change_the_estimate():
     runs = split_of(model, Training(4096, 2, 2, interleave=4), layout)
     work = work_of(model, Training(4096, 2, 2), layout)
     plan = grid_plan(layers=82, stages=4, replicas=1, microbatches=8, interleave=4, split=lengths(runs))
+    plan = replace(plan, schedule="zero_bubble")
     assert interleaved.bubble == pytest.approx(
         1 - 2 * 3 * sum(work) / make_schedule(plan, layer_costs=work).makespan, abs=0.04
     )

@@ -11,6 +11,7 @@ import torch
 from torch import nn
 
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.planning.default_split import Loads
 from holdfast.proto.planning.planner import grid_plan
 from holdfast.runtime.trainer.config import TrainerConfig
 from holdfast.runtime.trainer.layout import Layout, kinds_of
@@ -18,6 +19,7 @@ from holdfast.runtime.trainer.pipeline.swapped_plan import alone, swapped_plan
 
 LAYERS = [lambda: nn.Embedding(9, 4), *[lambda: nn.Linear(4, 4)] * 8, lambda: nn.Linear(4, 9)]
 SWAPPED: dict[str, Any] = {"layers": 10, "blocks": range(1, 9), "stages": 4, "replicas": 1, "microbatches": 6}
+SWAPPED["schedule"] = "zero_bubble"
 
 
 def config(**arguments: Any) -> TrainerConfig:
@@ -172,3 +174,34 @@ def test_a_layer_that_cannot_be_built_is_refused_in_one_line() -> None:
     with pytest.raises(ConfigError, match=r"layer 1 cannot be built: RuntimeError: .*") as refused:
         kinds_of([nn.Tanh, lambda: nn.Linear(-1, 2)])
     assert "\n" not in str(refused.value)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "recovery", "chosen"),
+    [
+        ({}, "exact", 'schedule="zero_bubble", interleave=2, split=[3, 3, 2, 2]'),
+        ({"microbatches": 5}, "exact", 'schedule="zero_bubble", interleave=1, split=[5, 5]'),
+        ({"microbatches": 64}, "exact", 'schedule="zero_bubble", interleave=1, split=[5, 5]'),
+        ({}, "neighbours", 'schedule="zero_bubble", interleave=1, split=[5, 5]'),
+        ({"split": [4, 6]}, "exact", 'schedule="zero_bubble", interleave=1'),
+        ({"schedule": "1f1b"}, "exact", "interleave=1, split=[5, 5]"),
+        ({"stages": 1}, "exact", None),
+    ],
+)
+def test_the_layout_chooses_what_the_script_leaves_open(arguments, recovery, chosen):
+    assert Layout.of(config(**{"microbatches": 4} | arguments), LAYERS, 2, recovery).choices() == chosen
+
+
+def test_interleaved_chunks_balance_the_stages_around_a_large_head():
+    loads = Loads([0.4, *[1.0] * 30, 8.0], [0] * 32)
+    assert loads.fastest_interleave(2, 4) > 1
+    for interleave in (2, 3, 4):
+        assert loads.busiest(loads.split(2, interleave), 2) == pytest.approx(19.4)
+
+
+def test_the_default_interleaving_keeps_each_stage_within_its_memory():
+    sizes = [16 << 30, *[1 << 30] * 16]
+    assert Loads([1.0] * 17, [0] * 17).fastest_interleave(2, 4) > 1
+    loads = Loads([1.0] * 17, sizes)
+    runs = loads.split(2, loads.fastest_interleave(2, 4))
+    assert sum(sum(sizes[begin:end]) for begin, end in runs[::2]) <= 1.25 * (16 << 30)
