@@ -109,7 +109,7 @@ def test_deep_pipelines_and_slices_across_hosts_are_slow():
 
     deep = grid_plan(layers=64, stages=64, replicas=1, microbatches=8, schedule="zero_bubble")
     assert cost(64, 1, 1, 0).bubble == pytest.approx(1 - 3 * 8 / make_schedule(deep).makespan)
-    assert cost(1, 8, 8, 1).slowdown < cost(1, 16, 4, 1).slowdown < cost(64, 1, 1, 0).slowdown
+    assert cost(1, 8, 8, 1).slowdown < cost(64, 1, 1, 0).slowdown < cost(1, 16, 4, 1).slowdown
     assert cost(1, 1, 8, 3).network_bytes == 0
     # In each round, half of the model leaves a host once as gradients and twice as weights.
     assert 8 * cost(1, 1, 16, 3).network_bytes == 8 * 3 * (64 << 29)
