@@ -73,7 +73,7 @@ class SplitBackward:
         if any(root.grad_fn is None for root in roots):
             return SplitBackward()
         uses, edges = _graph(roots)
-        functions = {node._forward_cls for node in edges if isinstance(node, torch.autograd.function.BackwardCFunction)}
+        functions = {kind._forward_cls for kind in {*map(type, edges)} if hasattr(kind, "_forward_cls")}
         if any(map(_needs_complete_pass, functions)):
             return SplitBackward()
         by_weight = {
