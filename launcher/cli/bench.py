@@ -27,6 +27,7 @@ class Row(NamedTuple):
 BENCHMARKS: Final = {
     "lost_time": {
         "job": Row("recovery.job:main", "an entire job under the recommended command, against torchrun"),
+        "lost_host": Row("recovery.lost_host:lost_host", "a lost host on a slow network, against 0.8.0 (needs root)"),
     },
     "step_cost": {
         "step_cost": Row("throughput.step_cost:main", "a step with the recommended command, against torchrun"),
@@ -102,8 +103,8 @@ def main(argv: Sequence[str]) -> int:
         from . import bench_script
 
         return bench_script.main(argv[1:])
-    benchmarks = "\n".join(f"  {command_of(name):<18} {row.summary}" for name, row in ROWS.items())
-    epilog = f"benchmarks and their rows:\n  {'script':<18} {SCRIPT}\n{benchmarks}\n\n{EXAMPLES}"
+    benchmarks = "\n".join(f"  {command_of(name):<20} {row.summary}" for name, row in ROWS.items())
+    epilog = f"benchmarks and their rows:\n  {'script':<20} {SCRIPT}\n{benchmarks}\n\n{EXAMPLES}"
     parser = OneLineParser("holdfast bench", "Run a benchmark on this machine.", epilog)
     parser.add_argument("name", choices=["script", *BENCHMARKS], metavar="NAME", help="the benchmark to run")
     parser.add_argument(
