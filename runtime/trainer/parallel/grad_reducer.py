@@ -308,7 +308,7 @@ def _buckets(parameters: Parameters, layers: Sequence[int]) -> list[list[Slot]]:
         for place, parameter in reversed(list(enumerate(parameters[layer]))):
             filling.setdefault(parameter.dtype, []).append((layer, place))
             nbytes[parameter.dtype] += parameter.nbytes
-            if nbytes[parameter.dtype] >= (BUCKET_BYTES if parameter.is_cpu else DEVICE_BUCKET_BYTES):
+            if nbytes[parameter.dtype] >= (BUCKET_BYTES if parameter.device.type == "cpu" else DEVICE_BUCKET_BYTES):
                 closed.append(filling.pop(parameter.dtype))
                 del nbytes[parameter.dtype]
     return [*closed, *filling.values()]
