@@ -290,7 +290,7 @@ class _Run:
         self.outcome = Outcome()
         self.timer = LayerTimer(executor._device)
         collecting = _uncollected if reducer is None or executor._shards is not None else reducer.collecting
-        self.backwards = Backwards(collecting, self.timer, executor._room.nbytes)
+        self.backwards = Backwards(collecting, executor._modules, self.timer, executor._room.nbytes)
         self.read_early: dict[int, tuple[Any, Any]] = {}
         self.targets: StepTargets | None = None
         self.mean_count = 1.0

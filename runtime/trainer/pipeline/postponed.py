@@ -5,12 +5,13 @@ earlier, or does not split the pass at all, without notifying any other rank.
 """
 
 import math
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Final
 
 import torch
+from torch import nn
 
 from ...base.device.backend import spare_bytes
 from ...base.rank.layer_timer import LayerTimer
@@ -50,10 +51,12 @@ class Backwards:
     def __init__(
         self,
         collecting: Callable[[int, Collection[int]], AbstractContextManager[None]],
+        modules: Mapping[int, nn.Module],
         timer: LayerTimer,
         room_bytes: float,
     ) -> None:
         self._collecting = collecting
+        self._modules = modules
         self._timer = timer
         self._room_bytes = room_bytes
         self._pending: dict[Visit, SplitBackward] = {}  # oldest first
@@ -75,7 +78,8 @@ class Backwards:
             while self._pending_bytes() + split.nbytes > self._room_bytes:
                 self.finish(next(iter(self._pending)))
             began = self._timer.begin()
-            split.run(roots, gradients, has_hooks=has_hooks)
+            parameters = (parameter for layer in visit.layers for parameter in self._modules[layer].parameters())
+            split.run(roots, gradients, parameters, has_hooks=has_hooks)
             self._pending[visit] = split
             self.used_bytes = max(self.used_bytes, self._pending_bytes())
         else:

@@ -5,14 +5,16 @@
     weight ▸ cast ▸ transpose      W multiplies them, and passes the result through autograd, so that hooks run.
 
 Invariant: the split changes no bit. The forward pass and its graph are untouched, W makes the call that autograd would
-make, and a weight is postponed only if one product is its only use. Each pass may therefore be split or not.
+make, and a weight is postponed only if one product is its only use. A pass whose hooks see the weights' gradients is
+not split. Each other pass may therefore be split or not.
 """
 
 import inspect
 from collections import Counter, deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import chain
 from typing import Any, Final
 
 import torch
@@ -26,6 +28,8 @@ from ...base.torch_compat import allow_second_read
 _INPUT_OF: Final = {"MmBackward0": "self", "AddmmBackward0": "mat1"}
 """The nodes of matrix products, with their name for the left factor. The right one is their last input."""
 _PASSED_THROUGH: Final = ("TBackward0", "ToCopyBackward0")
+_KNOWN_CODE: Final = ("holdfast.", "torch._functorch.", "torch.autograd.graph", "torch.utils.checkpoint")
+"""Modules whose autograd.Functions have no side effects, and whose hooks can unpack a saved tensor twice."""
 _DELIVERY_BYTES: Final = 4 << 20
 """Gradients are handed to autograd in groups of this size, so that the reducer can add and free them early."""
 
@@ -61,7 +65,7 @@ class SplitBackward:
     leaves: list[torch.Tensor] = field(default_factory=list)
     """The other tensors that get a gradient."""
     has_functions: bool = False
-    """Whether an autograd.Function may run a kernel that overwrites its arguments, which leaves no trace."""
+    """Whether an autograd.Function may overwrite its arguments, or give a gradient to a weight outside the graph."""
     nbytes: int = 0
     """The most memory that it holds between B and W."""
     _products: deque[_Product] = field(default_factory=deque)
@@ -79,17 +83,26 @@ class SplitBackward:
         by_weight = {
             weight: node
             for node in edges
-            if type(node).__name__ in _INPUT_OF and (weight := _only_weight(node, uses, edges)) is not None
+            if _is_plain_product(node) and (weight := _only_weight(node, uses, edges)) is not None
         }
         leaves = [
             node.variable for node, later in edges.items() if not later and node not in by_weight and _is_leaf(node)
         ]
-        has_functions = any(not function.__module__.startswith(("holdfast.", "torch.")) for function in functions)
+        if any(map(_has_hooks, chain(leaves, (weight.variable for weight in by_weight)))):
+            return SplitBackward()
+        has_functions = not all(map(_is_known, functions))
         nbytes = sum(map(_operand_bytes, by_weight.values()))
         nbytes += sum(leaf.nbytes for leaf in leaves if isinstance(leaf, nn.Parameter))
         return SplitBackward([*by_weight.values()], leaves, has_functions, nbytes)
 
-    def run(self, roots: Sequence[torch.Tensor], gradients: Sequence[torch.Tensor], *, has_hooks: bool = False) -> None:
+    def run(
+        self,
+        roots: Sequence[torch.Tensor],
+        gradients: Sequence[torch.Tensor],
+        parameters: Iterable[nn.Parameter],
+        *,
+        has_hooks: bool = False,
+    ) -> None:
         """B. Afterwards, no parameter has a `.grad`, to which the next microbatch would add outside the tree."""
         copies = has_hooks or self.has_functions
         handles = []
@@ -102,7 +115,7 @@ class SplitBackward:
         finally:
             for handle in handles:  # each refers to its own node
                 handle.remove()
-        for leaf in self.leaves:
+        for leaf in chain(self.leaves, parameters if self.has_functions else ()):
             if isinstance(leaf, nn.Parameter) and leaf.grad is not None:
                 self._others.append((leaf, leaf.grad))
                 leaf.grad = None
@@ -162,6 +175,25 @@ def _is_leaf(node: Any) -> bool:
     return type(node).__name__ == "AccumulateGrad"
 
 
+def _is_known(code: Any) -> bool:
+    return str(getattr(code, "__module__", "")).startswith(_KNOWN_CODE)
+
+
+def _has_hooks(leaf: torch.Tensor) -> bool:
+    return bool(leaf._backward_hooks or leaf._post_accumulate_grad_hooks)
+
+
+def _is_plain_product(node: Any) -> bool:
+    """Whether the node is an unscaled real product, whose input can be read twice and whose results no hook sees."""
+    if (name := _INPUT_OF.get(type(node).__name__)) is None:
+        return False
+    unpack = getattr(node, f"_raw_saved_{name}").unpack_hook
+    with node.register_hook(lambda *_: None) as handle:  # only a handle leads to a node's hooks
+        is_hooked = len(handle.hooks_dict_ref()) > 1
+    is_plain = node._input_metadata[0].dtype.is_floating_point and getattr(node, "_saved_alpha", 1) == 1
+    return is_plain and not is_hooked and (unpack is None or _is_known(unpack))
+
+
 def _only_weight(product: Any, uses: Counter[Any], edges: dict[Any, list[Any]]) -> Any:
     """Return the node of the parameter that is the right factor of `product` and has no other use, or None."""
     node = product.next_functions[-1][0]
@@ -169,15 +201,17 @@ def _only_weight(product: Any, uses: Counter[Any], edges: dict[Any, list[Any]]) 
         (node,) = edges[node]
     if uses[node] != 1 or not _is_leaf(node) or type(weight := node.variable) is not nn.Parameter:
         return None
-    is_plain = (
-        weight.is_floating_point() and weight.layout is torch.strided and getattr(product, "_saved_alpha", 1) == 1
-    )
     # Unless its other inputs lead to a leaf of B, autograd would not visit the product.
-    return node if is_plain and len(edges[product]) > 1 else None
+    return node if weight.layout is torch.strided and len(edges[product]) > 1 else None
 
 
 def _needs_complete_pass(function: Any) -> bool:
-    """Whether an autograd.Function refuses a pass to selected leaves, as reentrant activation checkpoints do."""
+    """Whether an autograd.Function runs a module's backward hooks, or is a reentrant activation checkpoint.
+
+    Such a hook may use the `.grad` of the module's weights, and such a checkpoint refuses a pass to selected leaves.
+    """
+    if function.__name__ == "BackwardHookFunction":
+        return True
     backward = inspect.unwrap(function.backward)
     return not inspect.isfunction(backward) or "_is_checkpoint_valid" in backward.__code__.co_names
 

@@ -30,6 +30,31 @@ class Overwrites(torch.autograd.Function):
         return gradient
 
 
+@torch.library.custom_op("split_backward::triple", mutates_args=())
+def triple(x: torch.Tensor) -> torch.Tensor:
+    return x * 3
+
+
+triple.register_autograd(Overwrites.backward)
+
+
+class Recomputes(torch.autograd.Function):
+    """Like a reversible block, it runs a backward pass of its own, to weights that the graph does not show."""
+
+    @staticmethod
+    def forward(ctx, x, module):
+        ctx.module = module
+        ctx.save_for_backward(x)
+        return module(x)
+
+    @staticmethod
+    def backward(ctx, gradient):
+        x = ctx.saved_tensors[0].detach().requires_grad_()
+        with torch.enable_grad():
+            ctx.module(x).backward(gradient)
+        return x.grad, None
+
+
 class Model(nn.Module):
     def __init__(self, forward):
         super().__init__()
@@ -41,8 +66,8 @@ class Model(nn.Module):
         self.forward = partial(forward, self)
 
 
-def overwritten(m, x):
-    early = Overwrites.apply(m.a(x))
+def overwritten(m, x, kernel=Overwrites.apply):
+    early = kernel(m.a(x))
     return (m.b(x) + early).sin()
 
 
@@ -58,6 +83,38 @@ def selective(m, x):
 def offloaded(m, x):
     with torch.autograd.graph.save_on_cpu():
         return m.b(m.a(x))
+
+
+def offloaded_once(m, x):
+    with torch.autograd.graph.saved_tensors_hooks(lambda tensor: [tensor.detach()], list.pop):
+        y = m.a(x)
+    return m.b(y)
+
+
+def hooked_product(m, x):
+    m.a.register_backward_hook(lambda _, gradients, __: tuple(gradient.clamp(-1, 1) for gradient in gradients))
+    return m.b(m.a(x[0]))
+
+
+def hooked_module(m, x):
+    def clip(module, *_):
+        module.weight.grad.clamp_(-1, 1)
+
+    m.b.register_full_backward_hook(clip)
+    return m.b(m.a(x))
+
+
+def hooked_weight(m, x):
+    m.a.weight.register_hook(lambda gradient: gradient * m.memory[0])
+    return m.b(m.a(x))
+
+
+def hooked_bias(m, x):
+    def scale(bias):
+        bias.grad.div_(m.b.weight.grad.norm())
+
+    m.a.bias.register_post_accumulate_grad_hook(scale)
+    return m.b(m.a(x))
 
 
 def penalty(m, x):
@@ -86,6 +143,14 @@ CASES = {  # the forward, and how many weights are postponed
     "a result that is modified in place": (lambda m, x: m.b(m.a(x).relu_()).mul_(2), 2),
     "a buffer as the input": (lambda m, x: x[:, :5] * m.a(m.memory) * m.b(m.memory), 1),
     "a kernel that overwrites its gradient": (overwritten, 2),
+    "such a kernel as a custom operator": (partial(overwritten, kernel=triple), 2),
+    "a real weight in a complex product": (lambda m, x: m.a((torch.fft.fft(x) @ m.matrix.cfloat()).abs()), 1),
+    "a backward pass inside the backward pass": (lambda m, x: Recomputes.apply(m.a(x).float(), m.b), 1),
+    "saved tensors that can be read only once": (offloaded_once, 1),
+    "a hook on a product's gradients": (hooked_product, 1),
+    "a module's hook that clips its weight's gradient": (hooked_module, 0),
+    "a weight's hook that reads what the next forward changes": (hooked_weight, 0),
+    "a hook that reads another weight's gradient": (hooked_bias, 0),
 }
 
 
@@ -98,7 +163,7 @@ def passes(forward, dtype, *, split):
     gradient = torch.randn_like(y)
     found = SplitBackward.of([y]) if split else SplitBackward()
     if postponed := len(found.nodes):
-        found.run([y], [gradient])
+        found.run([y], [gradient], model.parameters())
         assert all(parameter.grad is None for parameter in model.parameters())
         sent = x.grad.clone()
         model.memory.add_(1)
@@ -110,6 +175,7 @@ def passes(forward, dtype, *, split):
     return [x.grad, *(parameter.grad for parameter in model.parameters())], postponed
 
 
+@pytest.mark.filterwarnings("ignore:Using a non-full backward hook", "ignore:Casting complex values")
 @pytest.mark.parametrize("dtype", [None, torch.bfloat16])
 @pytest.mark.parametrize("case", CASES)
 def test_every_gradient_has_the_bits_and_the_strides_of_one_pass(case, dtype):
@@ -118,19 +184,6 @@ def test_every_gradient_has_the_bits_and_the_strides_of_one_pass(case, dtype):
     split, postponed = passes(forward, dtype, split=True)
     assert postponed == expected
     torch.testing.assert_close(split, plain, rtol=0, atol=0, check_stride=True)
-
-
-def test_the_hooks_of_a_weight_run_once_and_in_the_second_half():
-    model, calls = nn.Linear(4, 4, bias=False), []
-    model.weight.register_hook(lambda gradient: calls.append("gradient") or gradient * 0)
-    model.weight.register_post_accumulate_grad_hook(lambda _: calls.append("accumulated"))
-    y = model(torch.ones(2, 4, requires_grad=True))
-    split = SplitBackward.of([y])
-    split.run([y], [torch.ones_like(y)])
-    assert calls == []
-    split.finish()
-    assert calls == ["gradient", "accumulated"]
-    assert not model.weight.grad.any()
 
 
 def test_a_checkpoint_is_recomputed_once_and_only_the_operands_stay_in_memory():
@@ -142,7 +195,7 @@ def test_a_checkpoint_is_recomputed_once_and_only_the_operands_stay_in_memory():
     assert split.nbytes == 4 * (2 * 2 * (4 + 8) + 8 + 4)
     gc.disable()
     try:
-        split.run([y], [torch.ones_like(y)])
+        split.run([y], [torch.ones_like(y)], model.parameters())
         assert [storage() is not None for storage in inner] == [False, False, False, True]
         split.finish()
         assert [storage() is not None for storage in inner] == [False] * 4
@@ -153,7 +206,7 @@ def test_a_checkpoint_is_recomputed_once_and_only_the_operands_stay_in_memory():
 def test_an_operand_that_changes_between_the_halves_is_refused():
     y = nn.Linear(4, 4)(torch.ones(2, 4, requires_grad=True))
     split, gradient = SplitBackward.of([y]), torch.ones_like(y)
-    split.run([y], [gradient])
+    split.run([y], [gradient], ())
     gradient.add_(1)
     with pytest.raises(ConfigError, match='pass schedule="1f1b"'):
         split.finish()
