@@ -97,6 +97,7 @@ _TENSORS_AND_MODULES: Final = (
     Use((TRAINER,), "torch:UntypedStorage", "_cdata"),
     Use((TRAINER,), "torch._C:_autograd", "_get_sequence_nr _top_saved_tensors_default_hooks"),
     Use((TRAINER,), "torch._C:_FunctionBase", "_sequence_nr"),
+    Use((TRAINER,), "torch._C:_functions.MmBackward0", "_input_metadata _saved_mat2_sym_sizes _saved_mat2_sym_strides"),
     Use((TRAINER,), "torch.utils.checkpoint:CheckpointFunction._backward_cls", "_forward_cls"),
     Use(_BOTH, "torch.overrides", "_get_current_function_mode_stack"),
     Use((TRAINER,), "torch.overrides", "_pop_mode_temporarily"),
