@@ -83,7 +83,7 @@ class _Sleep(torch.autograd.Function):
 class SleepingLayer(nn.Module):
     """Sleeps equally long for its output, its input's gradient and its weight's gradient.
 
-    The last of these sleeps is a hook, so it follows the weight's gradient wherever an engine postpones that.
+    The last of these sleeps is on the way to the weight, so it follows that gradient wherever an engine postpones it.
     """
 
     sleeps = 0
@@ -94,10 +94,12 @@ class SleepingLayer(nn.Module):
         self._sleep_s = sleep_s
         self.linear = nn.Linear(8, 8, bias=False)
         nn.init.orthogonal_(self.linear.weight)
-        self.linear.weight.register_hook(lambda _: self._sleep())
 
     def forward(self, hidden: Tensor) -> Tensor:
-        return _Sleep.apply(self.linear(hidden), self._sleep)
+        transposed = self.linear.weight.t()
+        if transposed.grad_fn is not None:
+            transposed.grad_fn.register_prehook(lambda _: self._sleep())
+        return _Sleep.apply(hidden @ transposed, self._sleep)
 
     def _sleep(self) -> None:
         SleepingLayer.sleeps += 1

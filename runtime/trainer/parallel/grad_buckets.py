@@ -39,7 +39,8 @@ class Buffer:
     def store(self, gradients: Values) -> None:
         """Overwrite the sum."""
         self.present = [gradient is not None for gradient in gradients]
-        views, values = self._matched(gradients)
+        pairs = zip(self.views, gradients, strict=True)
+        views, values = self._matched([None if _is_in(one, view) else one for view, one in pairs])
         if values:
             torch._foreach_copy_(views, values)
         for view, present in zip(self.views, self.present, strict=True):
@@ -107,6 +108,14 @@ class Bucket:
             buffer, node = other.merge(buffer), parent(node)
         self.nodes[node] = buffer
 
+    def destination(self, leaf: int, *, completes: bool) -> Buffer | None:
+        """The buffer into which the next add() of these arguments copies its gradients, or None if it adds them."""
+        if leaf in self._open or (completes and sibling((0, leaf)) in self.nodes):
+            return None
+        if not self._free:
+            self._free.append(self._allocate())
+        return self._free[-1]
+
     def clear(self) -> None:
         """Start a new sum. Buffers are reused unless still referenced, since an optimizer may retain a gradient."""
         used = [*self._open.values(), *self.nodes.values()]
@@ -125,6 +134,11 @@ class Bucket:
         ]
         flat = real_view(memory).view(-1)
         return Buffer(flat, views, [False] * len(views), storage_references(flat))
+
+
+def _is_in(gradient: torch.Tensor | None, view: torch.Tensor) -> bool:
+    """Whether a gradient was computed in its place in the buffer."""
+    return gradient is not None and gradient.layout is torch.strided and gradient.data_ptr() == view.data_ptr()
 
 
 def sum_dtype(parameter: torch.Tensor, least: torch.dtype | None) -> torch.dtype:

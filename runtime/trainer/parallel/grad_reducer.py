@@ -181,6 +181,18 @@ class GradientReducer:
             if index not in taken:
                 self._take(entry, microbatch)
 
+    def destinations(self, microbatch: int, layers: Collection[int]) -> dict[torch.Tensor, torch.Tensor]:
+        """The memory in which the next collecting() needs some parameters' gradients, to save their copies.
+
+        A GPU may choose a kernel by the alignment of its result, so its parameters get none.
+        """
+        found: dict[torch.Tensor, torch.Tensor] = {}
+        for entry in (entry for entry in self._entries if entry.slots[0][0] in layers):
+            leaf = entry.leaf_of[microbatch]
+            if (buffer := entry.bucket.destination(leaf, completes=entry.expected[leaf] == 1)) is not None:
+                found.update(zip(entry.bucket.parameters, buffer.views, strict=True))
+        return {weight: view for weight, view in found.items() if view.device.type == "cpu"}
+
     def _take(self, entry: _Entry, microbatch: int) -> None:
         leaf, parameters = entry.leaf_of[microbatch], entry.bucket.parameters
         entry.expected[leaf] -= 1

@@ -45,6 +45,7 @@ from ..model.split import SplitModel
 from ..model.stage import StageSpan
 from ..model.target_counts import TargetCount, count_labels
 from ..parallel.collectives import InPass
+from ..parallel.grad_reducer import GradientReducer
 from ..parallel.layer_walk import LayerWalk
 from ..parallel.metrics import Scalar, Totals, read_scalars, scalar, totals_of
 from ..parallel.tensor_group import TensorGroup
@@ -290,7 +291,8 @@ class _Run:
         self.outcome = Outcome()
         self.timer = LayerTimer(executor._device)
         collecting = _uncollected if reducer is None or executor._shards is not None else reducer.collecting
-        self.backwards = Backwards(collecting, executor._modules, self.timer, executor._room.nbytes)
+        destinations = reducer.destinations if isinstance(reducer, GradientReducer) else None
+        self.backwards = Backwards(collecting, executor._modules, self.timer, executor._room.nbytes, destinations)
         self.read_early: dict[int, tuple[Any, Any]] = {}
         self.targets: StepTargets | None = None
         self.mean_count = 1.0

@@ -15,7 +15,7 @@ from torch import nn
 
 from ...base.device.backend import spare_bytes
 from ...base.rank.layer_timer import LayerTimer
-from .split_backward import SplitBackward
+from .split_backward import Destinations, SplitBackward
 
 _ROOM_MIN_BYTES: Final = 64 << 20
 _MEASURED_AFTER: Final = 2
@@ -54,7 +54,9 @@ class Backwards:
         modules: Mapping[int, nn.Module],
         timer: LayerTimer,
         room_bytes: float,
+        destinations: Callable[[int, Collection[int]], Destinations] | None = None,
     ) -> None:
+        self._destinations = destinations
         self._collecting = collecting
         self._modules = modules
         self._timer = timer
@@ -96,8 +98,9 @@ class Backwards:
         if (split := self._pending.pop(visit, None)) is not None:
             began = self._timer.begin()
             split.restore()
+            destinations = self._destinations(visit.microbatch, visit.layers) if self._destinations else {}
             with self._collecting(visit.microbatch, visit.layers):
-                split.finish()
+                split.finish(destinations)
             self._timer.backward(visit.layers, began)
 
     def _pending_bytes(self) -> int:

@@ -11,7 +11,7 @@ not split. Each other pass may therefore be split or not.
 
 import inspect
 from collections import Counter, deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain
@@ -32,6 +32,8 @@ _KNOWN_CODE: Final = ("holdfast.", "torch._functorch.", "torch.autograd.graph", 
 """Modules whose autograd.Functions have no side effects, and whose hooks can unpack a saved tensor twice."""
 _DELIVERY_BYTES: Final = 4 << 20
 """Gradients are handed to autograd in groups of this size, so that the reducer can add and free them early."""
+Destinations = Mapping[torch.Tensor, torch.Tensor]
+"""Parameter -> the memory in which its gradient is needed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,8 +45,10 @@ class _Product:
     gradient: torch.Tensor
     is_column_major: bool
     versions: tuple[int, int]
+    weight: torch.Tensor | None
+    """None if the script's code may see the result."""
 
-    def compute(self) -> torch.Tensor:
+    def compute(self, destinations: Destinations) -> torch.Tensor:
         """Multiply as autograd's derivative of mm() does, which keeps the memory layout of the weight."""
         if self.versions != (self.inputs._version, self.gradient._version):
             raise ConfigError(
@@ -52,8 +56,16 @@ class _Product:
                 'before its weight\'s gradient was computed: modify a copy, or pass schedule="1f1b"'
             )
         if self.is_column_major and self.inputs.layout is self.gradient.layout is torch.strided:
-            return self.gradient.t().mm(self.inputs).t()
+            return torch.mm(self.gradient.t(), self.inputs, out=self._destination(destinations)).t()
         return self.inputs.t().mm(self.gradient)
+
+    def _destination(self, destinations: Destinations) -> torch.Tensor | None:
+        """The weight's destination, if it has the shape, strides and dtype that mm() would allocate."""
+        if self.weight is None or (found := destinations.get(self.weight)) is None:
+            return None
+        width = self.inputs.shape[1]
+        natural = (self.gradient.shape[1], width), (width, 1), self.gradient.dtype, self.gradient.device
+        return found if (found.shape, found.stride(), found.dtype, found.device) == natural else None
 
 
 @dataclass(slots=True)
@@ -131,7 +143,9 @@ class SplitBackward:
         gradient = _copy(gradient) if copies else gradient
         is_column_major = node._saved_mat2_sym_strides == (1, node._saved_mat2_sym_sizes[0])
         edge = GradientEdge(*node.next_functions[-1])
-        self._products.append(_Product(edge, inputs, gradient, is_column_major, (inputs._version, gradient._version)))
+        versions = inputs._version, gradient._version
+        weight = None if copies else _leaf_behind(edge.node)
+        self._products.append(_Product(edge, inputs, gradient, is_column_major, versions, weight))
 
     def restore(self) -> None:
         """Give the other parameters their gradients back, before W."""
@@ -139,19 +153,19 @@ class SplitBackward:
             parameter, gradient = self._others.pop()
             parameter.grad = gradient
 
-    def finish(self) -> None:
+    def finish(self, destinations: Destinations | None = None) -> None:
         """W."""
-        for edges, results in self._groups():
+        for edges, results in self._groups(destinations or {}):
             torch.autograd.backward(edges, results)
 
-    def _groups(self) -> Iterator[tuple[list[GradientEdge], list[torch.Tensor]]]:
+    def _groups(self, destinations: Destinations) -> Iterator[tuple[list[GradientEdge], list[torch.Tensor]]]:
         while self._products:
             edges: list[GradientEdge] = []
             results: list[torch.Tensor] = []
             while self._products and sum(result.nbytes for result in results) < _DELIVERY_BYTES:
                 product = self._products.popleft()
                 edges.append(product.edge)
-                results.append(product.compute())
+                results.append(product.compute(destinations))
             yield edges, results
 
 
@@ -192,6 +206,13 @@ def _is_plain_product(node: Any) -> bool:
         is_hooked = len(handle.hooks_dict_ref()) > 1
     is_plain = node._input_metadata[0].dtype.is_floating_point and getattr(node, "_saved_alpha", 1) == 1
     return is_plain and not is_hooked and (unpack is None or _is_known(unpack))
+
+
+def _leaf_behind(node: Any) -> torch.Tensor:
+    while not _is_leaf(node):
+        node = node.next_functions[0][0]
+    leaf: torch.Tensor = node.variable
+    return leaf
 
 
 def _only_weight(product: Any, uses: Counter[Any], edges: dict[Any, list[Any]]) -> Any:

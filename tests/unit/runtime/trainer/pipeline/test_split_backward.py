@@ -12,6 +12,10 @@ from torch.utils.checkpoint import CheckpointPolicy, checkpoint, create_selectiv
 
 from holdfast import ConfigError
 from holdfast.examples.model import Block, DecoderConfig
+from holdfast.proto.planning.planner import grid_plan
+from holdfast.runtime.trainer.comm.shares import SocketShares
+from holdfast.runtime.trainer.parallel import grad_buckets
+from holdfast.runtime.trainer.parallel.grad_reducer import GradientReducer
 from holdfast.runtime.trainer.pipeline.split_backward import SplitBackward
 
 WIDTH = 48
@@ -210,3 +214,33 @@ def test_an_operand_that_changes_between_the_halves_is_refused():
     gradient.add_(1)
     with pytest.raises(ConfigError, match='pass schedule="1f1b"'):
         split.finish()
+
+
+@pytest.mark.parametrize(("accumulate", "autocast", "stores"), [(1, False, 2), (4, False, 1), (1, True, 0)])
+def test_w_computes_a_gradient_inside_the_sum(monkeypatch, accumulate, autocast, stores):
+    def summed(*, is_split):
+        model = Model(lambda m, x: m.block(x) @ m.matrix)
+        plan = grid_plan(layers=1, stages=1, replicas=1, microbatches=4)
+        reducer = GradientReducer(plan, 0, {0: [*model.parameters()]}, accumulate=accumulate)
+        reducer.begin(SocketShares(None))
+        for microbatch in range(4):
+            with torch.autocast("cpu", enabled=autocast):
+                loss = model(torch.randn(2, 5, WIDTH, requires_grad=True)).float().square().sum()
+            split = SplitBackward.of([loss])
+            if is_split:
+                split.run([loss], [torch.ones(())], ())
+                split.restore()
+            destinations = reducer.destinations(microbatch, [0])
+            with reducer.collecting(microbatch, [0]):
+                split.finish(destinations) if is_split else loss.backward()
+        return reducer.finish()
+
+    def counted(gradient, view):
+        in_place.append(is_in(gradient, view))
+        return in_place[-1]
+
+    in_place, is_in = [], grad_buckets._is_in
+    expected = summed(is_split=False)
+    monkeypatch.setattr(grad_buckets, "_is_in", counted)
+    torch.testing.assert_close(summed(is_split=True), expected, rtol=0, atol=0)
+    assert sum(in_place) == 7 * stores  # the block's matrices

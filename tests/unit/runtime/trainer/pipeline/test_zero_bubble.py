@@ -35,7 +35,7 @@ def llama(**more):
 def halves(monkeypatch):
     """The bytes that each W has held."""
     seen, finish = [], SplitBackward.finish
-    monkeypatch.setattr(SplitBackward, "finish", lambda self: seen.append(self.nbytes) or finish(self))
+    monkeypatch.setattr(SplitBackward, "finish", lambda self, *given: seen.append(self.nbytes) or finish(self, *given))
     return seen
 
 
