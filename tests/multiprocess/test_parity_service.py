@@ -37,7 +37,7 @@ from support.placements import lost_slots
 from support.protected import DEADLINE_S, JOB, TOKEN, Cluster, Host, cluster, wait_for
 from support.variants import long_except
 
-CODES = [(1, 1), (2, 1), (4, 2), pytest.param(3, 1, marks=pytest.mark.long), pytest.param(6, 2, marks=pytest.mark.long)]
+CODES = [(1, 1), (4, 2), *(pytest.param(*code, marks=pytest.mark.long) for code in ((2, 1), (3, 1), (6, 2)))]
 
 
 def sizes(count: int, seed: int = 0, most: int = 3_000_000) -> dict[int, int]:
@@ -100,7 +100,7 @@ def test_every_loss_of_up_to_m_hosts_is_rebuilt_bit_for_bit(k: int, m: int) -> N
         assert set(rebuild_all(made, range(m), made.hosts[m], 7)) == {"parity"}
 
 
-@pytest.mark.parametrize(("k", "m"), [(2, 1), (4, 2)])
+@pytest.mark.parametrize(("k", "m"), [(2, 1), pytest.param(4, 2, marks=pytest.mark.long)])
 def test_one_loss_too_many_gives_an_error_that_names_what_is_missing(k: int, m: int) -> None:
     with cluster(sizes(k + m, most=300_000), k + m) as made:
         made.tell(made.place((k, m)))

@@ -10,7 +10,7 @@ from collections import Counter
 
 import pytest
 
-from holdfast.benchmarks.testing.parity_cluster import DEADLINE_S, JOB, TOKEN, ParityCluster, ParityHost, wait_for
+from holdfast.benchmarks.testing.parity_cluster import DEADLINE_S, JOB, TOKEN, ParityCluster, wait_for
 from holdfast.ckpt.ipc.daemon import own_socket
 from holdfast.ckpt.ipc.rpc import Channel
 from holdfast.ckpt.ipc.sockets import listen
@@ -25,10 +25,13 @@ from holdfast.proto.errors import PeerLost, SnapshotError
 from holdfast.proto.messages.agent import Replacements
 from holdfast.proto.net.address import join
 
+from support.protected import Host
+from support.variants import long_except
+
 pytestmark = pytest.mark.job
 
 
-class ThreadHost(ParityHost):
+class ThreadHost(Host):
     def start_parity_service(self):
         peers = listen("127.0.0.1", 0, backlog=16)[0]
         self.address = join(*peers.getsockname()[:2])
@@ -193,7 +196,7 @@ def test_a_saver_with_room_decodes_a_lost_share_once(wide, decoded):
     assert decoded.total() == wide.placement.slots[0].nbytes
 
 
-@pytest.mark.parametrize("fault", ["wrong bytes", "broken connection"])
+@pytest.mark.parametrize("fault", long_except(["wrong bytes", "broken connection"], "wrong bytes"))
 def test_the_spare_decodes_a_window_itself_if_a_survivor_fails_at_it(wide, decoded, monkeypatch, fault):
     decode, broken = windows._decode, wide.hosts[2].service._sources
 
@@ -241,7 +244,7 @@ def test_a_new_host_decodes_before_any_request_and_no_host_decodes_again(cluster
     assert decoded.total() == cluster.placement.slots[0].nbytes
 
 
-@pytest.mark.parametrize("host", [1, 2])
+@pytest.mark.parametrize("host", long_except([1, 2], 2))
 def test_a_wrong_prediction_gives_way_to_the_requested_step(cluster, decoded, host):
     lose_first_host(cluster, decoded, 2)
     assert cluster.rebuild(host=host, slot=0, step=1) == "parity"
