@@ -26,7 +26,6 @@ from holdfast.proto.messages.agent import (
     Promised,
     RankExited,
     RankStarted,
-    Replacements,
     Retire,
     Retired,
     StopJob,
@@ -35,6 +34,7 @@ from holdfast.proto.messages.agent import (
 from holdfast.proto.messages.bad_device import PLACE, BadDevice
 from holdfast.proto.messages.bad_steps import BatchFailed
 from holdfast.proto.messages.rank import HeldBefore, HeldParity, PlannedEnd, RestartPolicy, local
+from holdfast.proto.messages.replacements import Replacements
 from holdfast.proto.messages.stalls import CheckDevice, KillRank, Stalls
 from holdfast.proto.net.codec import of_proto, to_proto
 from holdfast.proto.planning.plan import Partition

@@ -19,7 +19,7 @@ from ..memory.records import PART_BYTES
 from .shared_page import ProtectedPage
 
 if TYPE_CHECKING:
-    from holdfast.proto.messages.agent import Replacements
+    from holdfast.proto.messages.replacements import Replacements
 
     from .placement.redundancy import Placement
 

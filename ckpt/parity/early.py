@@ -21,7 +21,7 @@ from typing import Any, Final
 
 from holdfast.proto.errors import HoldfastError
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.messages.agent import Replacements
+from holdfast.proto.messages.replacements import Replacements
 
 from ..ipc.rpc import Call
 from .client import Rebuilt

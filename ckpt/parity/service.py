@@ -22,7 +22,7 @@ from functools import partial
 from typing import Any, Final
 
 from holdfast.proto.errors import HoldfastError, PeerLost, ProtocolViolation, SnapshotError
-from holdfast.proto.messages.agent import Replacements
+from holdfast.proto.messages.replacements import Replacements
 from holdfast.proto.net.address import split
 
 from ..ipc.handshake import Key

@@ -11,18 +11,21 @@ import contextlib
 import threading
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
 
 from holdfast.proto.errors import SnapshotCorrupt, SnapshotIncomplete
 
 from ..memory.budget import PARITY_SLOT
 from ..memory.digest import digest_of
 from .peers import LOST, Inventory, Sealed
-from .placement.coverage import Coverage, coverage
 from .placement.redundancy import Placement, Stripe
 from .seal_record import SealRecord
 from .store import ParityStore
 from .stripe_reader import Sources, StripeShard
 from .windows import Window
+
+if TYPE_CHECKING:
+    from .placement.coverage import Coverage
 
 
 @dataclass(frozen=True, slots=True)
@@ -245,6 +248,8 @@ def recoverable(
     sources: Sources, store: ParityStore | None, inventories: Mapping[int, Inventory]
 ) -> tuple[Coverage, tuple[SurveyedStripes, ...]]:
     """Return what these hosts can provide, and the stripes of each step with parity, the newest placement first."""
+    from .placement.coverage import coverage  # Its imports would slow down the start of every parity service.
+
     parity = {host: inventory.parity for host, inventory in inventories.items()}
     layouts = []
     for number, step in sorted({key for kept in parity.values() for key in kept}, reverse=True):

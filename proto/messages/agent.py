@@ -1,7 +1,6 @@
 """The messages between agents and the coordinator. Those that describe hosts are in launcher/messages.py."""
 
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from ..global_batch import GlobalBatch
 from ..ids import NO_STEP
@@ -152,20 +151,6 @@ class Adopt:
     fired: int = 0
     warm: bool = False  # with RESTART_ALL: every rank runs its setup from a record, or has a standby that did
     global_batches: tuple[GlobalBatch, ...] = ()  # those that the script's trainings keep
-
-
-@dataclass(frozen=True, slots=True)
-class Replacements:
-    """For the parity services: where the ranks of lost hosts start again, before their generation is formed."""
-
-    generation: int = -1
-    hosts: Mapping[int, int] = field(default_factory=dict)
-    """Rank -> its new host."""
-    decoded: tuple[int, ...] = ()
-    """The ranks whose snapshots are decoded at once, because the generation is expected to need them."""
-    partition: int = 0
-    avoided_step: int = NO_STEP
-    """A step that the generation resumes from only if there is no other."""
 
 
 @dataclass(frozen=True, slots=True)

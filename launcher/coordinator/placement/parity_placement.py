@@ -14,8 +14,9 @@ from typing import Final
 from holdfast.ckpt.parity.placement.place import decodable, place, survivable
 from holdfast.ckpt.parity.placement.redundancy import NONE, SHARDS_MAX, HostInfo, Placement, Redundancy, SlotInfo
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.messages.agent import Announce, Replacements
+from holdfast.proto.messages.agent import Announce
 from holdfast.proto.messages.rank import Committed, HeldParity, Join
+from holdfast.proto.messages.replacements import Replacements
 from holdfast.proto.planning.plan import Partition
 from holdfast.proto.recovery.fallback import stages
 from holdfast.proto.recovery.resume_step import Impossible, united

@@ -24,7 +24,7 @@ from holdfast.launcher.messages import (
     placement_of,
 )
 from holdfast.proto.gen import control_pb2 as pb
-from holdfast.proto.messages.agent import RankStarted, Replacements, StopJob, Term
+from holdfast.proto.messages.agent import RankStarted, StopJob, Term
 from holdfast.proto.messages.rank import (
     Address,
     Addresses,
@@ -41,6 +41,7 @@ from holdfast.proto.messages.rank import (
     Source,
     TrainerJoin,
 )
+from holdfast.proto.messages.replacements import Replacements
 from holdfast.proto.net.codec import body_of, envelope
 
 STREAMS = (

@@ -22,7 +22,7 @@ from holdfast.ckpt.parity.reader import ParityReader
 from holdfast.ckpt.parity.service import ParityService
 from holdfast.ckpt.saver.decoded_share import DecodedShare
 from holdfast.proto.errors import PeerLost, SnapshotError
-from holdfast.proto.messages.agent import Replacements
+from holdfast.proto.messages.replacements import Replacements
 from holdfast.proto.net.address import join
 
 from support.protected import Host

@@ -17,11 +17,11 @@ from holdfast.proto.messages.agent import (
     Announce,
     JobDone,
     RankExited,
-    Replacements,
     StopJob,
     Term,
 )
 from holdfast.proto.messages.rank import Fence, Form, HeldBefore, Hello, Join, RestartPolicy
+from holdfast.proto.messages.replacements import Replacements
 from holdfast.proto.recovery.resume_step import Impossible
 
 from support.coordinator import (
