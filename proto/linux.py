@@ -37,6 +37,7 @@ _M_TRIM_THRESHOLD: Final = -1
 _M_MMAP_THRESHOLD: Final = -3
 _M_ARENA_MAX: Final = -8
 _POLL_FIRST_S: Final = 0.0002
+_MMAP_THRESHOLD_MAX: Final = 32 << 20
 _POLL_MOST_S: Final = 0.01
 
 
@@ -59,6 +60,13 @@ def release_freed_memory(above_bytes: int) -> None:
     _call("mallopt", _M_MMAP_THRESHOLD, above_bytes)
     _call("mallopt", _M_TRIM_THRESHOLD, 2 * above_bytes)
     _call("mallopt", _M_ARENA_MAX, 1)
+
+
+def retain_freed_memory(nbytes: int) -> None:
+    """Let malloc reuse that much free memory instead of mapping it afresh, unless the environment configures it."""
+    if not any(name.startswith("MALLOC_") or name == "GLIBC_TUNABLES" for name in os.environ):
+        _call("mallopt", _M_MMAP_THRESHOLD, _MMAP_THRESHOLD_MAX)
+        _call("mallopt", _M_TRIM_THRESHOLD, nbytes)
 
 
 @contextlib.contextmanager

@@ -134,7 +134,8 @@ def torch_steps(arguments: argparse.Namespace) -> Steps:
     yield {}
     chance = random.Random(0)
     while True:
-        for label in chance.sample(list(sides), len(sides)):
+        order = chance.sample(list(sides), len(sides))
+        for label in (order[0], *order):  # A turn's first step is not measured.
             sides[label].step()
             yield {"side": label, "first_norm": first_norms[label]}
 

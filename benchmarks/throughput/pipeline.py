@@ -1,5 +1,6 @@
-"""A Trainer under the recommended command takes turns of one step with each of torch's pipelining schedules.
+"""A Trainer under the recommended command takes turns with one job that runs each of torch's pipelining schedules.
 
+A turn has one measured step for each side, after one that is not, because a process that has waited is slow at first.
 All sides have the same weights, data, microbatches and fused AdamW, and compute the norm of the gradients. A side fails
 if its first norm differs from the others'. torch's stages are balanced by their matrix products. A number after a
 schedule's name is its chunks per rank. `step` is the median step relative to that of torch's best schedule, with the
@@ -101,14 +102,16 @@ def take_turns(settings: Mapping[str, Any], arguments: argparse.Namespace, ranks
             jobs.append(start((*HOLDFAST_RUN, *RECOMMENDED, "--standalone"), side=side, trainer=variant))
             jobs[-1].wait(lambda: has_standby(jobs[-1]))
             jobs[-1].rest()
-        jobs += [start((*TORCHRUN, "--standalone"), schedules=schedules)] * len(schedules)
+        jobs.append(start((*TORCHRUN, "--standalone"), schedules=schedules))
         processes = {job: [] if settings["kind"] == "emulated" else job.processes() for job in jobs}
         chance = random.Random(0)
         for _ in range(arguments.rounds or settings["rounds"]):
             for job in chance.sample(jobs, len(jobs)):
                 others = [process for other, tree in processes.items() if other is not job for process in tree]
-                side, turn = _turn(job, others, ranks)
-                turns[side].append(turn)
+                _turn(job, others, ranks)
+                for _ in schedules if job is jobs[-1] else range(1):
+                    side, turn = _turn(job, others, ranks)
+                    turns[side].append(turn)
     return dict(turns)
 
 

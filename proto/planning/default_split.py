@@ -89,6 +89,11 @@ class Loads:
             runs = best
 
 
+def unknown_loads(layers: int) -> Loads:
+    """Equal layers. Of uneven chunks, the longer ones are at the ends, which tend to have an embedding and a head."""
+    return Loads([1.0 if 0 < layer < layers - 1 else 0.999 for layer in range(layers)], [0] * layers)
+
+
 def _by_stage(before: Sequence[float], runs: Runs, stages: int) -> list[float]:
     """Each stage's total. `before` has the sum over the earlier layers for each layer, and the sum over all."""
     return [sum(before[end] - before[begin] for begin, end in runs[stage::stages]) for stage in range(stages)]

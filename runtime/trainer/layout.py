@@ -20,7 +20,7 @@ import torch
 from torch import nn
 
 from holdfast.proto.errors import ConfigError
-from holdfast.proto.planning.default_split import Loads, lengths
+from holdfast.proto.planning.default_split import Loads, lengths, unknown_loads
 from holdfast.proto.planning.plan import (
     INITIAL_PARTITION,
     Partition,
@@ -106,8 +106,7 @@ class Layout:
         each, left = divmod(self.config.step_microbatches, self.replicas * self.config.accumulate)
         if left or recovery != "exact" or self.schedule != "zero_bubble" or self.config.split is not None:
             return 1
-        loads = self.loads or Loads([1.0] * self.layers, [0] * self.layers)
-        return loads.fastest_interleave(self.stages, each * self.config.accumulate)
+        return (self.loads or unknown_loads(self.layers)).fastest_interleave(self.stages, each * self.config.accumulate)
 
     @property
     def schedule(self) -> ScheduleKind:
@@ -188,8 +187,8 @@ class Layout:
         return self.group.own_view(staged_plan(size, stages, self.schedule))
 
     def _chain(self, microbatches: int, split: Sequence[int] | None) -> Plan:
-        if split is None and self.loads is not None:
-            split = lengths(self.loads.split(self.stages, self.interleave))
+        if split is None and (self.loads is not None or self.interleave > 1):
+            split = lengths((self.loads or unknown_loads(self.layers)).split(self.stages, self.interleave))
         plan = grid_plan(
             layers=self.layers,
             stages=self.stages,

@@ -13,11 +13,15 @@ from typing import Final
 import torch
 from torch import nn
 
+from holdfast.proto import linux
+
 from ...base.device.backend import spare_bytes
 from ...base.rank.layer_timer import LayerTimer
 from .split_backward import Destinations, SplitBackward
 
 _ROOM_MIN_BYTES: Final = 64 << 20
+_WORTH_RETAINING_BYTES: Final = 8 << 20
+_RETAINED_BYTES: Final = 1 << 30
 _MEASURED_AFTER: Final = 2
 """The steps after which a device's spare memory is known, since the first update allocates the optimizer's state."""
 
@@ -41,7 +45,10 @@ class Room:
     def measure(self, used_bytes: int) -> None:
         """Call this after a step's passes, with the most that they have taken."""
         self._steps += 1
-        if self._device.type != "cpu" and self._steps >= _MEASURED_AFTER:
+        if self._device.type == "cpu":
+            if self._steps == 1 and used_bytes > _WORTH_RETAINING_BYTES:  # glibc would unmap the operands in each step.
+                linux.retain_freed_memory(_RETAINED_BYTES)
+        elif self._steps >= _MEASURED_AFTER:
             self.nbytes = max(_ROOM_MIN_BYTES, (spare_bytes(self._device) + used_bytes) // 2)
 
 

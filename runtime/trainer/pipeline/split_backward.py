@@ -89,13 +89,15 @@ class SplitBackward:
         if any(root.grad_fn is None for root in roots):
             return SplitBackward()
         uses, edges = _graph(roots)
-        functions = {kind._forward_cls for kind in {*map(type, edges)} if hasattr(kind, "_forward_cls")}
+        kinds = {*map(type, edges)}
+        products = {kind for kind in kinds if kind.__name__ in _INPUT_OF}
+        functions = {kind._forward_cls for kind in kinds if hasattr(kind, "_forward_cls")}
         if any(map(_needs_complete_pass, functions)):
             return SplitBackward()
         by_weight = {
             weight: node
             for node in edges
-            if _is_plain_product(node) and (weight := _only_weight(node, uses, edges)) is not None
+            if type(node) in products and _is_plain_product(node) and (weight := _only_weight(node, uses, edges))
         }
         leaves = [
             node.variable for node, later in edges.items() if not later and node not in by_weight and _is_leaf(node)
@@ -198,10 +200,8 @@ def _has_hooks(leaf: torch.Tensor) -> bool:
 
 
 def _is_plain_product(node: Any) -> bool:
-    """Whether the node is an unscaled real product, whose input can be read twice and whose results no hook sees."""
-    if (name := _INPUT_OF.get(type(node).__name__)) is None:
-        return False
-    unpack = getattr(node, f"_raw_saved_{name}").unpack_hook
+    """Whether a product is real and unscaled, its input can be read twice, and no hook sees its results."""
+    unpack = getattr(node, f"_raw_saved_{_INPUT_OF[type(node).__name__]}").unpack_hook
     with node.register_hook(lambda *_: None) as handle:  # only a handle leads to a node's hooks
         is_hooked = len(handle.hooks_dict_ref()) > 1
     is_plain = node._input_metadata[0].dtype.is_floating_point and getattr(node, "_saved_alpha", 1) == 1

@@ -30,6 +30,7 @@ def config(**arguments: Any) -> TrainerConfig:
 def test_the_default_layout_is_a_chain() -> None:
     layout = Layout.of(config(stages=2, interleave=2, schedule="gpipe"), LAYERS, 4, "exact")
     chain: dict[str, Any] = {"layers": 10, "stages": 2, "replicas": 2, "interleave": 2, "schedule": "gpipe"}
+    chain["split"] = [3, 2, 2, 3]
     assert layout.training() == grid_plan(microbatches=6, **chain)
     assert layout.validation(3) == grid_plan(microbatches=3, **chain)
     assert layout.validation(1).microbatches == 2  # at least one per replica
@@ -179,7 +180,7 @@ def test_a_layer_that_cannot_be_built_is_refused_in_one_line() -> None:
 @pytest.mark.parametrize(
     ("arguments", "recovery", "chosen"),
     [
-        ({}, "exact", 'schedule="zero_bubble", interleave=2, split=[3, 3, 2, 2]'),
+        ({}, "exact", 'schedule="zero_bubble", interleave=2, split=[3, 2, 2, 3]'),
         ({"microbatches": 5}, "exact", 'schedule="zero_bubble", interleave=1, split=[5, 5]'),
         ({"microbatches": 64}, "exact", 'schedule="zero_bubble", interleave=1, split=[5, 5]'),
         ({}, "neighbours", 'schedule="zero_bubble", interleave=1, split=[5, 5]'),
