@@ -114,8 +114,7 @@ class Engine:
         """How a repeated computation differed. None until guard/repeatability.py has checked, if it has to."""
         self.model: SplitModel | None = None
         self.layout = layout or self._split_model()
-        if not (self.rank or identity.incarnation) and (choices := self.layout.choices()):
-            terminal.info(f"pipeline of {self.layout.stages} stages: chose {choices}")
+        self._choices = None if self.rank or identity.incarnation else self.layout.choices()
         self.division = INITIAL_PARTITION
         self.plan = self.layout.training()
         self._home = replace(self.layout, group=TensorGroup()).training().digest()
@@ -308,6 +307,12 @@ class Engine:
         self._group = group
         if self.validation is not None:
             self.validation.attach(group)
+
+    def report_choices(self) -> None:
+        """Log the layout's choices once. Call it after a step, so that a mistake in the script has the only line."""
+        if self._choices and not self.partition:
+            terminal.info(f"pipeline of {self.layout.stages} stages: chose {self._choices}")
+        self._choices = None
 
     def judge(self, gathered: BarrierResult) -> Judgement:
         """Decide what the barrier's result for the next step calls for. All ranks decide alike."""

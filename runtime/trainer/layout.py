@@ -187,7 +187,7 @@ class Layout:
         return self.group.own_view(staged_plan(size, stages, self.schedule))
 
     def _chain(self, microbatches: int, split: Sequence[int] | None) -> Plan:
-        if split is None and (self.loads is not None or self.interleave > 1):
+        if split is None and self.stages > 1 and (self.loads is not None or self.interleave > 1):
             split = lengths((self.loads or unknown_loads(self.layers)).split(self.stages, self.interleave))
         plan = grid_plan(
             layers=self.layers,

@@ -409,6 +409,7 @@ class StepRunner:
         engine.report = StepReport(step, *values, gathered.metrics, history, in_a_row, engine.skips.encoded())
         engine.roll_forward.applied(step, gathered)
         engine.lossy.applied(mean, scale, gathered.loss)
+        engine.report_choices()
 
     def _is_collective(self, hooked: int) -> bool:
         """Whether this rank's update communicates."""
