@@ -6,10 +6,13 @@ has left it unchanged.
 """
 
 import copy
+import inspect
 import json
 import warnings
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final
 
 import torch
@@ -18,10 +21,8 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from holdfast.ckpt.scheduler_state import OF_GROUPS, PER_GROUP, position_of
 from holdfast.proto.errors import ConfigError
 
-from ..repeat import launch
 from .inspection import declared
 from .owner import Entry
-from .rate_functions import constants_of, definition_of, recompute_rates
 
 SCHEDULER: Final = "the scheduler"
 """The name of a Trainer's scheduler among the script's objects."""
@@ -89,8 +90,7 @@ class InitialSettings:
             name: settings_in(self.states[name]) if name in self.states else numbers_in(state)
             for name, state in found.items()
         }
-        self.constants = {name: constants_of(scheduler) for name, scheduler in self.schedulers.items()}
-        self._definition = definition_of(self.schedulers.values())
+        self.constants = {name: _constants_of(scheduler) for name, scheduler in self.schedulers.items()}
         self.restored: Mapping[str, Any] = {}
         """The origin of the loaded state."""
         self.saved_rates: list[float] = []
@@ -100,23 +100,7 @@ class InitialSettings:
         """Encode the settings for snapshots, with further `options` of the script."""
         values = {name: found for name, found in self.values.items() if found}
         record = {"options": options, "groups": list(map(settings_in, self.groups)), "objects": values}
-        functions = {"constants": self.constants, "definition": self._definition} if self._definition else {}
-        return json.dumps(record | functions)
-
-    def loaded(self, origin: Mapping[str, Any]) -> None:
-        """Call after a state is loaded. If a launch has changed a function, its rate applies from the first step."""
-        self.restored = origin
-        if not (self._definition and launch.is_new()):
-            return
-        if json.loads(origin.get("settings", "{}")).get("definition", self._definition) != self._definition:
-            for scheduler in self.schedulers.values():
-                before = self._rates()
-                recompute_rates(scheduler)
-                if self._rates() != before:
-                    self.saved_rates = self.saved_rates or before
-
-    def _rates(self) -> list[float]:
-        return [float(group["lr"]) for group in self._live]
+        return json.dumps(record | ({"constants": self.constants} if any(self.constants.values()) else {}))
 
     def follows_metric(self, name: str) -> bool:
         """Whether that scheduler depends on more than the number of its steps."""
@@ -148,6 +132,21 @@ class InitialSettings:
             self.schedulers[name].load_state_dict(state)
         for group, values in zip(self._live, groups, strict=True):
             group.update(values)
+
+
+def _constants_of(scheduler: Any) -> dict[str, float]:
+    """The numbers that a scheduler's functions refer to by name, which its state dict lacks. Nothing is called."""
+    found: dict[str, Any] = {}
+    for inner in declared(scheduler, "_schedulers") or ():
+        found |= _constants_of(inner)
+    for function in declared(scheduler, "lr_lambdas") or ():
+        if isinstance(function, partial):
+            found |= function.keywords
+        elif inspect.isfunction(function):
+            with suppress(ValueError):  # A variable of its closure is not assigned yet.
+                variables = inspect.getclosurevars(function)
+                found |= {**variables.globals, **variables.nonlocals}
+    return {name: value for name, value in found.items() if type(value) in (int, float)}
 
 
 def _copies(groups: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:

@@ -546,6 +546,7 @@ class ScriptState:
             metadata["user"] = metadata["user"] | self._attributes.own_part(settings.found)
         launch.restored(metadata["origin"])
         self._first_topics = with_stored_digests(self._model_topics(), metadata.get("model_topics", ""))
+        self._initial.restored = metadata["origin"]
         for record in [other for other in self.others.values() if isinstance(other, FrameworkRecord)]:
             record.stored_facts = json.loads(metadata.get("framework", {}).get("facts", "{}"))
         if counts := metadata.get("grown"):
@@ -586,7 +587,6 @@ class ScriptState:
             if self._loaded is None or self._loaded.include(name, self.objects.state_of(name)):
                 self.objects.load(name, metadata["user"][name])
                 self.generators.reseed(name)
-        self._initial.loaded(metadata["origin"])
         rng.restore(metadata["rng"], self._devices)
         self._changes.reset(self.untrained)
         if early := metadata.get("early"):

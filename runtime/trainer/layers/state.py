@@ -461,7 +461,6 @@ class ModelState:
             self.scheduler.load_state_dict(metadata["scheduler"])
         for name, value in self.user.items():
             value.load_state_dict(self.histories[name].restored(metadata["user"][name]))
-        self.initial.loaded(metadata.get("origin", {}))
 
     def load_moments(self, tensors: Tensors, metadata: Mapping[str, Any], *, keep: bool = False) -> None:
         """Load the per-parameter optimizer state. With `keep`, the optimizer may use these tensors without copying."""

@@ -2,20 +2,17 @@
 
 import logging
 import weakref
-from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 import torch
 from torch import nn
-from torch.optim.lr_scheduler import ConstantLR, CosineAnnealingLR, LambdaLR, ReduceLROnPlateau, SequentialLR
+from torch.optim.lr_scheduler import CosineAnnealingLR, ReduceLROnPlateau
 
 from holdfast.ckpt.universal.open import open_checkpoint
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.ids import NO_STEP
 from holdfast.runtime.base.recovery import batched
-from holdfast.runtime.base.repeat import launch
 from holdfast.runtime.base.state.tensor_views import bytes_of
 from holdfast.runtime.protect.state.script_state import ScriptState
 from holdfast.runtime.trainer.rollback import Undo
@@ -134,49 +131,6 @@ def test_the_scripts_fixed_settings_apply_and_one_message_lists_them(host, tmp_p
     assert unscheduled.group["lr"] == 0.1
 
 
-def decayed(step, length):
-    return 1 / (1 + step / length)
-
-
-def by_attribute(optimizer, length):
-    options = SimpleNamespace(schedule={"length": length})
-    return LambdaLR(optimizer, lambda step: decayed(step, options.schedule["length"]))
-
-
-FUNCTIONS = {
-    "closure": lambda optimizer, length: LambdaLR(optimizer, lambda step: decayed(step, length)),
-    "keyword": lambda optimizer, length: LambdaLR(optimizer, partial(decayed, length=length)),
-    "edited": lambda optimizer, length: LambdaLR(optimizer, {2: lambda step: 1 / 2, 9: lambda step: 1 / 9}[length]),
-    "attribute": by_attribute,
-    "second of two": lambda optimizer, length: SequentialLR(
-        optimizer, [ConstantLR(optimizer, 0.5, 1), by_attribute(optimizer, length)], [1]
-    ),
-}
-
-
-@pytest.mark.parametrize("kind", FUNCTIONS)
-def test_a_changed_function_gives_the_rate_of_the_first_step(host, tmp_path, monkeypatch, kind):
-    monkeypatch.setattr(launch, "is_new", lambda: True)
-    checkpoint = Loop(schedule=partial(FUNCTIONS[kind], length=2)).train(4).saved(host, tmp_path)
-    loop = Loop(schedule=partial(FUNCTIONS[kind], length=9))
-    loop.resume(checkpoint)
-    fresh = Loop(schedule=partial(FUNCTIONS[kind], length=9)).train(4)
-    assert [loop.group["lr"]] == loop.scheduler.get_last_lr() == [fresh.group["lr"]]
-
-
-def test_an_unchanged_function_of_the_loops_variable_keeps_the_saved_rate(host, tmp_path, monkeypatch):
-    def start():
-        progress = SimpleNamespace(epoch=0)
-        return Loop(schedule=lambda optimizer: LambdaLR(optimizer, lambda _: 0.5**progress.epoch)), progress
-
-    monkeypatch.setattr(launch, "is_new", lambda: True)
-    first, progress = start()
-    progress.epoch = 1
-    loop, _ = start()
-    loop.resume(first.train(4).saved(host, tmp_path))
-    assert loop.group["lr"] == 0.05
-
-
 def test_a_value_that_training_has_changed_continues(host, tmp_path):
     def plateau(patience):
         return lambda optimizer: ReduceLROnPlateau(optimizer, factor=0.5, patience=patience)
@@ -247,18 +201,6 @@ def test_a_trainer_reports_the_settings_of_all_stages_in_one_message(host, tmp_p
         (2.0, 0.2),
     ]
     assert samples(threaded, (5, 6)) == order[16:28]
-
-
-def test_a_trainer_takes_its_first_rate_from_a_changed_function(host, tmp_path, monkeypatch):
-    first = ThreadedJob(
-        1, "exact", manager_socket=host.manager_socket, **arguments(scheduler=partial(by_attribute, length=2))
-    )
-    first.train(4)
-    checkpoint = save(host.manager_socket, first.leave(), 1, tmp_path)
-    monkeypatch.setattr(launch, "is_new", lambda: True)
-    changed = arguments(scheduler=partial(by_attribute, length=9))
-    threaded = ThreadedJob(2, "exact", resume=4, checkpoint=checkpoint, **changed)
-    assert [engine.state.groups()[0]["lr"] for engine in threaded.engines] == [0.05 * decayed(4, 9)] * 2
 
 
 @pytest.mark.parametrize(("size", "count"), [(2, 2), (3, 1)])
