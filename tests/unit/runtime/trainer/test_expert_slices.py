@@ -186,7 +186,7 @@ def assert_like_a_plain_loop(job, steps, after_update=lambda model: None):
     [
         ("qwen3_moe", "packed", 3, 4),
         ("gpt_oss", "padded", 2, 8),
-        ("deepseek_v3", "packed", 3, 4),
+        pytest.param("deepseek_v3", "packed", 3, 4, marks=pytest.mark.long),
         pytest.param("qwen3_moe", "padded", 2, 8, marks=pytest.mark.long),
         pytest.param("gpt_oss", "packed", 3, 4, marks=pytest.mark.long),
         pytest.param("deepseek_v3", "padded", 2, 8, marks=pytest.mark.long),
@@ -249,7 +249,9 @@ def with_balancing(job, ranks):
     return job
 
 
-@pytest.mark.parametrize(("dtype", "persistent"), [(torch.long, True), (torch.float32, False)])
+@pytest.mark.parametrize(
+    ("dtype", "persistent"), [(torch.long, True), pytest.param(torch.float32, False, marks=pytest.mark.long)]
+)
 def test_a_balancing_bias_follows_the_tokens_of_the_entire_step(dtype, persistent, warnings):
     model = experts.add_counters(experts.make_model("deepseek_v3"), dtype, persistent=persistent)
     job = with_balancing(job_of(3, model), range(3))
@@ -368,7 +370,7 @@ def test_the_bytes_of_a_step_do_not_depend_on_the_size_of_the_experts(zero):
     assert step_bytes(2048, expert_slices=None) > one_matrix * 64
 
 
-@pytest.mark.parametrize("point", ["forward", "backward"])
+@pytest.mark.parametrize("point", long_except(["forward", "backward"], "backward"))
 @pytest.mark.parametrize("microbatch", long_except([0, 2], 2))
 def test_a_transient_nan_is_traced_to_the_rank_that_computed_it(point, microbatch):
     reference = job_of(1, Model())
@@ -391,7 +393,7 @@ def spoil(engine, *, backward=False):
         block.experts[0].spoil.register_forward_hook(hook)
 
 
-@pytest.mark.parametrize(("rank", "backward"), [(0, False), (1, False), (2, True)])
+@pytest.mark.parametrize(("rank", "backward"), [(0, False), pytest.param(1, False, marks=pytest.mark.long), (2, True)])
 def test_an_owner_that_always_computes_nans_is_blamed_instead_of_the_data(rank, backward):
     job = job_of(3, Model())
     spoil(job.engines[rank], backward=backward)
@@ -465,7 +467,10 @@ def test_a_request_arrives_with_its_counts(counts, slices):
     assert arrived.by_slice(8, 4, [1, 3]).keys() == slices.keys() - {0}
 
 
-@pytest.mark.parametrize(("ranks", "layout"), [(2, {"zero": 2}), (4, {"stages": 2}), (2, {"tensor_parallel": 2})])
+@pytest.mark.parametrize(
+    ("ranks", "layout"),
+    [pytest.param(2, {"zero": 2}, marks=pytest.mark.long), (4, {"stages": 2}), (2, {"tensor_parallel": 2})],
+)
 def test_a_balancing_bias_is_that_of_a_plain_loop_without_slices_too(ranks, layout, warnings):
     model = experts.add_counters(experts.make_model("deepseek_v3"))
     job = with_balancing(job_of(ranks, model, expert_slices=None, **layout), range(ranks))
