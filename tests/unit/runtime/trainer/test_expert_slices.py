@@ -184,7 +184,7 @@ def assert_like_a_plain_loop(job, steps, after_update=lambda model: None):
 @pytest.mark.parametrize(
     ("name", "form", "zero", "slices"),
     [
-        ("qwen3_moe", "packed", 3, 4),
+        pytest.param("qwen3_moe", "packed", 3, 4, marks=pytest.mark.long),
         ("gpt_oss", "padded", 2, 8),
         pytest.param("deepseek_v3", "packed", 3, 4, marks=pytest.mark.long),
         pytest.param("qwen3_moe", "padded", 2, 8, marks=pytest.mark.long),
