@@ -54,15 +54,18 @@ class Loads:
         """
         if stages == 1 or microbatches % stages:
             return 1
-        layers, bytes_max = len(self.work), self._bytes_max(stages)
-        best, best_time = 1, math.inf
+        layers = len(self.work)
+        bytes_max = self._bytes_max(stages)
+        best = 1
+        best_time = math.inf
         for interleave in range(1, min(INTERLEAVE_MAX, layers // (CHUNK_LAYERS_MIN * stages)) + 1):
             runs = self.split(stages, interleave)
             busy = microbatches * (self.busiest(runs, stages) + interleave * HOP_COST * sum(self.work) / layers)
             idle = (stages - 1) * self.busiest(runs, len(runs)) / 3  # the first microbatch's forward passes
             fits = max(_by_stage([0, *accumulate(self.state_bytes)], runs, stages)) <= bytes_max
             if fits and WORTH_INTERLEAVING * (busy + idle) < best_time:
-                best, best_time = interleave, busy + idle
+                best = interleave
+                best_time = busy + idle
         return best
 
     def _bytes_max(self, parts: int) -> float:

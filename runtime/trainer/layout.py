@@ -172,7 +172,8 @@ class Layout:
         """A split that is clearly faster than the default, and needs more memory than that allows."""
         if self.config.split is not None or self.loads is None:
             return None
-        stages, loads = self.stages, self.loads
+        stages = self.stages
+        loads = self.loads
         fastest = Loads(loads.work, [0] * self.layers).split(stages, self.config.interleave or 1)
         default = loads.split(stages, self.interleave)
         is_faster = loads.busiest(default, stages) > WORTH_A_HINT * loads.busiest(fastest, stages)

@@ -191,7 +191,8 @@ class ParityPlacements:
 
     def replacements(self, placement: Placement | None, avoided_step: int) -> Replacements | None:
         """The new hosts of the ranks whose snapshots under `placement` are lost, until their generation is formed."""
-        membership, live = self._membership, self._book.live()
+        membership = self._membership
+        live = self._book.live()
         if placement is None or membership.state is not State.FORMING:
             return None
         hosts = {slot.slot: membership.ranks[slot.slot].host for slot in placement.slots if slot.host not in live}

@@ -112,7 +112,8 @@ class BatchedTensors(Mapping[Key, torch.Tensor]):
         scattered = []
         for key in batch:
             part = self._saved[key]
-            name, state = part.tensor.name, part.tensor.state
+            name = part.tensor.name
+            state = part.tensor.state
             made[key] = tensor = torch.empty(part.shape, dtype=STORED[part.tensor.dtype])
             if not is_selection(part.region):
                 reads.append((name, state, part.region, bytes_of(tensor)))
