@@ -31,6 +31,7 @@ BENCHMARKS: Final = {
     },
     "step_cost": {
         "step_cost": Row("throughput.step_cost:main", "a step with the recommended command, against torchrun"),
+        "step_cpu": Row("throughput.step_cpu:main", "Holdfast's CPU time in a step without a snapshot, for each API"),
     },
     "pipeline": {
         "real": Row("throughput.pipeline:real", "a Trainer's step on two ranks, against torch's pipelining schedules"),
