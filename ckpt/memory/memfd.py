@@ -22,6 +22,7 @@ from typing import Final
 from holdfast.proto.errors import SnapshotCorrupt, SnapshotError
 from holdfast.proto.linux import if_supported, memory_file, seal_size
 
+from ..util.madvise import allocate_huge
 from .arena import ArenaBuffer
 
 RESERVE_BYTES: Final = 128 << 20
@@ -106,7 +107,9 @@ def resize(fd: int, ready_bytes: int, nbytes: int, *, node: int | None, root: st
     # fallocate reserves the memory or fails cleanly. Each page is then written once, because a first touch would cost a
     # rank many times as much as its copy. Both calls lock the file, so only different buffers are filled in parallel.
     with running_on(node, root), if_supported():
-        os.posix_fallocate(fd, ready_bytes, nbytes - ready_bytes)
+        ready_bytes = allocate_huge(fd, ready_bytes, nbytes)
+        if ready_bytes < nbytes:
+            os.posix_fallocate(fd, ready_bytes, nbytes - ready_bytes)
     zeros = memoryview(bytes(min(_CHUNK_BYTES, nbytes)))
     while ready_bytes < nbytes:
         ready_bytes += os.pwrite(fd, zeros[: nbytes - ready_bytes], ready_bytes)

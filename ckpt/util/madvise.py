@@ -7,10 +7,13 @@ still fault.
 it. Loading into new memory then takes a third less time.
 
 `allocate` gets all pages of fresh memory in one call, for blocks that are mostly too small for huge pages.
+
+`allocate_huge` gives huge pages to shared memory, for which most systems ignore the hint of `enlarge`.
 """
 
 import ctypes
 import mmap
+import os
 from collections.abc import Callable
 from typing import Final
 
@@ -18,6 +21,9 @@ _POPULATE_READ: Final = 22
 """Added in Linux 5.14; Python has no constant for it. For shared memory it also maps pages writable, in batches."""
 _POPULATE_WRITE: Final = 23
 _HUGEPAGE: Final = 14
+_COLLAPSE: Final = 25
+"""Added in Linux 6.1. Of the settings in /sys/kernel/mm/transparent_hugepage/shmem_enabled, only "deny" prevents it."""
+_MAP_FIXED: Final = 0x10
 _HUGE: Final = 2 << 20
 
 
@@ -43,6 +49,23 @@ def allocate(address: int, nbytes: int) -> None:
     low, high = -(-address // mmap.PAGESIZE) * mmap.PAGESIZE, (address + nbytes) // mmap.PAGESIZE * mmap.PAGESIZE
     if low < high:
         _madvise(low, high - low, _POPULATE_WRITE)
+
+
+def allocate_huge(fd: int, start: int, stop: int) -> int:
+    """Allocate the unwritten bytes [start, stop) of a memfd in huge pages. Returns how far the kernel has had any."""
+    low, high = start // _HUGE * _HUGE, stop // _HUGE * _HUGE
+    map_at = ctypes.CDLL(None).mmap
+    map_at.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_long]
+    map_at.restype = ctypes.c_void_p
+    with mmap.mmap(-1, 2 * _HUGE) as window:  # The mapping must be aligned, and Python cannot choose its address.
+        address = -(-ctypes.addressof(ctypes.c_char.from_buffer(window)) // _HUGE) * _HUGE
+        for offset in range(low, high, _HUGE):
+            os.pwrite(fd, b"\0", offset + _HUGE - 1)  # The kernel skips a block without any page.
+            mapped = map_at(address, _HUGE, mmap.PROT_READ, mmap.MAP_SHARED | _MAP_FIXED, fd, offset)
+            if mapped != address or _madvise(address, _HUGE, _COLLAPSE):
+                break
+            start = offset + _HUGE
+    return start
 
 
 def enlarge(memory: memoryview) -> None:

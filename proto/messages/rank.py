@@ -148,7 +148,7 @@ class ScriptJoin:
     """The part of a Join that only the ranks of a `protect()` script fill in."""
 
     snapshot_every: int = 0
-    """Steps between its snapshots."""
+    """Steps until its first snapshot."""
     layers: Mapping[int, str] = field(default_factory=dict)
     """Layer of its declared stages -> its kind (recovery/kinds.py). Empty unless lost stages may be rebuilt."""
     sharded: bool = False

@@ -224,7 +224,7 @@ class Restorer:
             trainer=self._session.trainer,
             defers_steps=snapshots.schedule.auto,
             of_script=ScriptJoin(
-                snapshot_every=(1 if snapshots.schedule.auto else snapshots.schedule.every) if snapshots.enabled else 0,
+                snapshot_every=snapshots.first_step,
                 layers=self._rebuild.layers,
                 sharded=bool(self._rebuild.layers) and self._is_sharded(),
                 prefers_checkpoint=self._rebuild.prefers_checkpoint,

@@ -41,6 +41,19 @@ def test_a_copy_leaves_the_current_device_and_stream_alone(mock):
     assert copy.tolist() == [1.0] * 4
 
 
+def test_a_copy_into_several_page_locked_parts_is_divided_at_their_ends(monkeypatch):
+    monkeypatch.setattr(backend, "LOCK_BYTES", mmap.PAGESIZE)
+    weight = torch.arange(3000.0, device="cuda").view(30, 100).t()
+    device, memory = backend.device_of([weight]), memoryview(mmap.mmap(-1, 4 * mmap.PAGESIZE))
+    copy = torch.frombuffer(memory, dtype=torch.float32, count=3000, offset=64).view(100, 30)
+    for part in backend.lock_parts(memory)[:2]:
+        device.lock(part)
+    device.copy_to_host([copy], [weight], device.mark())
+    for part in backend.lock_parts(memory):
+        device.unlock(part)
+    assert copy.tolist() == weight.tolist()
+
+
 def test_a_refused_page_lock_is_a_warning_and_is_not_undone(caplog):
     weight, memory = torch.ones(4, device="cuda"), memoryview(mmap.mmap(-1, mmap.PAGESIZE))
     first, second = backend.device_of([weight]), backend.device_of([weight])

@@ -42,6 +42,9 @@ PIECE_BYTES: Final = 32 << 20
 QUEUED_PIECES: Final = 4
 """The most that a synchronization of the whole device has to wait for. They take about 5 ms at 25 GB/s, which keeps the
 link busy while the copy thread waits for the GIL."""
+LOCK_BYTES: Final = 1 << 30
+"""Memory is page-locked in parts that end at the multiples of this address. One call cannot lock over 2 GB on Linux
+6.11 to 6.13, and it holds a lock in the driver that the host's processes share."""
 _REGISTER_PORTABLE: Final = 1  # cudaHostRegisterPortable: the memory is page-locked for every device
 
 
@@ -83,7 +86,7 @@ class GpuDevice:
         self._scratch = {device: torch.ones(1, device=device) for device in devices}
 
     def lock(self, memory: memoryview) -> None:
-        """Page-lock an arena before the first copy into it. If that fails, copies are slower but still correct."""
+        """Page-lock one of an arena's lock_parts(). If that fails, copies are slower but still correct."""
         runtime = getattr(torch.get_device_module(self.device), "cudart", None)
         if runtime is None:
             return
@@ -96,7 +99,7 @@ class GpuDevice:
             with contextlib.suppress(RuntimeError):
                 torch.ones(1, device=self.device)
         log.warning(
-            "a snapshot buffer of %d bytes is not page-locked, so copies will be slower: CUDA error %d",
+            "a snapshot buffer's part of %d bytes is not page-locked, so copies will be slower: CUDA error %d",
             memory.nbytes,
             error,
         )
@@ -169,8 +172,25 @@ def _queue_copies(
                 yield
                 if len(ends) == QUEUED_PIECES:
                     ends.popleft().synchronize()
-            target.copy_(piece, non_blocking=True)
+            _queue_copy(target, piece)
             queued_bytes += piece.nbytes
+
+
+def _queue_copy(target: torch.Tensor, source: torch.Tensor) -> None:
+    """CUDA refuses a copy that begins in one page-locked part and ends outside it."""
+    count = (LOCK_BYTES - target.data_ptr() % LOCK_BYTES) // target.element_size()
+    if count >= target.numel() or not target.is_contiguous():
+        target.copy_(source, non_blocking=True)
+        return
+    target, source = target.view(-1), source.reshape(-1)
+    target[:count].copy_(source[:count], non_blocking=True)
+    _queue_copy(target[count:], source[count:])
+
+
+def lock_parts(memory: memoryview) -> list[memoryview]:
+    """The parts of an arena that are page-locked separately."""
+    starts = range(-(_address(memory) % LOCK_BYTES), memory.nbytes, LOCK_BYTES)
+    return [memory[max(0, start) : start + LOCK_BYTES] for start in starts]
 
 
 def _address(memory: memoryview) -> int:

@@ -5,10 +5,10 @@ The buffers outlive both the rank and the manager: a new rank finds them there, 
 
 import contextlib
 import logging
-import math
 import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import Future, wait
 from functools import partial
 
 from holdfast.ckpt.memory.budget import NO_ROOM_ADVICE, PARITY_SLOT
@@ -28,13 +28,15 @@ from .buffer import SnapshotBuffer
 from .double_buffer import BufferTable, former
 from .parity_client import held_parity
 from .replica_shards import capture
+from .schedule import Readiness
 
 log = logging.getLogger(__name__)
 
 _TIMEOUT_S = 10.0
 _RETRY_S = 0.02
-_PARALLEL_BYTES = 16 << 20
+_LARGE_BYTES = 16 << 20
 _POSTPONED_S = 30.0
+"""Without a spare core, large buffers delay the first steps. They are allocated after this time, or when needed."""
 
 
 def connect_manager(session: Session, store: int) -> ManagerClient:
@@ -76,7 +78,8 @@ class Arenas:
         self._awaits_admission = False
         self.pending_bytes = 0
         """The size of each main buffer, while they are known to fit but have not been mapped."""
-        self._second_at_s = math.inf
+        self._requests: list[Future[None]] = []
+        self._is_released = threading.Event()
         self._image_bytes: int | None = None
 
     def steps(self) -> list[int]:
@@ -129,6 +132,7 @@ class Arenas:
         """Return a main buffer or a spare of at least this size. The manager allocates it if needed."""
         buffer = self._buffers.get(index)
         if buffer is None or buffer.mapped.nbytes < nbytes:
+            nbytes = max(nbytes, self.pending_bytes)  # A pending request would replace a smaller buffer.
             mapped = self.connect().arena(self._slot, index, nbytes, numa_node(self._device.device))
             if buffer is not None:  # Unlocking may wait for the device, which a just-in-time snapshot must not.
                 in_background(buffer.close, "holdfast-unmap")
@@ -199,51 +203,56 @@ class Arenas:
         smaller = {buffer.index for buffer in own if buffer.whole and buffer.nbytes < nbytes}
         return sorted(self.table.main.keys() - self._buffers.keys() - smaller)
 
-    def _request_all(self, indices: list[int], nbytes: int) -> None:
-        if nbytes > _PARALLEL_BYTES:
-            for index in indices:
-                in_background(
-                    partial(self._request, index, nbytes, numa_node(self._device.device)), "holdfast-allocate"
-                )
+    def _request_all(self, indices: list[int], nbytes: int, delay_s: float = 0.0) -> list[Future[None]]:
+        request = partial(self._request, nbytes=nbytes, node=numa_node(self._device.device), delay_s=delay_s)
+        large = indices if nbytes > _LARGE_BYTES else []
+        return [in_background(partial(request, index), "holdfast-allocate") for index in large]
 
-    def _request(self, index: int, nbytes: int, node: int | None) -> None:
+    def _request(self, index: int, *, nbytes: int, node: int | None, delay_s: float) -> None:
         """Have a buffer allocated in advance. The main thread's request waits for it, and reports any error."""
+        if self._is_released.wait(delay_s):
+            return
         with contextlib.suppress(HoldfastError), connect_manager(self._session, self._session.trainer) as client:
             client.arena(self._slot, index, nbytes, node).close()
 
     def _admit(self, *, parity: bool, trains_first: bool) -> None:
-        """Check that the host's buffers fit. Large ones are allocated during a first step that does not need them."""
+        """Check that the host's buffers fit. Large ones are allocated during the first steps."""
         client = self.connect()
         if line := client.admit(parity=parity, report=True):
             terminal.debug(line)
         nbytes = self._sizes()[1]
-        if not trains_first or nbytes <= _PARALLEL_BYTES:
+        if not trains_first or nbytes <= _LARGE_BYTES:
             self._allocate(nbytes)
             return
         self.pending_bytes = nbytes
         self.host_bytes = client.held_bytes()
-        if self._has_spare_core:
-            self._request_all(self._missing(nbytes), nbytes)
+        self._requests = self._request_all(self._missing(nbytes), nbytes, 0.0 if self._has_spare_core else _POSTPONED_S)
 
-    def finish_allocation(self, *, needs_both: bool) -> None:
-        """Call at each commit while there are `pending_bytes`. Raises ConfigError.
-
-        Without a spare core, the second buffer waits for _POSTPONED_S. A failure or a stop allocates it earlier.
-        """
-        now_s = time.monotonic()
-        self._second_at_s = min(self._second_at_s, now_s + _POSTPONED_S)
-        postpones = not needs_both and not self._has_spare_core and now_s < self._second_at_s
-        if postpones and self._buffers:
+    def finish_allocation(self, *, copies: bool) -> None:
+        """Call at each commit while there are `pending_bytes`. Only one that `copies` waits. Raises ConfigError."""
+        is_allocated = all(request.done() for request in self._requests)
+        if not (copies or is_allocated):
             return
         self._session.lease.renew(Phase.WAITING)  # the manager's deadlines bound it
         with _refusing():
-            self._allocate(self.pending_bytes, most=1 if postpones else None)
-        if not postpones:
+            self._allocate(self.pending_bytes, most=None if is_allocated else 1)
+        if is_allocated or self.table.main.keys() <= self._buffers.keys():
             self.pending_bytes = 0
-        if not postpones and not needs_both:  # The second snapshot may be minutes away.
-            for buffer in self._buffers.values():
-                buffer.map_in_background()
+        self._prepare_buffers()
         self._session.lease.renew(Phase.SCRIPT)
+
+    def _prepare_buffers(self) -> None:
+        for buffer in list(self._buffers.values()):
+            buffer.prepare()
+
+    @property
+    def readiness(self) -> Readiness:
+        """How far the work on the main buffers has come that is needed only once."""
+        buffers = [buffer for index in self.table.main if (buffer := self._buffers.get(index)) is not None]
+        large = [buffer for buffer in buffers if buffer.mapped.nbytes > _LARGE_BYTES]
+        if self.pending_bytes or not all(buffer.is_prepared for buffer in large):
+            return Readiness.PREPARING
+        return Readiness.READY if large else Readiness.IMMEDIATE
 
     def prepare(self, step: int, *, parity: bool, trains_first: bool = False) -> None:
         """Prepare the buffers for a generation that resumes after `step`. Raises ConfigError.
@@ -262,9 +271,12 @@ class Arenas:
                 self._unmap(spare)
                 self.connect().drop(self._slot, spare)
                 self.table.record(spare, NO_STEP)
+        self._prepare_buffers()
 
     def release(self) -> None:
         """Free all buffers except the last snapshot, and unmap that one."""
+        self._is_released.set()
+        wait(self._requests)
         try:
             with self.connect() as client:
                 for buffer in self.table.unneeded_at_end():

@@ -7,8 +7,8 @@ Invariant: every byte that a snapshot does not rewrite is covered by that earlie
 """
 
 from collections.abc import Callable, Collection, Sequence
+from concurrent.futures import Future
 from dataclasses import dataclass
-from functools import partial
 from itertools import takewhile
 from typing import Any, Final
 
@@ -23,7 +23,8 @@ from holdfast.proto.errors import SnapshotError
 from holdfast.proto.ids import NO_STEP
 
 from ..background import in_background
-from ..device.backend import Device
+from ..device.backend import Device, lock_parts
+from ..device.streams import prepare_polling_thread
 from ..device.write_tracking import WriteTracker
 from ..state.owner import Entry
 from ..state.tensor_views import arena_entry, tensor_of
@@ -88,33 +89,46 @@ class SnapshotBuffer:
         self._views: tuple[object, list[torch.Tensor]] = None, []
         self._frozen: _FrozenCopy | None = None
         self._fill = -1  # the last fill that this object completed
-        self._locked = False
+        self._preparation: Future[None] | None = None
+        self._locked: list[memoryview] = []
+        self._is_closed = False
 
     def close(self) -> None:
         """Unmap the buffer. The manager keeps its content."""
         self._views = None, []
-        if self._locked:
-            self._device.unlock(self.mapped.buffer.memory)
+        self._is_closed = True
+        if self._preparation is not None:
+            self._preparation.exception()
+        while self._locked:
+            self._device.unlock(self._locked.pop())
         self.mapped.close()
 
-    def map_in_background(self) -> None:
-        """Map the pages of a buffer that has not been written, so that a copy after a failure does not have to."""
-        if self._fill < 0:
-            memory = self.mapped.buffer.memory[:]  # This view keeps the mapping open.
-            in_background(partial(populate, memory, 0, memory.nbytes), "holdfast-map")
+    @property
+    def is_prepared(self) -> bool:
+        """Whether a copy has only its recurring costs."""
+        return self._preparation is not None and self._preparation.done()
+
+    def prepare(self) -> None:
+        """Start to map and page-lock the memory, once. A copy does not wait for that, and is only slower until then."""
+        if self._preparation is None:
+            self._preparation = in_background(self._prepare, "holdfast-prepare")
+
+    def _prepare(self) -> None:
+        prepare_polling_thread(self._device.device)
+        for part in lock_parts(self.mapped.buffer.memory):
+            if self._is_closed:
+                return
+            populate(part, 0, part.nbytes)
+            self._device.lock(part)
+            self._locked.append(part)
 
     def write(self, job: CopyJob, incarnation: int, tracker: WriteTracker, midway: Callable[[], None]) -> None:
         """Copy the job's state: FILLING, bytes, COPIED. `midway` is a point for fault injection."""
         buffer = self.mapped.buffer
         if job.is_late:
             self._require_unchanged(job)
-        if self._fill < 0:
+        if self._fill < 0 and not self.is_prepared:
             populate(buffer.memory, 0, buffer.nbytes)
-        # Page-locking is slow, so it overlaps a step. After a failure, it or its undoing could wait for a stuck
-        # collective.
-        if not self._locked and not job.is_late:
-            self._device.lock(buffer.memory)
-            self._locked = True
         intact = buffer.peek()[2] == self._fill and not buffer.judged(self._fill, BufferState.CORRUPT)
         with self._device.after(job.mark):
             count, version = tracker.look(_frozen_tensors(job.entries))

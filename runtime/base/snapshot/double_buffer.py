@@ -181,6 +181,11 @@ class SaverReservation:
         held_ns = now_ns - max(self._since[1], self._page.busy_ns)
         return due if patient(beat_age_ns=now_ns - self._page.beat_ns, held_ns=held_ns) else NO_STEP
 
+    @property
+    def busy_s(self) -> float:
+        """The monotonic time at which a checkpoint's write has last made progress, or 0."""
+        return self._page.busy_ns / 1e9 if self._page is not None else 0.0
+
     def may_want(self, step: int, durability: Durability) -> bool:
         """Whether a snapshot of `step` may become a periodic checkpoint (any thread)."""
         return self._page is not None and (self._page.due <= step or NO_STEP < durability.due <= step)

@@ -10,6 +10,7 @@ interval, of at most TRIAL_STEPS. After so many steps, each measurement at most 
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
+from enum import Enum, auto
 from statistics import fmean, median, median_low
 from typing import Final
 
@@ -41,6 +42,15 @@ LAGGING_S: Final = 2.0
 """Parity lags if it needs this many intervals and this long for a step. The ranks' agreement alone can take three."""
 
 
+class Readiness(Enum):
+    """The state of the work that the snapshots' memory needs once: allocating, mapping and page-locking it."""
+
+    IMMEDIATE = auto()
+    """The memory is so small that this does not count."""
+    PREPARING = auto()
+    READY = auto()
+
+
 @dataclass(frozen=True, slots=True)
 class Exposure:
     """What is known about a job's failures, and about what they would cost."""
@@ -51,6 +61,8 @@ class Exposure:
     replicated: bool
     several_hosts: bool
     has_parity: bool = False
+    saving_s: float = 0.0
+    """When a checkpoint was last being written."""
 
 
 @dataclass(slots=True)
@@ -60,6 +72,8 @@ class _Window:
     first: int
     every: int
     """The interval at its start, or 0. Another rank may measure the same snapshot first, and double that."""
+    began_s: float
+    has_one_time_costs: bool
     steps: int = 0
     seconds: float = 0.0
     search_s: float = 0.0
@@ -152,6 +166,8 @@ class Schedule:
         """The interval that all ranks follow. 0 until a new process has learned it."""
         self.is_deferring = True
         """Whether the steps without a snapshot are deferred."""
+        self.is_provisional = False
+        """Whether the interval only times the first snapshot that can be measured."""
         self.in_burst = False
         """See Form."""
         self.typical_step_s = 0.0
@@ -162,6 +178,7 @@ class Schedule:
         self._deferrals: deque[float] = deque(maxlen=STEP_SAMPLES)  # what each deferred step has cost
         self._searches: deque[float] = deque(maxlen=COST_SAMPLES)
         self._proposal = 0
+        self._readiness = Readiness.IMMEDIATE
         self._resumed = 0
         self._trials = 0  # periods of TRIAL_STEPS since then
         self._commits = (0, 0)  # the two newest steps that could have been snapshotted
@@ -201,6 +218,13 @@ class Schedule:
         if self.auto:
             self.every = every or self.every
 
+    def follow_memory(self, readiness: Readiness, *, has_snapshot: bool) -> None:
+        """Call before is_due(). The first snapshot of a large state waits for the memory of all ranks, if it may."""
+        self._readiness = readiness
+        self.is_provisional |= self.auto and readiness is not Readiness.IMMEDIATE and not (has_snapshot or self._costs)
+        if self.is_provisional:
+            self._proposal = TRIAL_STEPS if readiness is Readiness.PREPARING else AGREEMENT_COMMITS
+
     def resumed(self, step: int) -> None:
         """Continue after `step`. The time of the recovery is not measured."""
         self._resumed = step
@@ -219,6 +243,8 @@ class Schedule:
             return step // self.every > previous // self.every
         if self.every:
             periodic = step // self.every > previous // self.every
+        elif self.is_provisional:
+            periodic = step // TRIAL_STEPS > previous // TRIAL_STEPS
         else:  # If the interval does not arrive, no rank has measured a snapshot yet.
             periodic = not has_snapshot or self._commit_count >= AGREEMENT_COMMITS
         periodic |= self.in_burst and is_due_in_burst(previous - self._resumed, step - self._resumed, self.every)
@@ -288,7 +314,7 @@ class Schedule:
                 self._parity.snapshot(reached, now_s)
             self._window = None
         if snapshot:
-            self._window = _Window(step, max(self.every, self._proposal))
+            self._window = _Window(step, max(self.every, self._proposal), now_s, self._readiness is Readiness.PREPARING)
             self._charged_s = 0.0
         self._advance(step, now_s)
         trials = (step - self._resumed) // TRIAL_STEPS
@@ -297,7 +323,7 @@ class Schedule:
         self._trials = trials
 
     def _measure(self, window: _Window, exposure: Exposure, *, is_protected: bool) -> None:
-        if not window.steps:
+        if not window.steps or window.has_one_time_costs:
             return
         if not self.auto:
             self._total_s += self._charged_s
@@ -305,13 +331,15 @@ class Schedule:
             return
         # The daemons' work, and the competition for memory and network bandwidth, show only in the step time.
         step_s = median(self._quiet) if self._quiet else window.seconds / window.steps
-        self._costs.append(max(self._charged_s, window.seconds - window.search_s - window.steps * step_s))
+        slowed_s = window.seconds - window.search_s - window.steps * step_s
+        self._costs.append(max(self._charged_s, slowed_s if exposure.saving_s <= window.began_s else 0.0))
         self.typical_step_s = step_s
-        if is_protected and window.first < self._resumed + TRIAL_STEPS:
+        if is_protected and (window.first < self._resumed + TRIAL_STEPS or self.is_provisional):
             longest = max(TRIAL_STEPS, self.every)
         else:  # A snapshot that has failed is tried again soon, and one slow window cannot stretch the interval far.
             longest = 2 * max(1, min(self.every, window.every or self.every))
         self._proposal = min(self._choose(exposure), longest)
+        self.is_provisional = False
 
     def _choose(self, exposure: Exposure) -> int:
         """Decide whether deferring gains time, and return the best interval."""

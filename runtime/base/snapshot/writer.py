@@ -51,7 +51,7 @@ from .double_buffer import SaverReservation, buffer_for_stop, choose_spare, free
 from .just_in_time import JustInTime
 from .parity_client import ParityClient
 from .replica_shards import LiveState, capture
-from .schedule import Exposure, Schedule
+from .schedule import TRIAL_STEPS, Exposure, Readiness, Schedule
 
 log = logging.getLogger(__name__)
 
@@ -139,6 +139,15 @@ class Snapshots:
         """The newest step that is protected on all ranks."""
         return self.durability.reached()
 
+    @property
+    def first_step(self) -> int:
+        """The step by which a job has its first snapshot, or 0. With "auto", it leaves room for accumulation."""
+        if not self.enabled:
+            return 0
+        if not self.schedule.auto:
+            return self.schedule.every
+        return 1 if self.arenas.readiness is Readiness.IMMEDIATE else 2 * TRIAL_STEPS
+
     def _reported_steps(self) -> list[int]:
         """The buffers' steps, or those that a stop overwrote: other hosts must retain them to decode this host's."""
         with self._lock:
@@ -162,7 +171,9 @@ class Snapshots:
         """Record what all ranks hold. Once they share a step, the former partition's buffer is free."""
         self.durability = durability
         self.schedule.agree(durability.every)
-        self._session.snapshot_every = durability.every if self.schedule.auto else 0
+        self._session.snapshot_every = (
+            durability.every if self.schedule.auto and not self.schedule.is_provisional else 0
+        )
         if durability.sealed != NO_STEP:
             self._table.former = None
         if durability.protected != NO_STEP:
@@ -204,7 +215,9 @@ class Snapshots:
 
     def is_scheduled(self, step: int) -> bool:
         """Whether the interval or a checkpoint calls for a snapshot of the step that is being committed."""
-        return self.schedule.is_due(step, self.durability, has_snapshot=max(self.arenas.steps()) != NO_STEP)
+        has_snapshot = max(self.arenas.steps()) != NO_STEP
+        self.schedule.follow_memory(self.arenas.readiness, has_snapshot=has_snapshot)
+        return self.schedule.is_due(step, self.durability, has_snapshot=has_snapshot)
 
     def committed(self, step: int, *, copies: bool) -> None:
         """Measure the commit of a step that can be snapshotted."""
@@ -231,6 +244,7 @@ class Snapshots:
             replicated=status.is_protected,
             several_hosts=identity.world_size > identity.local_ranks and not status.covers_hosts,
             has_parity=bool(self.durability.placement),
+            saving_s=self.saver.busy_s,
         )
 
     def capture(self, step: int) -> LiveState:
@@ -510,6 +524,8 @@ class Snapshots:
             if not self._table.spares:
                 log.warning("snapshots are skipped while parity lags, for lack of a spare buffer: %s", error)
             return
+        if not job.is_late:  # After a failure, page-locking or its undoing could wait for a stuck collective.
+            buffer.prepare()
         midway = partial(self._session.injector.at, "snapshot", job.step)
         buffer.write(job, self._session.identity.incarnation, self._tracker, midway)
         self.after_copy()

@@ -143,10 +143,9 @@ class Snapshotter:
     def _carry_out(self, step: int, action: Action, commit: Commit) -> None:
         snapshots = self._snapshots
         schedule = self._schedule
-        if snapshots.arenas.pending_bytes:
-            copies_again = action in COPIES and max(snapshots.arenas.steps()) > 0
-            snapshots.arenas.finish_allocation(needs_both=copies_again or not schedule.auto)
         copies = action in COPIES
+        if snapshots.arenas.pending_bytes:
+            snapshots.arenas.finish_allocation(copies=copies)
         snapshots.committed(step, copies=copies)
         if copies:
             self._copy(step)

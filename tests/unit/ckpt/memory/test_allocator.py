@@ -62,6 +62,7 @@ def test_two_requests_are_not_admitted_to_the_same_memory(monkeypatch):
     monkeypatch.setattr(allocator, "room", room)
     monkeypatch.setattr(memfd, "room", room)
     monkeypatch.setattr(os, "posix_fallocate", fallocate)
+    monkeypatch.setattr(memfd, "allocate_huge", lambda fd, start, stop: start)
     with ThreadPoolExecutor(2) as pool:
         requests = [pool.submit(allocated, source, 2 * MIB) for _ in range(2)]
     assert {type(request.exception()) for request in requests} == {type(None), SnapshotError}

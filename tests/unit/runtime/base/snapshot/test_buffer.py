@@ -3,6 +3,7 @@
 import contextlib
 import ctypes
 import mmap
+import os
 import threading
 from collections.abc import Callable
 from functools import partial
@@ -22,14 +23,17 @@ from holdfast.ckpt.memory.client import ManagerClient
 from holdfast.ckpt.memory.deadlines import SLOWEST_BYTES_PER_S
 from holdfast.ckpt.memory.digest import Prefix, RunningDigest, block_sum, digest_from, digest_while
 from holdfast.ckpt.parity.seal_record import measure
-from holdfast.ckpt.util import parallel
+from holdfast.ckpt.util import madvise, parallel
 from holdfast.proto.errors import ConfigError, PeerLost, SnapshotCorrupt, SnapshotError
 from holdfast.proto.ids import NO_STEP
+from holdfast.proto.linux import memory_file
 from holdfast.proto.messages.rank import Form
 from holdfast.proto.recovery.durability import STALL_S, Durability, Holdings
+from holdfast.runtime.base.device import backend
 from holdfast.runtime.base.device.backend import CpuDevice
+from holdfast.runtime.base.device.write_tracking import WriteTracker
 from holdfast.runtime.base.snapshot import parity_client
-from holdfast.runtime.base.snapshot.buffer import SnapshotBuffer
+from holdfast.runtime.base.snapshot.buffer import CopyJob, SnapshotBuffer
 from holdfast.runtime.base.state.optimizer import OptimizerState
 from holdfast.runtime.base.state.owner import Entry
 from holdfast.runtime.protect.state.script_state import ScriptState
@@ -403,8 +407,34 @@ def test_an_unwritten_buffer_can_be_mapped_in_advance():
 
     with contextlib.closing(buffer):
         assert mapped_bytes() < nbytes // 2
-        buffer.map_in_background()
-        for thread in threading.enumerate():
-            if thread.name == "holdfast-map":
-                thread.join()
+        buffer.prepare()
+        wait_for(lambda: buffer.is_prepared, "the preparation")
         assert mapped_bytes() == nbytes
+
+
+def test_a_copy_does_not_wait_for_the_page_locking_which_covers_the_buffer_in_parts(monkeypatch):
+    monkeypatch.setattr(backend, "LOCK_BYTES", 1 << 20)
+    may_lock, locked = threading.Event(), []
+    device = CpuDevice()
+    device.lock = lambda part: (may_lock.wait(60), locked.append(part.nbytes))
+    buffer = SnapshotBuffer(memfd.MappedBuffer(memfd.create(5 << 20), "job", slot=0, index=0), device)
+    with contextlib.closing(buffer):
+        buffer.mapped.buffer.format()
+        buffer.prepare()
+        buffer.write(CopyJob(7, [], {}, None, bytes(32)), 0, WriteTracker(device.devices), lambda: None)
+        assert (buffer.mapped.buffer.read().step, buffer.is_prepared, locked) == (7, False, [])
+        may_lock.set()
+        wait_for(lambda: buffer.is_prepared, "the preparation")
+    assert (sum(locked), max(locked)) == (5 << 20, 1 << 20)
+
+
+@pytest.mark.parametrize("has_huge_pages", [True, False])
+def test_memory_that_grows_is_completely_allocated_and_keeps_its_bytes(monkeypatch, has_huge_pages):
+    if not has_huge_pages:
+        monkeypatch.setattr(madvise, "_madvise", lambda *_: -1)
+    before, after = (1 << 20) + 4096, (7 << 20) + 8192
+    with open(memory_file("test"), "r+b", buffering=0) as file:
+        file.write(b"x" * before)
+        memfd.resize(file.fileno(), before, after, node=None)
+        assert os.fstat(file.fileno()).st_blocks * 512 >= after
+        assert os.pread(file.fileno(), 2 * after, 0) == b"x" * before + bytes(after - before)

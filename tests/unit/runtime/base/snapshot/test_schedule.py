@@ -4,7 +4,7 @@ import pytest
 
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.recovery.durability import Durability, Holdings, common
-from holdfast.runtime.base.snapshot.schedule import Exposure, Schedule
+from holdfast.runtime.base.snapshot.schedule import Exposure, Readiness, Schedule
 
 
 def train(schedule, steps, *, step_s=2.0, charged_s=0.3, hidden_s=0.0, mtbf_s=3600.0, replicated=False, due=NO_STEP):
@@ -25,6 +25,33 @@ def train(schedule, steps, *, step_s=2.0, charged_s=0.3, hidden_s=0.0, mtbf_s=36
 
 def test_the_first_copy_gives_the_interval():
     assert train(Schedule("auto"), range(1, 130)) == [1, 16, 32, 64, 96, 128]
+
+
+@pytest.mark.parametrize(
+    ("ready_at", "required", "saving_s", "first"),
+    [
+        (10, None, 0.0, [12, 16, 32]),
+        (10, 3, 0.0, [3, 12, 16]),
+        (100, None, 0.0, [64, 104, 112]),
+        (1, 0, 1e9, [4, 16, 32]),
+    ],
+    ids=["it waits for the memory", "an earlier one is not measured", "it waits only so long", "a checkpoint's write"],
+)
+def test_one_time_costs_do_not_stretch_the_interval_of_a_large_state(ready_at, required, saving_s, first):
+    schedule = Schedule("auto")
+    exposure = Exposure(3600.0, 0, 0.0, replicated=False, several_hosts=False, saving_s=saving_s)
+    taken, now_s = [], 0.0
+    for step in range(1, 300):
+        now_s += 2.0 + (step - 1 in taken) * (50.0 if step <= ready_at or saving_s else 0.15)
+        schedule.follow_memory(Readiness.PREPARING if step < ready_at else Readiness.READY, has_snapshot=bool(taken))
+        sealed = max((one for one in taken if one < step - 1), default=NO_STEP)
+        copies = step == required or schedule.is_due(step, Durability(sealed), has_snapshot=bool(taken))
+        schedule.committed(step, now_s, sealed, lambda: exposure, snapshot=copies)
+        if copies:
+            taken.append(step)
+            schedule.charge(50.0 if step < ready_at else 0.15)
+        schedule.agree(schedule.proposal)
+    assert (taken[:3], schedule.every) == (first, 16)
 
 
 def test_a_long_interval_is_measured_again_after_the_trial_and_then_doubles():

@@ -138,13 +138,11 @@ class Locking(CpuDevice):
     def unlock(self, memory: memoryview) -> None:
         del self.locked[_address(memory)]
 
-    def copy_to_host(self, destinations: Any, sources: Any, mark: Any) -> None:
-        for there in (tensor.data_ptr() for tensor in destinations):
-            assert any(start <= there < start + size for start, size in self.locked.items())
-        super().copy_to_host(destinations, sources, mark)
 
-
-def test_arenas_are_page_locked_before_the_first_copy_and_no_more_when_they_are_unmapped(host: Host) -> None:
+def test_arenas_are_page_locked_once_training_begins_and_no_more_when_they_are_unmapped(
+    host: Host, monkeypatch
+) -> None:
+    monkeypatch.setattr("holdfast.runtime.base.device.backend.LOCK_BYTES", 1 << 62)
     session: Any = FakeSession(Identity(0, 0, 1, 0, JOB, TOKEN, "", host.manager_socket, "", snapshots=True))
     owner, device = Plain(), Locking()
     owner.peers = lambda: (0,)  # type: ignore[method-assign]
@@ -153,15 +151,15 @@ def test_arenas_are_page_locked_before_the_first_copy_and_no_more_when_they_are_
     assert not device.locked  # a recovery does not wait for it
     for step in range(4):
         if step == 2:  # more than was reserved
-            reserved = dict(device.locked)
+            wait_for(lambda: len(device.locked) == 2, 60, "the page locks")
+            reserved = sum(device.locked.values())
             owner.module = nn.Linear(5, 9999)
             owner.optimizer = torch.optim.AdamW(owner.module.parameters())
         owner.train()
         retention_of(snapshots).begin(owner.step)
         snapshots.wait_before_update()
-    wait_for(lambda: len(device.locked) <= 2, 60, "the thread that unlocks the outgrown buffers")
-    assert (snapshots.skipped, len(device.locked)) == (0, 2)
-    assert sum(device.locked.values()) > sum(reserved.values()) > 0
+    wait_for(lambda: [size > reserved for size in device.locked.copy().values()] == [True] * 2, 60, "the new locks")
+    assert snapshots.skipped == 0
     snapshots.leave()
     assert not device.locked
 

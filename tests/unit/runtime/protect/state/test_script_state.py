@@ -607,7 +607,8 @@ def test_changes_that_a_script_makes_before_its_loop_resumes_are_detected(
 
 @pytest.mark.parametrize("has_spare_core", [False, True])
 def test_the_first_step_does_not_wait_for_large_buffers_and_still_gets_its_snapshot(host, monkeypatch, has_spare_core):
-    monkeypatch.setattr(arenas, "_PARALLEL_BYTES", 0)
+    monkeypatch.setattr(arenas, "_LARGE_BYTES", 0)
+    monkeypatch.setattr(arenas, "_POSTPONED_S", 3600.0)
     monkeypatch.setattr(writer, "_competes", lambda *_: not has_spare_core)
     script = Script(0)
     session = Keeper(script.state, 0, 1, "").session
@@ -620,5 +621,7 @@ def test_the_first_step_does_not_wait_for_large_buffers_and_still_gets_its_snaps
     script.train(1)
     snapshotter.commit(1)
     snapshotter.wait_before_update()
-    assert sorted(buffer.whole for buffer in manager.list()) == [False, True]
+    assert sorted(buffer.whole for buffer in manager.list()) == [*[False] * has_spare_core, True]
     assert 1 in snapshots.arenas.steps()
+    snapshots.leave()  # It ends the postponed requests.
+    assert [buffer.step for buffer in snapshots.arenas.connect().list()] == [1]
