@@ -17,11 +17,12 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.inputs.limits import DURATION_S
 from holdfast.proto.inputs.values import argument_type, parse_duration
 from holdfast.proto.log import LEVELS
+from holdfast.proto.rank_options import GRACE_S
 from holdfast.proto.recovery.disputes import LOSSES
 from holdfast.proto.recovery.fallback import MODES
 from holdfast.proto.recovery.skips import parse_steps
 
-from .options import DEFAULT, GRACE_S
+from .options import DEFAULT
 
 STALE_EVERY: Final = 50
 COMMON: Final = "common options"

@@ -14,8 +14,6 @@ from holdfast.proto.rank_options import RankOptions
 from .messages import LEASE_NS
 
 MANAGED_BUDGET: Final = 1000
-GRACE_S: Final = 20.0
-"""The default of --checkpoint-grace."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -9,13 +9,18 @@ import json
 from collections.abc import Mapping
 from dataclasses import dataclass, fields
 from functools import cache
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from . import env
 from .recovery.interval import MTBF_S, Every
 
 if TYPE_CHECKING:
     from .recovery.fallback import Mode
+
+GRACE_S: Final = 20.0
+"""The default of --checkpoint-grace."""
+SETTLE_FRACTION: Final = 0.25
+"""Fraction of the grace period in which the ranks may finish their step and snapshot it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -43,6 +48,7 @@ class RankOptions:
     max_ranks: int = 0
     """The number of ranks that the job may grow to; 0 if it cannot grow."""
     host_lease_s: float = 0.0
+    grace_s: float = GRACE_S
     faults: str = ""
 
     def of_ranks(self) -> dict[str, Any]:

@@ -22,10 +22,10 @@ from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Word
 from holdfast.proto.log import job_log
 from holdfast.proto.messages.rank import PlannedEnd
+from holdfast.proto.rank_options import GRACE_S, SETTLE_FRACTION
 
 from .. import job_registry
 from ..job_requests import Desk
-from ..options import GRACE_S
 from ..processes import kill_leaders
 from .control.client import CoordinatorSession
 from .control.liveness_port import LivenessPort
@@ -41,8 +41,6 @@ from .services.checkpoint_options import END_S
 from .services.daemons import SaverProcess
 from .telemetry.recorder import Recorder
 
-SETTLE_FRACTION: Final = 0.25
-"""Fraction of the grace period in which the ranks may finish a step that has already been reported."""
 SCRIPT_EXIT_FRACTION: Final = 0.5
 """Fraction of the grace period for scripts that handle the signal and exit by themselves."""
 CHECKPOINT_POLL_S: Final = 0.25

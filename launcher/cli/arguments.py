@@ -116,6 +116,7 @@ def job_options(arguments: argparse.Namespace) -> JobOptions:
         **fields,
         job=arguments.job_id or secrets.token_hex(4),
         bind=arguments.coordinator_bind,
+        grace_s=arguments.checkpoint_grace,
         endpoint=endpoint_of(arguments),
         local_address=arguments.local_addr or "",
         domain=_domain(arguments.failure_domain),

@@ -53,6 +53,11 @@ class SkipLedger:
         """Whether the update that includes this step is omitted."""
         return self.is_requested(step) or any(skip.since <= step <= skip.step for skip in self._in_force())
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether no step is skipped or requested."""
+        return not (self._requested or self._skips)
+
     def failed_batches(self) -> set[tuple[int, int]]:
         """The epoch and the number of each batch that must not be computed."""
         return {(skip.epoch, skip.batch) for skip in self._in_force() if skip.batch >= 0}

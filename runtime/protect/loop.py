@@ -206,6 +206,7 @@ class ProtectedLoop:
         batches.is_unwrapped = self._unwraps_loader
         batches.begin(epoch)
         self._resume()
+        self._snapshotter.loop_begins(may_leave=self._epoch_length is None or self.restorer.variables.may_leave())
         while (batch := self._session.guarded(batches.within)) is not END:
             self._mark_possible_end()
             for step in self._run_step():
@@ -338,6 +339,7 @@ class ProtectedLoop:
             self._session.done()
             return
         self._resume(until)
+        self._snapshotter.loop_begins(may_leave=self.restorer.variables.may_leave())
         self._counter.ends_at(until)
         while self.step < until and not self._session.solo:
             yield from self._run_step(on_pass)
@@ -355,7 +357,7 @@ class ProtectedLoop:
 
     def _run_step(self, on_pass: Callable[[], object] = lambda: None) -> Iterator[int]:
         self._checks.before_step()
-        number = self.step
+        number = self._state.step
         self._counter.step_begins()
         if self._guard.audit:
             self._guard.audit.begin()
@@ -367,7 +369,7 @@ class ProtectedLoop:
                     on_pass()
             finally:
                 self._guard.pause_audit()
-        if self.step == number:
+        if self._state.step == number:
             self.restorer.check_counts()
             self._commit(math.nan, updated=self._updated)
 
@@ -398,6 +400,7 @@ class ProtectedLoop:
         self._snapshotter.complete()
 
     def _leave(self) -> None:
+        self._snapshotter.loop_begins(may_leave=True)  # Calls of commit() may follow.
         for observer in self._observers:
             observer.ended()
         self._session.done()
@@ -435,9 +438,10 @@ class ProtectedLoop:
             self._session.refuse(error)
         if updated:
             self._updated = not self.copy_hooks
-        epoch = None if self.progress.batches is None else self.epoch
+        batches = self.progress.batches
+        committed = CommittedStep(loss=loss, updated=updated, epoch=None if batches is None else batches.epoch)
         for observer in self._observers:
-            observer.committed(CommittedStep(loss=loss, updated=updated, epoch=epoch))
+            observer.committed(committed)
         self._counter.next_step(await_stop=self._snapshotter.between_steps)
         if self._guard.audit:
             self._guard.audit.between_steps()

@@ -80,7 +80,10 @@ class ScriptPace:
         self._timer: LayerTimer | None = None
         self._began: Instant | None = None
         self._key = 0
-        self._calls = 0  # since the last sample
+        self._calls = 0  # in the steps that are timed
+        self._steps = 0  # since the last sample
+        self._timed_s = 0.0
+        self._hooks = [_hook(self._before), _hook(self._after), _hook(lambda *_: self.phases.switch())]
         self._elapsed_s = 0.0
         self._is_due = False
         ranks = session.identity.world_size
@@ -90,12 +93,12 @@ class ScriptPace:
             self._attach(*found)
             self._times_code = all(_is_on_all_ranks(model, ranks) for model in models)
         if self._times_code:
-            end = _hook(lambda *_: self.phases.switch())
+            end = self._hooks[2]
             self._handles += [model.register_forward_pre_hook(end, prepend=True, with_kwargs=True) for model in models]
 
     def enter(self, phase: str) -> None:
         """Call when the optimizer or the script's other code begins. A forward pass ends either."""
-        if self._times_code:
+        if self._times_code and self.phases.is_timing:
             self.phases.switch(phase)
 
     def _attach(self, part: nn.Module, count: int) -> None:
@@ -103,8 +106,8 @@ class ScriptPace:
         self._name = f"{type(part).__name__} {sum(parameter.numel() for parameter in part.parameters())}"
         self._broadcasts = isinstance(part, DistributedDataParallel) and next(part.buffers(), None) is not None
         self._handles = [
-            part.register_forward_pre_hook(_hook(self._before), with_kwargs=True),
-            part.register_forward_hook(_hook(self._after), prepend=True, always_call=True),
+            part.register_forward_pre_hook(self._hooks[0], with_kwargs=True),
+            part.register_forward_hook(self._hooks[1], prepend=True, always_call=True),
         ]
 
     def detach(self) -> None:
@@ -139,15 +142,20 @@ class ScriptPace:
 
     def committed(self, step_s: float) -> None:
         """Count a step, and report the best time of a window that it ends."""
+        before, after, end = self._hooks
         self._elapsed_s += step_s
+        self._steps += 1
+        self._timed_s += step_s * before.is_on
         report = None
         if self._timer is not None and (seconds := self._timer.seconds()) is not None:
-            busy = min(1.0, PASSES * self._count * self._calls * sum(seconds.values()) / self._elapsed_s)
+            busy = min(1.0, PASSES * self._count * self._calls * sum(seconds.values()) / self._timed_s)
             if busy:
-                report = self._window.add(Pace(self._session.generation, seconds, busy), self._elapsed_s)
+                report = self._window.add(Pace(self._session.generation, seconds, busy), self._elapsed_s, self._steps)
             self._timer = None
-            self._calls = 0
-            self._elapsed_s = 0.0
+            self._calls = self._steps = 0
+            self._elapsed_s = self._timed_s = 0.0
         if report := self.phases.committed(self._session.generation, report):
             self._session.send(report)
         self._is_due = self._timer is None and self._elapsed_s + step_s >= self._window.length_s / STEPS
+        before.is_on = after.is_on = self._is_due
+        end.is_on = self.phases.is_timing

@@ -78,7 +78,8 @@ class StepCounter:
 
     def pause(self) -> None:
         """Call before Holdfast's own work, which may wait for other ranks."""
-        self._pace.phases.switch()
+        if self._pace.phases.is_timing:
+            self._pace.phases.switch()
 
     def count(self, loss: float, *, updated: bool) -> None:
         """Advance the step, and report it."""
@@ -93,9 +94,8 @@ class StepCounter:
         now_s = time.monotonic()
         self._lease.committed(state.step, loss, now_s - self._began_s, 0, session.trainer)
         step, metrics = state.metrics
-        self._lease.measured(
-            state.step, self._rate | scalars_in(metrics if step == state.step else {}), session.trainer
-        )
+        scalars = self._rate | scalars_in(metrics) if metrics and step == state.step else self._rate
+        self._lease.measured(state.step, scalars, session.trainer)
         self._rate = {}
         self._pace.committed(now_s - self._began_s)
         self._began_s = now_s
@@ -107,5 +107,5 @@ class StepCounter:
         self._state.gradients.next_step()
         await_stop()  # Not earlier: another rank's loop may already have continued past this step.
         self._lease.renew(Phase.SCRIPT)
-        self.continuing()
+        self._pace.enter(SCRIPT)
         self._session.injector.at("user", self._state.step + 1)

@@ -34,8 +34,8 @@ from holdfast.proto.errors import ConfigError, refusal_for
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lineage import Course, Lineage, Start
 from holdfast.proto.log import job_log
+from holdfast.proto.rank_options import GRACE_S
 
-from ...options import GRACE_S
 from ..rendezvous.bootstrap import Bootstrap
 
 LATEST: Final = "latest"

@@ -42,12 +42,12 @@ from holdfast.proto.ids import NO_STEP
 from holdfast.proto.linux import dirty_bytes
 from holdfast.proto.log import job_log
 from holdfast.proto.messages.rank import HeldBefore
+from holdfast.proto.rank_options import GRACE_S
 from holdfast.proto.recovery.save_duty import SaveDuty
 
 from ...coordinator_client import ControlClient
 from ...event_log import EventLog
 from ...messages import Topology, placement_of
-from ...options import GRACE_S
 from ...processes import as_typed
 from ..exit_code import OnDisk
 from ..forkserver.fresh import hash_seed

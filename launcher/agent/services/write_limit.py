@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final
 
-from ...options import GRACE_S
+from holdfast.proto.rank_options import GRACE_S
 
 ECHO_S: Final = 2.0
 """Signals within this time count as one, because a scheduler and a batch script may both pass one on."""

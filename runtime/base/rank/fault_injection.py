@@ -70,6 +70,7 @@ class Injector:
         self.drop_snapshots: Callable[[], None] = lambda: None
         self._page = page
         self._faults = [(index, fault) for index, fault in enumerate(faults) if fault.rank == rank]
+        self._has_corruptions = any(fault.kind in CORRUPTIONS for _, fault in self._faults)
         self._ordered: FaultKind | None = None
 
     def at(self, point: str, step: int = -1, microbatch: int = -1) -> None:
@@ -81,7 +82,7 @@ class Injector:
     @property
     def may_corrupt(self) -> bool:
         """Whether corruption() can return anything, so that callers can avoid looking for a tensor."""
-        return self._ordered is not None or any(fault.kind in CORRUPTIONS for _, fault in self._faults)
+        return self._ordered is not None or self._has_corruptions
 
     def corruption(self, point: str, step: int, microbatch: int = -1, layer: int = -1) -> FaultKind | None:
         """Return the corruption that is due here, once. The caller applies it with corrupt(). -1 matches any layer."""

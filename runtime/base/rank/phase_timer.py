@@ -35,8 +35,10 @@ class PhaseTimer:
         self._numbers: dict[str, int] = {}
         self._timer: LayerTimer | None = None
         self._began: Instant | None = None
+        self.is_timing = False
+        """Whether switch() has any effect in this step."""
         self._timed: list[LayerTimer] = []
-        self._began_s = self._step_s = 0.0
+        self._began_s = self._due_s = self._step_s = 0.0
         self._windows = 0
         self._unsent: dict[str, float] = {}
         self._unsent_step_s = 0.0
@@ -63,7 +65,10 @@ class PhaseTimer:
         """Iterate over `batches`, and time the wait for each."""
         iterator = iter(batches)
         while True:
-            with self.during(f"{DATA} {kind}"):
+            if self.is_timing:
+                with self.during(f"{DATA} {kind}"):
+                    batch = next(iterator, _END)
+            else:
                 batch = next(iterator, _END)
             if batch is _END:
                 return
@@ -71,12 +76,15 @@ class PhaseTimer:
 
     def committed(self, generation: int, pace: Pace | None) -> Pace | None:
         """End a step. Returns the report to send: `pace` with any new phases, or phases that no pace has come for."""
-        self.switch()
         now_s = time.monotonic()
+        if not (self.is_timing or pace) and now_s < self._due_s:
+            self._phase = ""
+            return None
+        self.switch()
         if self._timer is not None:
             self._timed.append(self._timer)
             self._step_s = (now_s - self._began_s) / len(self._timed)
-        is_over = len(self._timed) == TIMED_STEPS and now_s - self._began_s >= window_s(self._windows)
+        is_over = len(self._timed) == TIMED_STEPS and now_s >= self._due_s
         phases = self._phases() if is_over else None
         if self._unsent and (pace or phases is not None):
             pace = replace(pace or Pace(generation, {}, 0.0), phases=self._unsent, step_s=self._unsent_step_s)
@@ -88,7 +96,9 @@ class PhaseTimer:
             self._windows += 1
         if not self._timed:
             self._began_s = now_s
-        self._timer = LayerTimer(self._device) if self._enabled and len(self._timed) < TIMED_STEPS else None
+            self._due_s = now_s + window_s(self._windows, self._step_s)
+        self.is_timing = self._enabled and len(self._timed) < TIMED_STEPS
+        self._timer = LayerTimer(self._device) if self.is_timing else None
         return pace
 
     def _phases(self) -> dict[str, float] | None:

@@ -5,8 +5,8 @@
     the agent terminates the ranks once the state of the last barrier is copied everywhere
     (launcher/agent/ranks/failure_detector.py)
 
-A script with its own handler for the signal keeps it, and its loop continues so that it can exit in its own way. If
-only the rank receives the signal, it dies of that signal a moment later.
+A script with its own handler for the signal keeps it, and its loop continues so that it can exit in its own way.
+Without one, a rank that alone receives the signal dies of it a moment later.
 """
 
 import ctypes
@@ -24,6 +24,8 @@ ALONE_S: Final = 2.0
 """A signal sent to the entire job reaches the agent within this time, even on a busy machine."""
 COPY_S: Final = 10.0
 POLL_S: Final = 0.02
+TERMINAL_SIGNALS: Final = frozenset({signal.SIGINT, signal.SIGHUP, signal.SIGQUIT})
+"""Python or a shell has usually changed their actions, and a terminal sends them only to the agent."""
 
 
 class DeferredSignals:
@@ -79,6 +81,19 @@ def die_of(number: int) -> None:
     # Python can set handlers only in the main thread, which may be busy for a long time.
     ctypes.CDLL(None).signal(number, ctypes.c_void_p(0))
     os.kill(os.getpid(), number)
+
+
+class _Postponed:
+    """A script's handler. In a stop, it gets only the agent's signal, which follows the last snapshot."""
+
+    def __init__(self, handler: Callable[[int, FrameType | None], object], is_early: Callable[[], bool]) -> None:
+        self.__wrapped__ = handler
+        self._is_early = is_early
+        self._process = os.getpid()
+
+    def __call__(self, number: int, frame: FrameType | None) -> None:
+        if os.getpid() != self._process or not self._is_early():
+            self.__wrapped__(number, frame)
 
 
 class Stopping:
@@ -141,6 +156,23 @@ class Stopping:
     def is_under_way(self) -> bool:
         """Whether the job is being stopped. A script's own handler may react to the signal before the agent does."""
         return self._stop_follows() if self.own_end() else bool(self._page.get(Word.STOP_REQUEST))
+
+    def postpone_handlers(self) -> bool:
+        """Keep a signal to all processes from ending the script before its next commit. Returns whether that works."""
+        for number in self._numbers - TERMINAL_SIGNALS:
+            handler = signal.getsignal(number)
+            if callable(handler) and self._signals.is_scripts(number) and type(handler) is not _Postponed:
+                if threading.current_thread() is not threading.main_thread():
+                    return False
+                signal.signal(number, _Postponed(handler, self._awaits_snapshot))
+        return True
+
+    def _awaits_snapshot(self) -> bool:
+        return self._stop_follows() and self._page.get(Word.STOP_REQUEST) == MUST_WAIT
+
+    def has_own_handler(self) -> bool:
+        """Whether the script handles a stop signal that may reach this process before the agent's."""
+        return any(map(self._signals.is_scripts, self._numbers - TERMINAL_SIGNALS))
 
     def own_end(self) -> int:
         """The stop signals that the script handles itself, as the value of Word.OWN_END (any thread)."""

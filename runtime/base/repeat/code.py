@@ -23,6 +23,8 @@ from .file_times import is_since
 
 SCRIPT: Final = "__main__"
 """The name of the script's own file, which stays the script if it is renamed."""
+_SEARCHES: Final = 8
+"""Libraries look for absent packages in every step. If such a module appears later, files() reads it."""
 _GENERATED: Final = ("torch.", "_remote_module", "__triton", "__mp_main__", "transformers_modules.")
 _CACHE: Final = re.compile(r"\.[^.].*|(.*(compiled|triton|inductor|hf|jit).)?caches?|torchinductor_.*|\w+--.+")
 """The folders in which compilers and the Hugging Face Hub keep modules."""
@@ -36,6 +38,8 @@ class _Reads:
     digests: dict[str, str] = field(default_factory=dict)
     written_since: set[str] = field(default_factory=set)
     """These were written after the program began, mostly by the program itself, and may differ between processes."""
+    misses: dict[str, int] = field(default_factory=dict)
+    """How often each module has not been found among them."""
 
 
 _reads = _Reads()
@@ -58,13 +62,14 @@ def note_script(path: str, source: bytes) -> None:
 
 
 def _before_import(name: str, folders: Sequence[str] | None) -> None:
-    """Search only the program's folders, because libraries look for absent packages in every step."""
-    if name.partition(".")[0] == "holdfast":
+    if _reads.misses.get(name, 0) > _SEARCHES or name.partition(".")[0] == "holdfast":
         return
     own_folders = [folder for folder in folders or sys.path if not is_installed(str(folder))]
     with contextlib.suppress(ImportError, LookupError, AttributeError, TypeError, ValueError):  # The import reports it.
         spec = PathFinder.find_spec(name, own_folders)
-        if spec is not None and spec.origin and not is_installed(spec.origin):
+        if spec is None:
+            _reads.misses[name] = _reads.misses.get(name, 0) + 1
+        elif spec.origin and not is_installed(spec.origin):
             _read(os.path.abspath(spec.origin))
 
 

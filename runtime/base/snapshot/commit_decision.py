@@ -17,9 +17,6 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
-COUNT_ONLY_STEP_MAX_S: Final = 0.5
-"""Two more steps must fit in a stop. In a longer step, the cost of deferring hardly counts."""
-
 
 class Action(Enum):
     """What a commit does with the state."""
@@ -101,12 +98,14 @@ class SuddenEnds:
     leaving: bool = False
     """The script may leave its own loop anywhere, and a checkpoint should then have the last step."""
     handler: bool = False
-    """The script's own signal handler may exit."""
+    """The script's own signal handler may exit, and cannot be postponed."""
     workers: bool = False
     """A signal to all processes kills those that load the next batch."""
+    pause: bool = False
+    """The next commit may come too late for a stop."""
 
     def __bool__(self) -> bool:
-        return self.resize or self.leaving or self.handler or self.workers
+        return self.resize or self.leaving or self.handler or self.workers or self.pause
 
 
 class CountOnlyProposal:
@@ -121,9 +120,9 @@ class CountOnlyProposal:
         self._was_proposed = False
         self._ending_commits = 0
 
-    def committed(self, *, gains_time: bool, step_s: float, sudden: SuddenEnds, is_ending: bool) -> None:
+    def committed(self, *, gains_time: bool, sudden: SuddenEnds, is_ending: bool) -> None:
         """Update the proposal at a commit that can be snapshotted."""
-        self.is_proposed = gains_time and step_s <= COUNT_ONLY_STEP_MAX_S and not sudden and not is_ending
+        self.is_proposed = gains_time and not sudden and not is_ending
         self._was_proposed |= self.is_proposed
         self._ending_commits += is_ending
 

@@ -34,6 +34,13 @@ TRIAL_STEPS: Final = 64
 """Each generation defers this many steps, to measure what that costs once the start-up checks have ended."""
 AGREEMENT_COMMITS: Final = 4
 """The first snapshot is taken, reported and measured in three commits, and the ranks' interval arrives by the next."""
+LOOK_STEPS: Final = (8, 16, 32, 64)
+LOOK_S: Final = 2.0
+"""Steps that are only counted look for news from the daemons at the longest of those intervals within this time."""
+WARM_COMMITS: Final = 8
+"""These may compile, which says nothing about later steps."""
+DEFERRAL_FACTOR: Final = 2
+"""A deferred step also has its data noted, is searched, and wakes a daemon. That about doubles the measured cost."""
 EXPENSIVE: Final = 0.05
 WORTH_SAYING_S: Final = 10.0
 """A fixed interval is reported as expensive only once its snapshots have cost this much in total."""
@@ -104,7 +111,8 @@ class _Pace:
         block = self._current
         block.steps += steps
         block.seconds += seconds
-        block.longest_s = tuple(sorted((*block.longest_s, seconds))[-2:])
+        if len(block.longest_s) < 2 or seconds > block.longest_s[0]:
+            block.longest_s = tuple(sorted((*block.longest_s, seconds))[-2:])
         if block.steps >= min(PACE_STEPS, 2 * self._previous.steps):
             self._previous = block
             self._current = _Block()
@@ -171,6 +179,8 @@ class Schedule:
         self.in_burst = False
         """See Form."""
         self.typical_step_s = 0.0
+        self.longest_wait_s = 0.0
+        """From a commit to the next update, as with an evaluation at the top of the loop."""
         self._pace = _Pace()
         self._deferring_gains_time = True
         self._decided_at = 0  # the step at which that last changed
@@ -253,6 +263,12 @@ class Schedule:
         overdue = max(durability.sealed, 0) < durability.due <= earlier
         return periodic or overdue or previous < durability.due <= step
 
+    def next_look(self, step: int, stride: int, durability: Durability) -> int:
+        """The next commit that must look for news or prepare a snapshot, or 0. Updates are `stride` steps apart."""
+        fitting = [steps for steps in LOOK_STEPS if steps * self.typical_step_s <= LOOK_S] or LOOK_STEPS[:1]
+        ends = [step - step % steps + steps - early for steps in reversed(fitting) for early in (0, stride)]
+        return next((end for end in ends if self.is_idle_until(end + stride - 1, durability)), 0)
+
     def is_idle_until(self, step: int, durability: Durability) -> bool:
         """Whether no snapshot is being measured, and none is due up to and including `step`."""
         is_due = self.is_due(step, durability, has_snapshot=True)
@@ -266,7 +282,7 @@ class Schedule:
 
     def charge_deferral(self, seconds: float) -> None:
         """Note what a step without a snapshot has spent on being deferred."""
-        self._deferrals.append(seconds)
+        self._deferrals.append(DEFERRAL_FACTOR * seconds)
 
     def charge_search(self, seconds: float) -> None:
         """Note the search for unprotected state that precedes the current snapshot, because its step was not deferred.
@@ -279,7 +295,10 @@ class Schedule:
 
     def updating(self, now_s: float) -> None:
         """Note that the state starts to change."""
-        self._updating_s = self._updating_s or now_s
+        if self._updating_s is None:
+            self._updating_s = now_s
+            if self._commit_count >= WARM_COMMITS and now_s - (self._committed_s or now_s) > self.longest_wait_s:
+                self.longest_wait_s = now_s - (self._committed_s or now_s)
 
     def passed(self, step: int, now_s: float) -> None:
         """Note a commit, and only its time. is_idle_until() must cover the step."""

@@ -55,8 +55,6 @@ from .schedule import TRIAL_STEPS, Exposure, Readiness, Schedule
 
 log = logging.getLogger(__name__)
 
-LOOK_STEPS: Final = 8
-"""Of the steps that are not deferred, one in so many looks for news from the daemons."""
 TOO_LARGE: Final = "too much of the buffers, weights, attributes or other state may change before the next update"
 
 
@@ -292,8 +290,7 @@ class Snapshots:
 
     def pass_over(self, step: int, decision: RetentionDecision) -> None:
         """Call instead of defer() for a step that is not worth deferring. A stop then waits for a later commit."""
-        if not step % LOOK_STEPS:
-            self._follow(decision)
+        self._follow(decision)
         self.just_in_time.defer(step, None, recorded=False)
 
     def _follow(self, decision: RetentionDecision) -> None:

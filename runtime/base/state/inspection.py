@@ -59,7 +59,7 @@ def attributes_of(value: Any) -> dict[str, Any]:
         except AttributeError:
             continue  # The slot is empty.
         if name == "__dict__":
-            found.update(all_items(held))
+            found.update(held if type(held) is dict else all_items(held))
         else:
             found[name] = held
     return found

@@ -25,6 +25,16 @@ def own_frames(*, installed: bool) -> dict[str, FrameType]:
     return found
 
 
+def may_leave_loop() -> bool:
+    """Whether the caller's loop, or a generator that wraps it, can end before its iterator does."""
+    for frame in script_frames():
+        if liveness.has_exit(frame.f_code, frame.f_lasti):
+            break
+        if not frame.f_code.co_flags & inspect.CO_GENERATOR:
+            return False
+    return True
+
+
 def other_modules(frames: Iterable[FrameType]) -> dict[str, ModuleType]:
     """The program's modules whose own code none of these frames runs."""
     running = {frame.f_globals.get("__name__") for frame in frames if not _is_function(frame)}
@@ -38,7 +48,7 @@ def variables_of(frame: FrameType) -> Any:
 
 def set_by_signals() -> set[str]:
     """The names that the signal handlers assign. Their values belong to the process that got the signal."""
-    handlers = [signal.getsignal(number) for number in signal.valid_signals()]
+    handlers = map(inspect.unwrap, filter(callable, map(signal.getsignal, signal.valid_signals())))
     functions = [getattr(handler, "__func__", handler) for handler in handlers]
     own = [function for function in functions if inspect.isfunction(function) and is_own(function.__module__)]
     return set[str]().union(*(liveness.assigned_by(function.__code__) for function in own))

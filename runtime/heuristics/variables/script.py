@@ -36,7 +36,7 @@ from ..search.iterators import reads_loader
 from . import liveness
 from .baseline import Baseline, Node
 from .flags import OwnHooks, VariableFlags
-from .frames import other_modules, own_frames, set_by_signals, variables_of
+from .frames import may_leave_loop, other_modules, own_frames, set_by_signals, variables_of
 from .kinds import Kind, classify
 from .records import Losses, Recorder, Restorer
 from .trees import Context, Rebuilder, Tree
@@ -179,6 +179,9 @@ class ScriptVariables(Variables):
     def examine(self, *, is_interrupted: bool = False) -> None:
         self._is_thorough = True
         self._is_interrupted |= is_interrupted
+
+    def may_leave(self) -> bool:
+        return may_leave_loop()
 
     def close(self) -> None:
         self._flags.close()

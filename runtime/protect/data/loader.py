@@ -10,10 +10,10 @@ translates the position for another batch size or number of ranks.
 """
 
 from collections.abc import Callable, Collection, Iterator
-from dataclasses import asdict, dataclass, fields, replace
+from dataclasses import asdict, fields, replace
 from functools import partial
 from itertools import chain
-from typing import Any, Final, Protocol, Self
+from typing import Any, Final, NamedTuple, Protocol, Self
 from weakref import WeakSet
 
 import torch
@@ -59,8 +59,7 @@ _ALL: Final = 1 << 62
 """More samples than any epoch has."""
 
 
-@dataclass(frozen=True, slots=True)
-class BatchRead:
+class BatchRead(NamedTuple):
     """A batch, and where it came from."""
 
     batch: object

@@ -10,7 +10,7 @@ import operator
 import os
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, replace
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from holdfast.proto.lineage import course_in
 from holdfast.proto.rank_options import options_in
@@ -47,6 +47,9 @@ class Origin:
     samples: tuple[int, ...] = ()
     is_replaced: bool = False
     error: dict[str, str] | None = None
+
+
+UNKNOWN: Final = Origin()
 
 
 def read_or_substitute(read: Callable[[Any], Any], spares: Spares, indices: Any) -> Any:
@@ -130,7 +133,7 @@ class Substitutes:
 
     def origin(self, number: int) -> Origin:
         """The origin of a batch that has been read and is about to be used."""
-        return self._origins.get(number, Origin())
+        return self._origins.get(number, UNKNOWN)
 
     def use(self, taken: int) -> None:
         """Forget the batches before the last one that the loop has taken."""

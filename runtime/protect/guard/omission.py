@@ -136,6 +136,8 @@ class Omission:
     # ---- every step -----------------------------------------------------------------------------------
 
     def _step_begins(self, step: int) -> None:
+        if self.ledger.is_empty and not self.is_active:
+            return
         self.is_requested |= self.ledger.is_requested(step)
         self.is_active = self.is_active or self.ledger.covers(step)
         if self.is_active:

@@ -74,6 +74,8 @@ class Skipper:
 
     def committed(self, *, updated: bool, overflowed: bool = False) -> None:
         """Call at the start and before each commit, to repair the buffers and remember them for a later step."""
+        if not (self._pre_hooks or overflowed or self._skipped):
+            return
         self._calls.clear()  # A call that has raised has not run its post hooks.
         self._logging.close()
         for handle in self._pre_hooks:

@@ -41,7 +41,7 @@ from ...base.recovery.judge import Judge
 from ...base.snapshot.fingerprints import Digests, sample_data, sample_gradients, settings_digest
 from ...base.snapshot.step_notes import StepNotes
 from ..state.script_state import ScriptState
-from .input_hooks import watch_inputs
+from .input_hooks import TrainingHook, watch_inputs
 
 CALLS_MAX: Final = 4
 """Only this many batches and model calls of a step are sampled."""
@@ -71,6 +71,7 @@ class StepComparison:
         self.judge = Judge(session, self._notes)
         waits = enabled and device.mark() is not None
         self._thread = polling_thread("holdfast-notes", device.device) if waits else None
+        self._input_hook = TrainingHook(self._on_inputs)
         self._hooks: list[RemovableHandle] = []
         self._protection: Callable[[], Protection] = Protection
         self._doubted = DoubtedState()
@@ -94,7 +95,12 @@ class StepComparison:
         """Begin to observe the inputs of these models, and the state outside the `protection`."""
         self._protection = protection
         if self._enabled and self._passive:
-            self._hooks = watch_inputs([*models, *self._state.replicated], self._on_inputs)
+            self._hooks = watch_inputs([*models, *self._state.replicated], self._input_hook)
+
+    def want(self, *, is_wanted: bool, follows_snapshot: bool) -> None:
+        """Set the attributes with these names for the next step."""
+        self.is_wanted = self._input_hook.is_on = is_wanted
+        self.follows_snapshot = follows_snapshot
 
     def detach(self) -> None:
         """Remove the hooks."""
@@ -120,9 +126,10 @@ class StepComparison:
     def step_begins(self) -> None:
         """Call before the loop's body. What the script computes between two steps may not be repeated."""
         self._announced = self._state.step + 1
-        self._calls.clear()
-        self._locate_state()
-        self._note_state("start")
+        if self.is_wanted:
+            self._calls.clear()
+            self._locate_state()
+            self._note_state("start")
 
     def note_batch(self, batch: Any) -> None:
         """Note a batch of the current step."""
@@ -134,7 +141,7 @@ class StepComparison:
 
     def _on_inputs(self, model: nn.Module, inputs: Any) -> None:
         in_step = self._announced == self._state.step + 1 if self._announced else model.training
-        if not (in_step and self.is_wanted):
+        if not in_step:
             return
         if not self._calls[INPUTS]:
             self._note_state("call")
@@ -150,8 +157,10 @@ class StepComparison:
 
     def updating(self) -> None:
         """Call before an update, while the state is still that of the last commit."""
+        if not (self._enabled and self.follows_snapshot):
+            return
         self._calls[RATES] += 1
-        if self._calls[RATES] > 1 or not (self._enabled and self.follows_snapshot) or is_capturing():
+        if self._calls[RATES] > 1 or is_capturing():
             return
         groups = self._state.param_groups
         self._note({RATES: settings_digest(groups)}.copy, reported=False)
@@ -162,8 +171,9 @@ class StepComparison:
     def committing(self) -> None:
         """End the current step. Report its comparison if it is the first after a recovery, or if it differs."""
         step = self._state.step + 1
-        self._locate_state()
-        self._state.outside.digests = self._doubted.digests()
+        if self.is_wanted or self._state.outside.names or self._located:
+            self._locate_state()
+            self._state.outside.digests = self._doubted.digests()
         if not self.is_wanted:
             return
         generation = self._session.generation
@@ -257,8 +267,6 @@ class StepComparison:
             self._doubted = self._state.outside.locate(self._protection())
 
     def _note_state(self, moment: str) -> None:
-        if not self.is_wanted:
-            return
         if digests := {f"{name}{_MOMENT}{moment}": digest for name, digest in self._doubted.digests().items()}:
             self._note(digests.copy)
 

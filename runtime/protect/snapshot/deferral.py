@@ -20,6 +20,7 @@ from ...base.snapshot.deferred import DeferredSnapshot, Deferrer, Listing
 from ...base.snapshot.mutation_check import Watch
 from ...base.state.digest import checksum, hash_of
 from ..state.adapters import parameters_of
+from ..state.module_flags import PROBES
 from ..state.routine import Routine
 from ..state.script_state import ScriptState
 
@@ -28,7 +29,7 @@ STREAK_MAX: Final = 128
 """How many steps must repeat each other. Each deviation raises that number."""
 FIRST_AUDITS: Final = 2
 """In each generation."""
-TENSOR_S: Final = 0.0005
+TENSOR_S: Final = 0.01
 """A step that takes this long for each tensor can afford to sample all of them, and to look at all gradients."""
 COPIED_BYTES: Final = 1 << 20
 SMALL_BYTES: Final = 16 << 10
@@ -91,7 +92,7 @@ class ScriptDeferrer:
                 self._audited = others ^ (watch.digest() if self._state.may_differ else 0)
             checks = []
             self._watches = [watch]
-        self._state.gradients.probes = skips and not thorough
+        self._state.gradients.probes = PROBES if skips and not thorough else 0
         self._passes = [0] * len(self._hooks)
         self._doubts = set()
         if deferred is not None:

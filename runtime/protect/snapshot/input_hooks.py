@@ -19,12 +19,10 @@ from ...base.device.backend import is_capturing
 Observer = Callable[[nn.Module, Any], None]
 
 
-def watch_inputs(models: Iterable[nn.Module], observe: Observer) -> list[RemovableHandle]:
-    """Pass each wrapper and the arguments of its calls with gradients to `observe`, except inside compiled code."""
+def watch_inputs(models: Iterable[nn.Module], hook: TrainingHook) -> list[RemovableHandle]:
+    """Let `hook` observe each wrapper and the arguments of its calls."""
     wrappers = {id(model): model for model in models if _is_wrapper(model)}.values()
-    return [
-        model.register_forward_pre_hook(TrainingHook(observe), prepend=True, with_kwargs=True) for model in wrappers
-    ]
+    return [model.register_forward_pre_hook(hook, prepend=True, with_kwargs=True) for model in wrappers]
 
 
 def _is_wrapper(model: nn.Module) -> bool:
@@ -36,10 +34,11 @@ class TrainingHook:
 
     def __init__(self, observe: Observer) -> None:
         self._observe = observe
+        self.is_on = True
 
     def __call__(self, model: nn.Module, arguments: tuple[Any, ...], named: Any) -> None:
         """`named` has the keyword arguments, or the output."""
-        if torch.compiler.is_compiling() or not torch.is_grad_enabled():
+        if torch.compiler.is_compiling() or not (self.is_on and torch.is_grad_enabled()):
             return
         if not (is_capturing() or torch.jit.is_tracing()):  # type: ignore[attr-defined, no-untyped-call]
             self._observe(model, [named, *arguments])

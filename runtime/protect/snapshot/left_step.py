@@ -1,7 +1,10 @@
 """Between two snapshots, saves the step in which a script has left its loop after the update, as with `break`.
 
-The update has overwritten the last committed step. Invariant: the step is snapshotted only when the script has ended
-successfully. A recovery from it would continue the loop.
+The update has overwritten the last committed step. If that step was only counted, the same is done before the update:
+the loop has no visible exit then, but a function that it calls may end the script.
+
+Invariant: the step is snapshotted only when the script has ended successfully. A recovery from it would continue the
+loop.
 """
 
 import os
@@ -15,10 +18,12 @@ from holdfast.proto.errors import ConfigError
 from ...base.repeat import setup
 from ...base.snapshot.deferred import DeferredSnapshot
 from ...base.snapshot.writer import Snapshots
+from ..state.registration import OWN_NAME
 from ..state.script_state import ScriptState
 from .deferral import ScriptDeferrer
 
 SAVED: Final = "step {} was not committed, and is saved as the loop has left it: call run.commit() before `break`"
+LEFT: Final = "the loop has ended early, and step {} is saved as the loop has left it"
 
 
 class LeftStep:
@@ -32,11 +37,13 @@ class LeftStep:
         self._snapshots = snapshots
         self._notify = notify
         self._runner: tuple[int, int] | None = None  # The garbage collector may close a loop anywhere.
+        self._began = 0
         self._deferred: DeferredSnapshot | None = None
         self._snapshots.on_exit = self._save
 
     def __enter__(self) -> None:
         self._runner = os.getpid(), threading.get_ident()
+        self._began = self._state.step
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         if kind is GeneratorExit:
@@ -50,13 +57,15 @@ class LeftStep:
         is_own = self._runner == (os.getpid(), threading.get_ident())
         self._runner = None
         is_behind = self._snapshots.enabled and self._snapshots.submitted != state.step
-        if is_own and is_behind and state.gradients.has_uncommitted_update:
-            state.step += 1
+        is_updated = state.gradients.has_uncommitted_update
+        if is_own and is_behind and (is_updated or not self._snapshots.schedule.is_deferring):
+            step = state.step
+            state.step += is_updated or (step == self._began and state.others[OWN_NAME].batches is not None)
             try:
                 with suppress(RuntimeError, ConfigError):  # An exception also leaves the loop, in any state.
                     self._deferred = self._deferrer.take_uncommitted()
             finally:
-                state.step -= 1
+                state.step = step
 
     def forget(self) -> None:
         """Call when the loop continues, or a later one begins."""
@@ -66,8 +75,8 @@ class LeftStep:
         deferred = self._deferred
         if (
             deferred is not None
-            and deferred.step > self._state.step
+            and deferred.step >= self._state.step
             and setup.has_succeeded()
             and self._snapshots.save(deferred)
         ):
-            self._notify(SAVED.format(deferred.step))
+            self._notify((SAVED if deferred.step > self._state.step else LEFT).format(deferred.step))

@@ -89,14 +89,14 @@ class Reporter:
 
     def next_step(self, *, may_resume_here: bool) -> None:
         """After updated(): note the next step's data only if a recovery may compare it."""
-        self.comparison.follows_snapshot = self.fingerprints_next
-        self.comparison.is_wanted = may_resume_here or self.fingerprints_next
+        follows = self.fingerprints_next
+        self.comparison.want(is_wanted=may_resume_here or follows, follows_snapshot=follows)
 
     def forget(self) -> None:
         """Discard what was noted in steps that will be computed again."""
         self._updates = 0
         self._read_step = 0
-        self.comparison.is_wanted = self.comparison.follows_snapshot = True
+        self.comparison.want(is_wanted=True, follows_snapshot=True)
         self._fingerprinter.skip()
 
     def send(self, report: SnapshotReport) -> None:
@@ -106,7 +106,7 @@ class Reporter:
     def snapshotted(self, report: SnapshotReport, entries: Iterable[Entry]) -> None:
         """Report the step that has just been committed, whose snapshot has these entries."""
         self._updates = 0
-        self.comparison.is_wanted = self.comparison.follows_snapshot = True
+        self.comparison.want(is_wanted=True, follows_snapshot=True)
         if not self.verifies:
             self.send(report)
             return

@@ -24,7 +24,7 @@ from holdfast.proto.recovery.durability import Holdings
 from ...base.rank.session import Session
 from ...base.snapshot.buffer import CopyJob
 from ...base.snapshot.deferred import DeferredSnapshot
-from ...base.snapshot.writer import LOOK_STEPS, Snapshots
+from ...base.snapshot.writer import Snapshots
 from .progress_reporter import Reporter
 from .quiet_steps import QuietSteps
 
@@ -95,8 +95,7 @@ class ScriptRetention:
         snapshots = self._snapshots
         is_deferring = snapshots.schedule.is_deferring
         # The replies carry the interval and the due checkpoint, and free a buffer for a just-in-time snapshot.
-        may_have_news = is_deferring or precedes_snapshot or not (self._quiet.is_withholding and step % LOOK_STEPS)
-        report = self._report(step - 1) if snapshots.schedule.keeps_last_step and may_have_news else None
+        report = self._report(step - 1) if snapshots.schedule.keeps_last_step else None
         # The coordinator must notice replicas that differ before they save shares of their states.
         sample = deferred.sample if deferred is not None and len(deferred.peers) > 1 else None
         if sample is not None and self._reporter.verifies and snapshots.just_in_time.watches_replicas():

@@ -4,7 +4,6 @@ Invariant: once wait_before_update() has returned, nothing reads the live state 
 """
 
 import multiprocessing
-import signal
 import threading
 import time
 from collections.abc import Sequence
@@ -12,7 +11,7 @@ from dataclasses import replace
 from typing import Final
 
 from holdfast.ckpt.snapshot_metadata import SCRIPT_VARIABLES
-from holdfast.proto.lease import Word
+from holdfast.proto.rank_options import SETTLE_FRACTION
 
 from ...base.device.backend import Device
 from ...base.observer import LoopObserver
@@ -29,7 +28,7 @@ from ...base.snapshot.commit_decision import (
 )
 from ...base.snapshot.deferred import DeferredSnapshot
 from ...base.snapshot.replica_shards import LiveState
-from ...base.snapshot.writer import LOOK_STEPS, Snapshots
+from ...base.snapshot.writer import Snapshots
 from ..state.script_state import ScriptState
 from .deferral import ScriptDeferrer
 from .progress_reporter import Reporter
@@ -38,8 +37,6 @@ from .retention import ScriptRetention
 
 STOP_SPREADS_S: Final = 0.25
 """A stop request reaches all ranks within this time."""
-_TERMINAL_SIGNALS: Final = sum(1 << (number - 1) for number in (signal.SIGINT, signal.SIGHUP, signal.SIGQUIT))
-"""Python or a shell has usually changed their actions, and a terminal sends them only to the agent."""
 
 
 class Snapshotter:
@@ -61,7 +58,6 @@ class Snapshotter:
     ) -> None:
         self._state = state
         self._session = session
-        self._page = session.lease.page
         self._device = device
         self._snapshots = snapshots
         self._schedule = snapshots.schedule
@@ -77,30 +73,40 @@ class Snapshotter:
         self._updated_at = 0
         self._epoch_end: int | None = None
         self._suspect_step = 0  # This generation redoes it, because its state was not finite.
-        # Before this step, counted steps are neither measured nor reported, unless one of the inputs changes.
+        # Before this step, counted steps are neither measured nor reported, unless a new decision arrives.
         self._quiet_until = 0
-        self._quiet_inputs: tuple[object, ...] = ()
+        self._quiet_decision = retention.decision
+
+    def loop_begins(self, *, may_leave: bool) -> None:
+        """Call before the first step of a script's `for` loop."""
+        self._sudden_ends.leaving = may_leave and bool(self._session.identity.checkpoints)
+        self._quiet_until = 0
 
     def commit(self, step: int, *, updated: bool = True, must: bool = False, steps_left: int | None = None) -> None:
         """Copy, defer or count the state after `step`. It waits for no other rank. Raises ConfigError."""
         snapshots = self._snapshots
         decision = self._retention.decision
         is_stopping = snapshots.poll_stop()
+        if not updated:
+            return
         stride = step - self._updated_at
-        inputs = (decision, is_stopping, self._page.get(Word.OWN_END))
-        is_quiet = step < self._quiet_until and stride == 1 and inputs == self._quiet_inputs
-        if updated:
-            self._updated_at = step
-            if not is_quiet:
-                self._propose(is_stopping=is_stopping)
-            if decision.replicas_differ and not self.replicas.are_known_to_differ:
-                must |= len(self._state.peers()) > 1  # The newest snapshot may be a mixture.
-                self.replicas.are_known_to_differ = True
-                self._state.keep_separately()
+        self._updated_at = step
+        is_quiet = step < self._quiet_until and decision is self._quiet_decision and not (must or is_stopping)
+        if is_quiet and (steps_left is None or steps_left > stride) and step != self._suspect_step - 1:
+            self.replicas.committing(step, is_copied=False)
+            self._schedule.passed(step, time.monotonic())
+            self._just_in_time.pass_over(step)
+            self._session.lease.set_snapshot_pending(False)
+            return
+        self._propose(is_stopping=is_stopping)
+        if decision.replicas_differ and not self.replicas.are_known_to_differ:
+            must |= len(self._state.peers()) > 1  # The newest snapshot may be a mixture.
+            self.replicas.are_known_to_differ = True
+            self._state.keep_separately()
         commit = Commit(
-            can_snapshot=updated and snapshots.enabled,
+            can_snapshot=snapshots.enabled,
             keeps_last_step=self._schedule.keeps_last_step,
-            is_scheduled=not is_quiet and snapshots.is_scheduled(step),
+            is_scheduled=snapshots.is_scheduled(step),
             is_required=must,
             is_stopping=is_stopping,
             needs_nan_check=snapshots.needs_nan_check,
@@ -112,33 +118,25 @@ class Snapshotter:
             stride=stride,
         )
         action = decide(commit)
-        if updated:
-            self.replicas.committing(step, is_copied=action in COPIES)
-        if action is Action.COUNT_ONLY and is_quiet:
-            self._schedule.passed(step, time.monotonic())
-            self._just_in_time.pass_over(step)
-            self._session.lease.set_snapshot_pending(False)
-            return
+        self.replicas.committing(step, is_copied=action in COPIES)
         if action is not Action.SKIP:
             self._quiet_until = 0
-            self._quiet_inputs = inputs
+            self._quiet_decision = decision
             self._carry_out(step, action, commit)
-        if updated and snapshots.settled:
+        if snapshots.settled:
             self._session.lease.set_snapshot_pending(False)
 
     def _propose(self, *, is_stopping: bool) -> None:
         sudden = self._sudden_ends
-        gains_time = self._schedule.deferring_loses_time and self._session.managed
+        schedule = self._schedule
+        gains_time = schedule.deferring_loses_time and self._session.managed
         if gains_time and not sudden:
-            sudden.handler = self._has_own_handler()
+            needed_s = max(schedule.longest_wait_s, schedule.typical_step_s) + schedule.typical_step_s
+            sudden.pause = needed_s > SETTLE_FRACTION * self._session.identity.grace_s
             sudden.workers = bool(multiprocessing.active_children())
-        self._proposal.committed(
-            gains_time=gains_time, step_s=self._schedule.typical_step_s, sudden=sudden, is_ending=is_stopping
-        )
+            sudden.handler = not (sudden or self._session.stopping.postpone_handlers())
+        self._proposal.committed(gains_time=gains_time, sudden=sudden, is_ending=is_stopping)
         self._retention.proposes_count_only = self._proposal.is_proposed
-
-    def _has_own_handler(self) -> bool:
-        return bool(self._page.get(Word.OWN_END) & ~_TERMINAL_SIGNALS)
 
     def _carry_out(self, step: int, action: Action, commit: Commit) -> None:
         snapshots = self._snapshots
@@ -155,11 +153,11 @@ class Snapshotter:
             deferred = self._defer(step, action)
         elif schedule.auto:
             schedule.is_deferring = False
-            self._state.gradients.probes = self._deferrer.is_regular
+            self._state.gradients.probes = int(self._deferrer.is_regular)
             snapshots.pass_over(step, self._retention.decision)
         precedes_snapshot = schedule.is_due(step + commit.stride, snapshots.durability, has_snapshot=True)
-        if precedes_snapshot:
-            self._state.gradients.probes = False
+        if precedes_snapshot or commit.is_stopping:
+            self._state.gradients.probes = 0
         if copies:
             return
         if snapshots.needs_nan_check:  # Deferring has just sampled the state, so decide again.
@@ -169,16 +167,14 @@ class Snapshotter:
         if deferred is not None:
             schedule.charge_deferral(time.perf_counter() - began_s)
         elif not schedule.is_deferring and self._retention.has_nothing_to_report:
-            end = step - step % LOOK_STEPS + LOOK_STEPS
-            if schedule.is_idle_until(end, snapshots.durability):
-                self._quiet_until = end
+            self._quiet_until = schedule.next_look(step, commit.stride, snapshots.durability)
 
     def _copy(self, step: int) -> None:
         began_s = time.perf_counter()
         for observer in self._observers:
             observer.capturing()
         if self._schedule.auto or self._snapshots.is_ending:
-            is_interrupted = self._snapshots.is_ending and not self._has_own_handler()
+            is_interrupted = self._snapshots.is_ending and not self._session.stopping.has_own_handler()
             self._state.others[SCRIPT_VARIABLES].examine(is_interrupted=is_interrupted)
         if not self._schedule.is_deferring:
             self._schedule.charge_search(time.perf_counter() - began_s)
@@ -195,7 +191,7 @@ class Snapshotter:
         if action in DEFERS:
             deferred = self._deferrer.take(step, step_s=self._schedule.step_s, complete=action in COPIES)
         if deferred is None:
-            self._state.gradients.probes = False
+            self._state.gradients.probes = 0
         self._snapshots.defer(step, deferred, self._retention.decision, recorded=self._schedule.auto)
         return deferred
 
@@ -215,10 +211,11 @@ class Snapshotter:
 
     def wait_before_update(self) -> None:
         """Before the state changes, wait for its copy, or skip the snapshot if the copy does not start soon."""
+        if self._quiet_until:  # Nothing is copied, deferred or watched.
+            self._schedule.updating(time.monotonic())
+            return
         self._just_in_time.release()
         self._schedule.updating(time.monotonic())
-        if self._quiet_until:  # Nothing is copied, deferred or watched.
-            return
         is_copied = self._watched is not None or self._snapshots.submitted == self._updated_at
         if is_copied or self._retention.has_superseded:
             self._retention.await_copy(precedes_redo=self._state.step < self._suspect_step)

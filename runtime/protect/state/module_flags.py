@@ -21,9 +21,9 @@ Tensors = Mapping[str, torch.Tensor]
 PROBES: Final = 16
 
 
-def probed(count: int, turn: int) -> slice:
-    """At most PROBES of `count` items, evenly spaced. Consecutive turns cover them all."""
-    stride = count // PROBES + 1
+def probed(count: int, turn: int, most: int = PROBES) -> slice:
+    """At `most` so many of `count` items, evenly spaced. Consecutive turns cover them all."""
+    stride = count // most + 1
     return slice(turn % stride, None, stride)
 
 
@@ -76,8 +76,8 @@ class WaitingGradients:
     """
 
     def __init__(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
-        self.probes = False
-        """Whether a few gradients stand for all in the next update, because recent steps have had none waiting."""
+        self.probes = 0
+        """If not 0, about so many gradients stand for all in the next update: recent steps have had none waiting."""
         self.has_uncommitted_update = False
         self._turn = 0
         self._serials = itertools.count()
@@ -90,7 +90,7 @@ class WaitingGradients:
         self.has_uncommitted_update = True
         if self.probes:
             groups = [group["params"] for group in optimizer.param_groups]
-            some = probed(sum(map(len, groups)), self._turn)
+            some = probed(sum(map(len, groups)), self._turn, self.probes)
             parameters = [parameter for group in groups for parameter in group[some] or group[-1:]]
         else:
             parameters = parameters_of(optimizer)

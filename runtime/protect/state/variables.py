@@ -41,6 +41,10 @@ class Variables(Implicit):
         """The script asks for the steps from `step` to `until`, or for an epoch's. Its `loader` restores itself."""
         return Lacking()
 
+    def may_leave(self) -> bool:
+        """Whether the loop that asks for its first step may end before its last."""
+        return True
+
     def loop_has_begun(self) -> Lacking:
         """The script commits a step without any call of loop_begins(), so only joined() has assigned variables."""
         return Lacking()

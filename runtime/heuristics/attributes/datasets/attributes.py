@@ -11,6 +11,7 @@ empty. A flag that says that a cache is full must not come back without the cach
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from operator import is_
 from types import FunctionType
 from typing import Any, Final
 
@@ -91,6 +92,8 @@ class DatasetAttributes:
         self._hidden: set[str] = set()  # Iterators and shared memory, whose states cannot be seen.
         self._in_worker = in_worker
         self._reads_alone = False
+        self._seen: list[dict[str, object]] | None = None  # The holders' attributes at the last complete look.
+        self._stamped: list[_Attribute] = []
         for name, holder, key, value in self._current():
             attribute = self._attributes[name] = _Attribute(holder, key)
             is_array = type(value) is np.ndarray and not in_worker
@@ -131,7 +134,8 @@ class DatasetAttributes:
     def look(self, *, thoroughly: bool = False) -> None:
         """Find what has changed since the last look or read."""
         self._looks += 1
-        self.caches.note(self.updates(thoroughly=thoroughly, is_due=self._looks.bit_count() == 1))
+        if updates := self.updates(thoroughly=thoroughly, is_due=self._looks.bit_count() == 1):
+            self.caches.note(updates)
         for name, probe, first in self._probes:
             with Contained():
                 if name not in self._hidden and probe() != first:
@@ -160,6 +164,28 @@ class DatasetAttributes:
         """
         self._reads_alone |= in_read and not self._in_worker
         updates = {}
+        if thoroughly or is_due or self.busy or not self._is_as_seen():
+            updates = self._compare_all(thoroughly=thoroughly, is_due=is_due, in_read=in_read)
+            self._seen = list(map(attributes_of, self.objects.holders.values()))
+            present = [one for name, one in self._attributes.items() if name not in self.lost]
+            self._stamped = [one for one in present if one.stamp[0] is not None]
+        for name, state in self._generators.get().items() if self._first_generators else ():
+            if name in self.now or state != self._first_generators[name]:
+                self.now[name] = state
+        return updates
+
+    def _is_as_seen(self) -> bool:
+        """Whether all attributes are the same objects, with the same stamps."""
+        if self._seen is None:
+            return False
+        for holder, seen in zip(self.objects.holders.values(), self._seen, strict=True):
+            now = attributes_of(holder)
+            if now.keys() != seen.keys() or not all(map(is_, now.values(), seen.values())):
+                return False
+        return all(one.stamp[0] == stamp_of(one.value)[0] for one in self._stamped)
+
+    def _compare_all(self, *, thoroughly: bool, is_due: bool, in_read: bool) -> dict[str, Update]:
+        updates = {}
         absent = set(self._attributes)
         for name, holder, key, value in self._current():
             absent.discard(name)
@@ -183,9 +209,6 @@ class DatasetAttributes:
                 self._see(self._attributes[name], _ABSENT, 0)
                 self.now[name] = b""
                 updates[name] = Update(b"", {Change.OVERWRITTEN})
-        for name, state in self._generators.get().items():
-            if name in self.now or state != self._first_generators[name]:
-                self.now[name] = state
         return updates
 
     def _compare(self, name: str, attribute: _Attribute, value: object, *, in_read: bool) -> Update | None:
@@ -252,6 +275,7 @@ class DatasetAttributes:
     def follow(self, earlier: DatasetAttributes) -> None:
         """Continue after another loader. What has changed in an object that both have is still state."""
         earlier.look(thoroughly=True)
+        self._seen = None
         known = {(id(old.holder), old.key): (name, old) for name, old in earlier._attributes.items()}
         if self.objects.holders.get("dataset") is earlier.objects.holders.get("dataset"):
             self.caches = earlier.caches
@@ -300,6 +324,8 @@ class DatasetAttributes:
 
         With `to_ask`, it omits those that cannot be stored and are a library's, about which the user can do nothing.
         """
+        if not (self.now or self.lost or self._hidden):
+            return []
         names = self.withheld() - self.lost.keys() - self.caches.left.keys()
         unstored = self._hidden | {name for name, title in self.lost.items() if title}
         own = {name for name in unstored if Program().owns(self.objects.holder_of(name))}
@@ -330,6 +356,7 @@ class DatasetAttributes:
     def _set(self, name: str, state: bytes) -> None:
         if not self.has(name) or name in self.caches.left or name in self.lost:
             return
+        self._seen = None
         new = _Attribute(self.objects.holder_of(name), name.rpartition(".")[2])
         _assign(self._attributes.setdefault(name, new), state)
         if state not in (self.initial(name), *self.caches.refills.get(name, ())):

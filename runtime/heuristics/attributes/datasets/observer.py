@@ -73,8 +73,8 @@ class AttributeObserver(DatasetObserver):
             self._attributes.look()
         batch = self._reads.read(fetch, indices)
         self.declared.note_read(of_samplers=False)
-        if not self._in_worker:
-            self._ask(self._attributes.unrestored(to_ask=True))
+        if not self._in_worker and (titles := self._attributes.unrestored(to_ask=True)):
+            self._ask(titles)
         return batch
 
     def _ask(self, titles: list[str]) -> None:

@@ -8,6 +8,7 @@ later launch takes over only the leaves that have changed.
 
 import json
 import time
+from itertools import starmap
 from numbers import Integral
 from typing import Any, Final
 
@@ -63,10 +64,11 @@ class RepeatedReads:
         updates = attributes.updates(is_due=not self._has_read, in_read=True)
         self._has_read = True
         drawn = changed(self._generators.get(), generators) if updates else {}
-        caches.note(updates, lambda: self._describe(indices, drawn, before))
+        if updates:
+            caches.note(updates, lambda: self._describe(indices, drawn, before))
         if attributes.can_rebuild and (len(caches.reads) == described or caches.left):
             self._log_read(indices, seconds)
-        if drawn or any(attributes.is_generator(*item) for item in changed(before, attributes.now).items()):
+        if updates and (drawn or any(starmap(attributes.is_generator, changed(before, attributes.now).items()))):
             for name in updates.keys() & caches.left.keys():
                 if len(probes := self._probes.setdefault(name, [])) < FILLS_MAX:
                     probes.append((self._log_length, attributes.digest_of(name)))
@@ -80,11 +82,11 @@ class RepeatedReads:
     def _log_read(self, indices: Any, seconds: float) -> None:
         """Log every read of a new sample, because a large cache does not show each of its changes."""
         numbers = indices if type(indices) is list else [indices]
-        if not all(isinstance(number, Integral) for number in numbers):
+        if not all(issubclass(kind, Integral) for kind in set(map(type, numbers))):
             self._attributes.can_rebuild = False
         elif not self._logged.issuperset(numbers):
             self._logged.update(numbers)
-            self._log += json.dumps(indices, separators=(",", ":"), default=int).encode() + b"\n"
+            self._log += (b"[%b]\n" if numbers is indices else b"%b\n") % b",".join(map(b"%d".__mod__, numbers))
             self._log_length += 1
             self._log_s += seconds
             self._attributes.can_rebuild = len(self._log) <= REBUILD_BYTES_MAX and self._log_s <= REBUILD_MAX_S

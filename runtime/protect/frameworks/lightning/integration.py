@@ -152,7 +152,7 @@ class _Integration(Integration):
         trainer = self._trainer
         package = package_of(trainer)
         self._roster = CallbackRoster(lambda: trainer.callbacks, _is_ours)
-        self._roster.watch_stops(trainer, lambda: bool(trainer.should_stop), self._undo)
+        self._roster.watch_stops(trainer, partial(getattr, trainer, "should_stop"), self._undo)
         others = [config.scheduler for config in trainer.lr_scheduler_configs]
         scaler = getattr(trainer.precision_plugin, "scaler", None)
         others += [part for part in (scaler, trainer.datamodule) if part is not None]

@@ -15,6 +15,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from itertools import takewhile
 from numbers import Real
+from operator import attrgetter
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, ClassVar, Final
@@ -196,6 +197,7 @@ class _Integration(Integration, TrainerCallback, RestoresHistories):  # type: ig
             places = [(trainer, name) for name in _LOADING]
             for owner, name in (*places, (sys.modules[Trainer.__module__], "deepspeed_load_checkpoint")):
                 replace_until(undo, owner, name, partial(self._own.try_loading, getattr(owner, name)))
+        self._is_traced = env.TRACE in os.environ
         self._epoch_batches = 0
         self._in_epoch = False
         self._metrics: dict[str, Any] | None = None  # What train() returns, once it has ended.
@@ -229,7 +231,7 @@ class _Integration(Integration, TrainerCallback, RestoresHistories):  # type: ig
         trainer = self._trainer
         handler = trainer.callback_handler
         self._roster = CallbackRoster(lambda: handler.callbacks, lambda one: one is self or one is self.first)
-        self._roster.watch_stops(handler, lambda: bool(trainer.control.should_training_stop), self._undo)
+        self._roster.watch_stops(handler, partial(attrgetter("control.should_training_stop"), trainer), self._undo)
         self._progress = Progress(trainer, self._roster, self._loop)
         objects = {"model": trainer.model_wrapped, "optimizer": trainer.optimizer.optimizer, "trainer": self}
         objects["scheduler"] = trainer.lr_scheduler
@@ -298,7 +300,7 @@ class _Integration(Integration, TrainerCallback, RestoresHistories):  # type: ig
         logged = takewhile(lambda entry: entry.get("step") == step, reversed(self._trainer.state.log_history))
         numbers = {name: float(value) for entry in logged for name, value in entry.items() if isinstance(value, Real)}
         has_other_weights = self._metrics is not None and not self._before_best and self._prefers_earlier_step()
-        unlogged = self._unlogged_loss(step) if env.TRACE in os.environ else math.nan
+        unlogged = self._unlogged_loss(step) if self._is_traced else math.nan
         return StepResult(numbers.get("loss", unlogged), None if has_other_weights else numbers)
 
     def _unlogged_loss(self, step: int) -> float:
@@ -547,7 +549,9 @@ class _Integration(Integration, TrainerCallback, RestoresHistories):  # type: ig
         The Trainer also calls this after the last batch of a stream. That step is not complete before the epoch's end.
         """
         loader = self._trainer.callback_handler.train_dataloader
-        if self._in_epoch and not (self._driver.epochs.used and is_prepared(loader) and loader.end_of_dataloader):
+        if self._in_epoch and not (
+            getattr(loader, "end_of_dataloader", False) and is_prepared(loader) and self._driver.epochs.used
+        ):
             self._between_steps()
         return self._original_fetch(*given, **named)
 

@@ -27,10 +27,10 @@ def test_records_are_kept_where_they_gain_time(step_s, mtbf_s, returning, gains)
 
 @pytest.mark.parametrize(
     "obstacle",
-    [{"step_s": 0.6}, {"is_ending": True}, *({"sudden": SuddenEnds(**{end.name: True})} for end in fields(SuddenEnds))],
+    [{"is_ending": True}, *({"sudden": SuddenEnds(**{end.name: True})} for end in fields(SuddenEnds))],
 )
 def test_steps_are_held_if_a_planned_end_may_get_no_further_commit(obstacle):
-    usual = {"gains_time": True, "step_s": 0.1, "sudden": SuddenEnds(), "is_ending": False}
+    usual = {"gains_time": True, "sudden": SuddenEnds(), "is_ending": False}
     steps = CountOnlyProposal()
     steps.committed(**usual | obstacle)
     assert (steps.is_proposed, steps.owes_step) == (False, False)

@@ -8,7 +8,7 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
-from holdfast.runtime.protect.snapshot.input_hooks import watch_inputs
+from holdfast.runtime.protect.snapshot.input_hooks import TrainingHook, watch_inputs
 
 
 def compiled(model, **options):
@@ -30,7 +30,7 @@ def test_only_the_models_own_training_calls_are_seen(wrap):
     model = wrap(inner)
     x = torch.ones(2)
     seen = []
-    watch_inputs([model, model, inner], lambda _, inputs: seen.append(inputs))
+    watch_inputs([model, model, inner], TrainingHook(lambda _, inputs: seen.append(inputs)))
     model(input=x).sum().backward()
     with torch.no_grad():
         model(x)
@@ -44,9 +44,10 @@ def test_only_the_models_own_training_calls_are_seen(wrap):
 @pytest.mark.parametrize("wrap", [DistributedDataParallel, compiled])
 def test_a_compiled_step_is_compiled_once(wrap):
     model = wrap(torch.nn.Linear(2, 2))
-    watch_inputs([model], lambda *_: None)
+    watch_inputs([model], hook := TrainingHook(lambda *_: None))
     twin = copy.deepcopy(model)
     step = compiled(lambda x: (model(x) + twin(x)).sum(), fullgraph=wrap is compiled)
     step(torch.ones(2)).backward()
+    hook.is_on = False
     with torch.compiler.set_stance("fail_on_recompile"):
         step(torch.zeros(2)).backward()
