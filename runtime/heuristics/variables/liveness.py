@@ -94,7 +94,7 @@ def has_exit(code: CodeType, offset: int) -> bool:
         return {entry.target for entry in bytecode.exception_entries if entry.start <= place < entry.end}
 
     if instructions[header].opname != "FOR_ITER":
-        return True
+        return instructions[header].opname != "SEND"  # That is `yield from`.
     seen = {header, None, *handlers(header)}
     waiting = [following[header]]
     while waiting:

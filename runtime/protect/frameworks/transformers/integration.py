@@ -549,9 +549,8 @@ class _Integration(Integration, TrainerCallback, RestoresHistories):  # type: ig
         The Trainer also calls this after the last batch of a stream. That step is not complete before the epoch's end.
         """
         loader = self._trainer.callback_handler.train_dataloader
-        if self._in_epoch and not (
-            getattr(loader, "end_of_dataloader", False) and is_prepared(loader) and self._driver.epochs.used
-        ):
+        is_at_end = getattr(loader, "end_of_dataloader", False) and is_prepared(loader)
+        if self._in_epoch and not (is_at_end and self._driver.epochs.used):
             self._between_steps()
         return self._original_fetch(*given, **named)
 

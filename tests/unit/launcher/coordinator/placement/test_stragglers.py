@@ -134,5 +134,5 @@ def test_a_rank_that_always_contradicts_its_verdict_changes_it_ever_more_rarely(
 
 def test_a_rank_reports_less_often_later_in_a_generation() -> None:
     window = PaceWindow()
-    reported = [step for step in range(1, 161) if window.add(Pace(1, {0: 0.25}, 0.9), 0.25)]
-    assert reported == [*range(4, 121, 4), 140, 160]
+    reported = [step for step in range(1, 249) if window.add(Pace(1, {0: 0.25}, 0.9), 0.25)]
+    assert reported == [*range(4, 121, 4), 184, 248]

@@ -17,7 +17,8 @@ STAYING = {
     "in try": "try:\n    for step in steps():\n        x = step\nexcept OSError:\n    pass",
     "in with": "with open('/dev/null'):\n    for step in steps():\n        x = step",
     "epochs": "for epoch in range(2):\n    for step in steps():\n        x = step\n    if epoch:\n        break",
-    "progress bar": "for step in tqdm(steps(), disable=True):\n    x = step",
+    "progress bar": "for step in tqdm(steps()):\n    x = step",
+    "disabled bar": "for step in tqdm(steps(), disable=True):\n    x = step",
 }
 LEAVING = {
     "break": "for step in steps():\n    if step > 7:\n        break\n    x = 1",
