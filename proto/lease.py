@@ -17,6 +17,7 @@ The training thread renews the lease itself, because a helper thread would hide 
 
 import struct
 import zlib
+from collections.abc import Callable
 from enum import IntEnum, unique
 from typing import Final, NamedTuple
 
@@ -201,10 +202,8 @@ class LeasePage:
             raise ValueError(f"a lease page has {PAGE_BYTES} bytes, got {buffer.nbytes}")
         self._bytes = buffer[:PAGE_BYTES].cast("B")
         self._words = self._bytes.cast("Q")
-
-    def get(self, word: Word) -> int:
-        """Value of one word."""
-        return self._words[word]
+        self.get: Callable[[Word], int] = self._words.__getitem__
+        """Returns the value of one word."""
 
     def set(self, word: Word, value: int) -> None:
         """Store one word (a single 8-byte store)."""

@@ -55,8 +55,8 @@ class SkipLedger:
 
     @property
     def is_empty(self) -> bool:
-        """Whether no step is skipped or requested."""
-        return not (self._requested or self._skips)
+        """Whether no step is skipped or requested, and none may be."""
+        return not (self._requested or self._skips or self.limit)
 
     def failed_batches(self) -> set[tuple[int, int]]:
         """The epoch and the number of each batch that must not be computed."""

@@ -289,8 +289,7 @@ class ProtectedLoop:
 
     def batch_ends(self) -> None:
         """Call when it has been computed, unless a commit follows at once."""
-        self._guard.pause_audit()
-        self._guard.omission.batch_ends()
+        self._guard.batch_ends()
 
     def lacks(self, why: str) -> None:
         """The restored state is known to lack something. See Session.lacks()."""

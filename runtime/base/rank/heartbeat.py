@@ -39,7 +39,7 @@ class Lease:
         self._on_order = on_order
         self._last_ns = self._step_began_ns = time.monotonic_ns()
         self._thread = threading.get_ident()
-        self._longest_ns = 0
+        self._longest_ns = self._published_ns = 0
         self._slow_phases = SlowPhases()
         self._commits = 0
         self._last_steps_ns = deque([0, 0, 0], maxlen=3)
@@ -97,6 +97,7 @@ class Lease:
             self._on_order(order - 1)
 
     def _publish_longest(self, now_ns: int) -> None:
+        self._published_ns = now_ns
         self.page.set(Word.LONGEST_NS, max(min(self._longest_ns, SLOW_NS), self._slow_phases.longest_ns(now_ns)))
 
     def committed(self, step: int, loss: float, seconds: float, tokens: int, trainer: int = 1) -> None:
@@ -109,7 +110,7 @@ class Lease:
         page.set(Word.COMMIT_NS, now_ns)
         self._last_steps_ns.append(int(seconds * 1e9))
         page.set(Word.STEADY_NS, min(self._longest_ns, *self._last_steps_ns))
-        if page.get(Word.LONGEST_NS) > SLOW_NS:
+        if now_ns > self._published_ns + SLOW_NS and page.get(Word.LONGEST_NS) > SLOW_NS:
             self._publish_longest(now_ns)
         self._commits += 1
         if self._commits.bit_count() == 1:  # A framework may shorten its timeouts after the first steps.

@@ -45,8 +45,8 @@ _NEW_GENERATORS: Final = (random.Random, np.random.default_rng, np.random.Random
 
 def sampled_items(value: object) -> tuple[int, list[object]]:
     """The length of a container, and some of its items. A dictionary's keys are not among them."""
-    if type(value) is list:  # These two are seen around each read.
-        return len(value), value[:: len(value) // SAMPLED + 1]
+    if type(value) is list or type(value) is tuple:  # These three are seen around each read.
+        return len(value), list(value[:: len(value) // SAMPLED + 1])
     if type(value) is dict:
         return len(value), list(islice(value.values(), SAMPLED))
     kind: Any = next(kind for kind in CONTAINERS if is_of(value, kind))

@@ -80,8 +80,10 @@ class TaskReader(SampleReader):
         read = self.read if task.spares is None else partial(read_or_substitute, self.read, task.spares)
         if get_worker_info() is None:
             assert self.observer is not None
-            with nullcontext() if self.around is None else self.around(task.number):
-                return self.observer.read(read, task.indices, has_looked=self.around is not None), {}
+            if self.around is None:
+                return self.observer.read(read, task.indices), {}
+            with self.around(task.number):
+                return self.observer.read(read, task.indices, has_looked=True), {}
         generators = Generators(of_process(CPU))
         if self.observer is None:  # Not earlier, because worker_init_fn may change the dataset.
             if self.start:  # These count as first values, to which a repeated read returns.

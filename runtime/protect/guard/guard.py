@@ -122,6 +122,7 @@ class Guard:
         self._template = NonFinite(0, 0, "", 0, can_redo=can_redo, may_skip=skip)
         self._last_position = self._template.epoch, self._template.batch  # For a report about the last commit.
         self._was_computed = False
+        self._is_idle = False  # Whether nothing is skipped, redone, audited or watched from now on.
         if self._finite.enabled:
             snapshots.admits = self._admits
         if can_redo:
@@ -131,6 +132,7 @@ class Guard:
     def entered(self, formed: Form) -> None:
         """Follow the coordinator's orders for a generation, whose state has been restored."""
         self._finite.reset(formed.resume_step)
+        self._is_idle = False
         self._updates = 0
         self._position = None
         self._skips.entered(formed.resume_step)
@@ -158,6 +160,7 @@ class Guard:
     def starts(self) -> None:
         """Note the tensors that are non-finite by design. See FiniteCheck.by_design()."""
         fresh = not self._state.step
+        self._is_idle = False
         if self._finite.enabled and (fresh or self._loop.by_design is None):
             self._loop.by_design = self._finite.by_design(self._entries(), fresh=fresh)
         elif self._finite.enabled:  # Earlier releases have recorded only the tensors that must be finite.
@@ -172,12 +175,20 @@ class Guard:
 
     def batch_begins(self, devices: tuple[torch.device, ...]) -> None:
         """Call before the loop computes a batch. Does not return if its read has failed, unless it is skipped."""
+        if self._is_idle:
+            return
         if (error := self.omission.batch_begins(devices)) is not None:
             if not self._has_bad_state():
                 self._report_batch(error)
             self._session.await_end()
         if self.audit:
             self.audit.begin()
+
+    def batch_ends(self) -> None:
+        """Call when it has been computed, unless a commit follows at once."""
+        if not self._is_idle:
+            self.pause_audit()
+            self.omission.batch_ends()
 
     def pause_audit(self) -> None:
         """Call when the script leaves a batch or its loop."""
@@ -193,7 +204,8 @@ class Guard:
         """Call when the previous state has been copied, and an optimizer is about to change it."""
         self._halt_if_found()
         self._position = _position(self._loop.batches, used=False)
-        self.omission.updating()
+        if not self._is_idle:
+            self.omission.updating()
         self._corruptions.before_update()
 
     def committing(self, loss: float, *, updated: bool) -> bool:
@@ -202,16 +214,20 @@ class Guard:
         Returns whether an optimizer has applied an update. Does not return in a bad state.
         """
         self._halt_if_found()
+        step = self._state.step + 1
+        overflowed = self._skips.overflowed()
+        if self._is_idle and updated and self._position is not None and not overflowed:
+            self._check_update(step, loss, self._position)
+            self._position = None
+            return True
         if self.audit:
             self.audit.passed()
         self.omission.check_loop()
         self.omission.batch_ends()
-        step = self._state.step + 1
         stepped = updated and (self._position is not None or not self._state.optimizers)
         has_update = self._position is not None
         position = self._position or _position(self._loop.batches, used=True)
         self._position = None
-        overflowed = self._skips.overflowed()
         is_omitted = self.omission.is_active
         self.omission.committing(step, stepped=has_update, overflowed=overflowed)
         if is_omitted:
@@ -225,7 +241,11 @@ class Guard:
         if updated:
             self._check_update(step, loss, position)
         self.omission.committed(step, ends_update=has_update or overflowed)
-        return stepped and not (overflowed or is_omitted)
+        is_applied = stepped and not (overflowed or is_omitted)
+        if is_applied or overflowed:
+            is_plain = self.omission.is_idle and self._skipper.is_idle and not self.audit
+            self._is_idle = is_applied and is_plain and step >= self._redo.until
+        return is_applied
 
     def _check_update(self, step: int, loss: float, position: tuple[int, int]) -> None:
         computed = loss is not math.nan and not math.isfinite(loss)  # The default stands for an unknown loss.
@@ -236,7 +256,7 @@ class Guard:
         if step <= self._redo.until:
             self._check(step, self._entries())
             self._halt_if_found()
-        if step >= self._redo.until:
+        if step >= self._redo.until > 0:
             self._redo.close()
 
     def ends(self) -> None:

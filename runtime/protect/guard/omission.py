@@ -135,9 +135,12 @@ class Omission:
 
     # ---- every step -----------------------------------------------------------------------------------
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether no later step can be omitted or watched in this generation."""
+        return self.ledger.is_empty and not self._watch.is_due(self._state.step)
+
     def _step_begins(self, step: int) -> None:
-        if self.ledger.is_empty and not self.is_active:
-            return
         self.is_requested |= self.ledger.is_requested(step)
         self.is_active = self.is_active or self.ledger.covers(step)
         if self.is_active:

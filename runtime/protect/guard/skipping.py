@@ -68,14 +68,17 @@ class Skipper:
                 after_step(optimizer, self._after)
 
     @property
+    def is_idle(self) -> bool:
+        """Whether no update has ever had to be skipped."""
+        return not (self._hooked or self._skipped)
+
+    @property
     def has_skipped(self) -> bool:
         """Whether an update has been skipped since the last call of committed()."""
         return self._skipped
 
     def committed(self, *, updated: bool, overflowed: bool = False) -> None:
         """Call at the start and before each commit, to repair the buffers and remember them for a later step."""
-        if not (self._pre_hooks or overflowed or self._skipped):
-            return
         self._calls.clear()  # A call that has raised has not run its post hooks.
         self._logging.close()
         for handle in self._pre_hooks:

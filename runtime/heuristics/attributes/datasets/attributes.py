@@ -178,11 +178,10 @@ class DatasetAttributes:
         """Whether all attributes are the same objects, with the same stamps."""
         if self._seen is None:
             return False
-        for holder, seen in zip(self.objects.holders.values(), self._seen, strict=True):
-            now = attributes_of(holder)
+        for now, seen in zip(map(attributes_of, self.objects.holders.values()), self._seen, strict=True):
             if now.keys() != seen.keys() or not all(map(is_, now.values(), seen.values())):
                 return False
-        return all(one.stamp[0] == stamp_of(one.value)[0] for one in self._stamped)
+        return all([one.stamp[0] == stamp_of(one.value)[0] for one in self._stamped])
 
     def _compare_all(self, *, thoroughly: bool, is_due: bool, in_read: bool) -> dict[str, Update]:
         updates = {}

@@ -29,7 +29,7 @@ class Change(Enum):
 
 def stamp_of(value: object) -> tuple[object, object]:
     """A cheap summary that shows most changes in place, and the objects whose addresses it needs to stay in use."""
-    if is_of(value, CONTAINERS):
+    if issubclass(type(value), CONTAINERS):
         length, items = sampled_items(value)
         return (length, *map(id, items)), items
     if type(value) is np.ndarray and not is_shared(value):

@@ -82,7 +82,7 @@ class RepeatedReads:
     def _log_read(self, indices: Any, seconds: float) -> None:
         """Log every read of a new sample, because a large cache does not show each of its changes."""
         numbers = indices if type(indices) is list else [indices]
-        if not all(issubclass(kind, Integral) for kind in set(map(type, numbers))):
+        if not all([issubclass(kind, Integral) for kind in set(map(type, numbers)) - {int}]):
             self._attributes.can_rebuild = False
         elif not self._logged.issuperset(numbers):
             self._logged.update(numbers)
