@@ -12,10 +12,10 @@ from support import jobs
 from support.protect_jobs import SCRIPTS
 
 
-@pytest.mark.parametrize("signals", ["agent", pytest.param("all", marks=pytest.mark.long)])
+@pytest.mark.parametrize("signals", ["all", pytest.param("agent", marks=pytest.mark.long)])
 def test_a_kill_repeats_compared_steps_and_a_stop_between_two_commits_saves_the_last_step(tmp_path, signals):
     script = SCRIPTS / "unheld.py"
-    options = ("--snapshot-every", "auto", "--mtbf", "999d", "--log-dir", "run", "--checkpoint-grace", "200")
+    options = ("--snapshot-every", "auto", "--mtbf", "999d", "--checkpoint-dir", "run", "--checkpoint-grace", "200")
     ended = jobs.job(tmp_path, 2, script, signals, options=options, faults=["rank=1,step=103,at=user"])
     assert ended.code == 75, ended.err
     (recovery,) = (event for event in ended.events if event["event"] == "recovery")
@@ -31,7 +31,7 @@ def test_a_kill_repeats_compared_steps_and_a_stop_between_two_commits_saves_the_
 
 def test_a_rank_that_stops_late_is_replaced_and_a_change_between_two_snapshots_comes_back(tmp_path):
     script = SCRIPTS / "late_change.py"
-    options = ("--snapshot-every", "auto", "--mtbf", "999d")
+    options = ("--snapshot-every", "auto", "--mtbf", "999d", "--checkpoint-dir", "run", "--checkpoint-grace", "200")
     ended = jobs.job(tmp_path, 2, script, "protected", options=options, faults=["rank=1,step=301,kind=stop"])
     assert ended.code == 0, ended.err
     assert "replicas no longer save the last step" in ended.err
@@ -40,3 +40,18 @@ def test_a_rank_that_stops_late_is_replaced_and_a_change_between_two_snapshots_c
     assert (recovery["exact"], "lost" in recovery) == (True, False), ended.err
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
     assert ended.out == jobs.execute(tmp_path, [*torchrun, str(script), "plain"]).out != ""
+    assert str(load(committed_steps(tmp_path / "run")[400])["weight"].tolist()) in ended.out
+
+
+@pytest.mark.long
+def test_a_loop_with_a_break_keeps_each_step_ready_and_continues_exactly(tmp_path):
+    script = SCRIPTS / "breaks_early.py"
+
+    def launch(folder, last):
+        options = ("--snapshot-every", "auto", "--mtbf", "999d", "--checkpoint-dir", folder, "--resume", "latest")
+        ended = jobs.job(tmp_path, 1, script, str(last), options=options)
+        assert ended.code == 0, ended.err
+        assert max(committed_steps(tmp_path / folder)) == last
+        return ended.out
+
+    assert launch("twice", 300) != launch("twice", 310) == launch("once", 310)

@@ -1,24 +1,33 @@
-"""A DDP loop of short steps whose variable `late` first changes in step 151. `plain` runs it without Holdfast."""
+"""A DDP loop of short steps whose variable `late` first changes in step 151. `plain` runs it without Holdfast.
+
+It ends in a function that it calls, so nothing shows that the loop may be left.
+"""
 
 import sys
 
 import torch
 
+
+def end_after(step):
+    if step == 400:
+        if not torch.distributed.get_rank():
+            print(late, model.module.weight.tolist())
+        sys.exit()
+
+
 torch.distributed.init_process_group("gloo")
 torch.manual_seed(torch.distributed.get_rank())
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 8))
 optimizer = torch.optim.AdamW(model.parameters())
-steps = range(400)
+steps = range(1000)
 if sys.argv[1] != "plain":
     import holdfast
 
-    steps = holdfast.protect(model, optimizer).steps(400)
+    steps = holdfast.protect(model, optimizer).steps(1000)
 late = 0
 for step in steps:
+    end_after(step)
     model(torch.randn(4, 8)).square().mean().backward()
     optimizer.step()
     optimizer.zero_grad()
     late += step >= 150
-if not torch.distributed.get_rank():
-    print(late, model.module.weight.tolist())
-torch.distributed.destroy_process_group()
