@@ -86,7 +86,7 @@ def _loops(code: CodeType) -> list[tuple[range, int | None]]:
 def has_exit(code: CodeType, offset: int) -> bool:
     """Whether the `for` loop that is fetching at `offset` has a `break`, `return` or exit(). True for other code."""
     bytecode: Any = dis.Bytecode(code)
-    instructions = {one.offset: one for one in bytecode}
+    instructions = {one.offset: one for one in dis.get_instructions(code)}
     following = dict(itertools.pairwise(instructions))
     header = max(place for place in instructions if place <= offset)
 
