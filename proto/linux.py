@@ -37,7 +37,8 @@ _M_TRIM_THRESHOLD: Final = -1
 _M_MMAP_THRESHOLD: Final = -3
 _M_ARENA_MAX: Final = -8
 _POLL_FIRST_S: Final = 0.0002
-_MMAP_THRESHOLD_MAX: Final = 32 << 20
+_OLD_MMAP_THRESHOLD_MAX: Final = 32 << 20
+"""Older releases of glibc refuse a larger one."""
 _POLL_MOST_S: Final = 0.01
 
 
@@ -65,7 +66,8 @@ def release_freed_memory(above_bytes: int) -> None:
 def retain_freed_memory(nbytes: int) -> None:
     """Let malloc reuse that much free memory instead of mapping it afresh, unless the environment configures it."""
     if not any(name.startswith("MALLOC_") or name == "GLIBC_TUNABLES" for name in os.environ):
-        _call("mallopt", _M_MMAP_THRESHOLD, _MMAP_THRESHOLD_MAX)
+        for threshold in (_OLD_MMAP_THRESHOLD_MAX, nbytes // 2):
+            _call("mallopt", _M_MMAP_THRESHOLD, threshold)
         _call("mallopt", _M_TRIM_THRESHOLD, nbytes)
 
 

@@ -43,7 +43,6 @@ from .model.split import SplitModel
 from .parallel.step_barrier import BarrierResult
 from .parallel.tensor_group import TensorGroup
 from .pipeline.executor import LOSS, Executor, Numerics
-from .pipeline.schedule import make_schedule
 from .pipeline.shadow_layers import Shadows
 from .prefetch import Prefetcher
 from .recovery.inexact import Lossy
@@ -238,7 +237,6 @@ class Engine:
             plan = replace(plan, world_size=self.rank + 1)
         return Executor(
             plan=plan,
-            schedule=make_schedule(plan, layer_costs=costs).ranks[self.rank],
             rank=self.rank,
             modules=self.state.modules,
             loss=self._loss,
@@ -252,6 +250,8 @@ class Engine:
             model=self.model,
             shards=self.state.shards if self.config.in_rounds else None,
             tensor_group=self.tensor_group,
+            costs=costs,
+            local_ranks=self.identity.local_ranks,
         )
 
     def signature(self) -> str:
@@ -288,8 +288,12 @@ class Engine:
 
         Buffers and user objects see only their own replica's microbatches, and ZeRO-1 shards the optimizer state.
         """
-        own = bool(self.config.state) or bool(self.state.extra()) or bool(self.config.zero) or self.replicas_differ
-        return not own and not any(self.state.buffers(layer) or self.rescales(layer) for layer in self.state.modules)
+        return not (self.config.zero or self.replicas_differ or self.passes_change_state())
+
+    def passes_change_state(self) -> bool:
+        """Whether this rank has state that a forward or backward pass may change."""
+        is_declared = bool(self.config.state or self.state.extra())
+        return is_declared or any(self.state.buffers(layer) or self.rescales(layer) for layer in self.state.modules)
 
     def rescales(self, layer: int) -> bool:
         """With `max_norm`, each replica's forward pass changes the rows that its own microbatches use."""

@@ -330,10 +330,13 @@ class StepRunner:
             fewest_targets=min(outcome.unweighted, default=math.inf),
             most_targets=max(outcome.unweighted, default=-math.inf),
             custom_rank=engine.rank if self._nonlinear() else math.inf,
+            # The order of the passes may matter to such state, and a recovery begins with the lean schedule.
+            is_lean=not self._executor.room.can_double or engine.passes_change_state(),
         )
         self._lease.renew(Phase.WAITING)
         metrics = gather_metrics(group, outcome.metrics) if engine.config.metrics is not None else {}
         total = BarrierValues.of(group.reduce(mine.vector(), add))
+        self._executor.is_roomy = not total.is_lean
         if not total.data.same:
             row = torch.full((engine.plan.microbatches,), math.nan, dtype=torch.float64)
             for microbatch, digest in digests.items():

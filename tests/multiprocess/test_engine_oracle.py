@@ -63,7 +63,6 @@ def ours(rank: Rank, plan_arguments: dict[str, Any], exact: bool, checkpoint: bo
     from holdfast.runtime.trainer.layers.state import build_layer
     from holdfast.runtime.trainer.parallel.grad_reducer import GradientReducer
     from holdfast.runtime.trainer.pipeline.executor import Executor, Numerics
-    from holdfast.runtime.trainer.pipeline.schedule import make_schedule
 
     torch.set_num_threads(1)
     layers = make_layers()
@@ -83,7 +82,7 @@ def ours(rank: Rank, plan_arguments: dict[str, Any], exact: bool, checkpoint: bo
     group = rank.group()
     page = LeasePage(memoryview(mmap.mmap(-1, PAGE_BYTES)))
     executor = Executor(
-        plan=plan, schedule=make_schedule(plan).ranks[rank.rank], rank=rank.rank, modules=modules, loss=loss,
+        plan=plan, rank=rank.rank, modules=modules, loss=loss,
         numerics=Numerics(0, checkpoint_activations=checkpoint), device=device, lease=Lease(page),
         injector=Injector(0, (), page), proven=set(),
     )  # fmt: skip

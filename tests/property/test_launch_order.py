@@ -49,7 +49,7 @@ def test_no_regular_schedule_deadlocks(kind):
         plans = [grid_plan(layers=18, interleave=rounds, **layout) for rounds in (1, 2, 3)]
         plans += [swapped_plan(layers=18, blocks=range(1, 17), shadows=True, **layout)] if stages >= 4 else []
         for plan in plans:
-            check_launches(programs_of(plan, make_schedule(plan), [(0, 17)]))
+            check_launches(programs_of(plan, make_schedule(plan, roomy=replicas == 1), [(0, 17)]))
 
 
 def test_every_swapped_pair_between_two_ranks_is_rejected():

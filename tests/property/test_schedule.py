@@ -116,6 +116,7 @@ def asked(draw: st.DrawFn) -> tuple[Plan, Schedule]:
         backward_cost=draw(st.sampled_from([2.0, 0.0, 0.7])),
         layer_costs=costs,
         in_flight=limits if plan.schedule != "gpipe" else None,
+        roomy=draw(st.booleans()),
     )
     return plan, schedule
 
@@ -256,6 +257,17 @@ def test_zero_bubble_waits_only_for_the_first_forwards_and_holds_no_more_than_1f
     schedule = make_schedule(plan)
     assert schedule.makespan == 3 * microbatches * interleave + stages - 1
     assert [mine.peak_in_flight for mine in schedule.ranks] == [stages * interleave - at for at in range(stages)]
+
+
+@pytest.mark.parametrize(("stages", "interleave"), [(2, 1), (2, 2), (4, 1), (8, 2)])
+def test_a_roomy_schedule_holds_less_than_twice_as_much_and_hides_slow_backward_passes(stages, interleave):
+    layout = {"stages": stages, "replicas": 1, "microbatches": 2 * stages, "interleave": interleave}
+    plan = grid_plan(layers=stages * interleave, schedule="zero_bubble", **layout)
+    lean, roomy = (make_schedule(plan, backward_cost=3, roomy=roomy) for roomy in (False, True))
+    assert roomy.makespan < lean.makespan
+    assert all(
+        more.peak_in_flight < 2 * less.peak_in_flight for less, more in zip(lean.ranks, roomy.ranks, strict=True)
+    )
 
 
 def test_a_single_stage_postpones_nothing():

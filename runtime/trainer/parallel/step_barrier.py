@@ -119,6 +119,8 @@ class BarrierValues:
     """The bounds over the microbatches whose loss is not weighted by its targets."""
     custom_rank: float = field(default=math.inf, kw_only=True)
     """The lowest rank whose backward pass may not be linear."""
+    is_lean: bool = field(default=False, kw_only=True)
+    """Whether a rank cannot follow the roomy schedule (pipeline/schedule.py)."""
 
     def __add__(self, other: BarrierValues) -> BarrierValues:
         """Combine two contributions. The operation is exactly associative and commutative."""
@@ -140,6 +142,7 @@ class BarrierValues:
             fewest_targets=min(self.fewest_targets, other.fewest_targets),
             most_targets=max(self.most_targets, other.most_targets),
             custom_rank=min(self.custom_rank, other.custom_rank),
+            is_lean=self.is_lean or other.is_lean,
         )
 
     def vector(self) -> torch.Tensor:
@@ -161,6 +164,7 @@ class BarrierValues:
             self.fewest_targets,
             self.most_targets,
             self.custom_rank,
+            self.is_lean,
         ]
         return torch.tensor([*head, *self.losses, *self.counts, *self.tokens, *self.squares], dtype=torch.float64)
 
@@ -170,11 +174,10 @@ class BarrierValues:
         values = vector.tolist()
         width = len(Holdings._fields)
         held = tuple(Holdings(*map(int, values[i : i + width])) for i in (0, width))
-        rank, rate, trains, hooked, balance, whole, *edges, buffers, shares, fewest, most, custom_rank = values[
-            2 * width : 2 * width + 15
-        ]
+        head = values[2 * width : -4 * PARTS]
+        rank, rate, trains, hooked, balance, whole, *edges, buffers, shares, fewest, most, custom_rank, is_lean = head
         data = DataRead(int(balance), int(whole), (edges[0], edges[1]), (edges[2], edges[3]))
-        sums = [tuple(values[i : i + PARTS]) for i in range(2 * width + 15, len(values), PARTS)]
+        sums = [tuple(values[i : i + PARTS]) for i in range(2 * width + len(head), len(values), PARTS)]
         return BarrierValues(
             held,
             int(rank),
@@ -188,6 +191,7 @@ class BarrierValues:
             fewest_targets=fewest,
             most_targets=most,
             custom_rank=custom_rank,
+            is_lean=bool(is_lean),
         )
 
 

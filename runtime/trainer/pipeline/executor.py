@@ -10,10 +10,10 @@ A `hop` is a run of consecutive layers that a microbatch visits on one rank.
 """
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import cache, partial
 from typing import Any, Protocol, runtime_checkable
 
 import torch
@@ -53,7 +53,7 @@ from ..parallel.zero1 import Key, Shards
 from .custom_backward import custom_function_in, nodes_of
 from .evidence import Checked, Evidence
 from .postponed import Backwards, Room, Visit
-from .schedule import Action, RankSchedule
+from .schedule import Action, make_schedule
 
 LossFn = Callable[[Any, Any], Any]
 
@@ -124,6 +124,7 @@ class Executor:
             configuration error.
         resting: Submodules that stay in evaluation mode.
         model: The split model that runs the layers and the loss, if `modules` are its layers.
+        costs: The layers' costs for the schedule.
         shards: With ZeRO-2 and ZeRO-3, the shards of the weights. The replicas then move through the layers together.
     """
 
@@ -131,7 +132,6 @@ class Executor:
         self,
         *,
         plan: Plan,
-        schedule: RankSchedule,
         rank: int,
         modules: Mapping[int, nn.Module],
         loss: LossFn | None,
@@ -145,11 +145,12 @@ class Executor:
         model: SplitModel | None = None,
         shards: Shards | None = None,
         tensor_group: TensorGroup | None = None,
+        costs: Sequence[float] | None = None,
+        local_ranks: int = 1,
     ) -> None:
         self._shards = shards
         self._tensor_group = tensor_group or TensorGroup()
         self._plan = plan
-        self._schedule = schedule
         self._rank = rank
         self._modules = modules
         self._loss = loss
@@ -167,8 +168,11 @@ class Executor:
         self._seconds: dict[int, float] = {}
         self._latest: dict[int, float] = {}
         self._unread: LayerTimer | None = None
-        self._splits = {(action.microbatch, action.hop) for action in schedule.actions if action.kind == "W"}
-        self._room = Room(device)
+        self._schedules = cache(lambda roomy: make_schedule(plan, layer_costs=costs, roomy=roomy).ranks[rank])
+        self._schedules(False)  # A rank that waits to join a generation has time for this.
+        self.is_roomy = False
+        """Which schedule the next pass follows. All ranks must agree."""
+        self.room = Room(device, local_ranks)
         self._wire: Wire | None = None
         self._group: Group | None = None
         self.custom_backward = _HOOK if model is not None and model.weighting.hooks_tensors else None
@@ -204,6 +208,7 @@ class Executor:
         """Use `group` from now on."""
         self._group = group
         self._wire = Wire(group, self._plan, self._device)
+        self.is_roomy = False
 
     def run(
         self,
@@ -274,6 +279,8 @@ class _Run:
         self.evidence = evidence
         self.watcher = evidence if evidence is not None and evidence.watches_layers else None
         self.x = executor
+        self.schedule = executor._schedules(executor.is_roomy)
+        self.splits = {(action.microbatch, action.hop) for action in self.schedule.actions if action.kind == "W"}
         self.step = step
         self.source = source
         self.reducer = reducer
@@ -292,7 +299,7 @@ class _Run:
         self.timer = LayerTimer(executor._device)
         collecting = _uncollected if reducer is None or executor._shards is not None else reducer.collecting
         destinations = reducer.destinations if isinstance(reducer, GradientReducer) else None
-        self.backwards = Backwards(collecting, executor._modules, self.timer, executor._room.nbytes, destinations)
+        self.backwards = Backwards(collecting, executor._modules, self.timer, executor.room.nbytes, destinations)
         self.read_early: dict[int, tuple[Any, Any]] = {}
         self.targets: StepTargets | None = None
         self.mean_count = 1.0
@@ -360,7 +367,7 @@ class _Run:
             self.targets = self.count_targets(x._model.ignore_indices)
         if self.train:
             self.outcome.divisor = self.predict_count(x._model.weighting.counted_by if x._model is not None else None)
-        actions, launches = x._schedule.actions, x._schedule.launches
+        actions, launches = self.schedule.actions, self.schedule.launches
         last_launch = max((index for index, some in enumerate(launches) if some), default=0)
         for index, action in enumerate(actions):
             self.start_transfers(index)
@@ -368,7 +375,7 @@ class _Run:
                 self.reducer.may_launch()
             if not self.runs(action):
                 continue
-            for earlier in x._schedule.reap[index] if self.train else ():
+            for earlier in self.schedule.reap[index] if self.train else ():
                 self.settle(earlier)
             self.perform(index, action)
         self.idle_rounds()
@@ -380,8 +387,8 @@ class _Run:
             return self.outcome.on_host()
         x._read_timer()
         x._unread = self.timer
-        if x._splits:
-            x._room.measure(self.backwards.used_bytes)
+        if x._plan.schedule == "zero_bubble" and len(x._plan.paths[0].hops) > 1:
+            x.room.measure(self.backwards.used_bytes)
         return self.outcome
 
     def perform(self, index: int, action: Action) -> None:
@@ -412,13 +419,13 @@ class _Run:
 
     def start_transfers(self, index: int) -> None:
         """Start what is due before action `index`: the launches, or over the sockets the receives of gradients."""
-        actions = self.x._schedule.actions
+        actions = self.schedule.actions
         if not self.plane.ordered:
             for action in actions[index : index + 2]:
                 if action.kind == "B" and (action.microbatch, action.hop) in self.held:
                     self.receive(action)
             return
-        for launch in self.x._schedule.launches[index]:
+        for launch in self.schedule.launches[index]:
             self.x._lease.renew(Phase.WAITING)
             outgoing = self.sends.get(launch.sends) if launch.sends is not None else None
             incoming = self.receive(actions[launch.receives]) if launch.receives is not None else None
@@ -640,7 +647,7 @@ class _Run:
         self.backwards.run(
             self.visit(action),
             *self.roots(held, gradients),
-            may_split=(microbatch, action.hop) in x._splits,
+            may_split=(microbatch, action.hop) in self.splits,
             has_hooks=x.custom_backward == _HOOK,
         )
         if action.hop > 0:

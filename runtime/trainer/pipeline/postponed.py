@@ -5,6 +5,7 @@ earlier, or does not split the pass at all, without notifying any other rank.
 """
 
 import math
+import resource
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
@@ -13,6 +14,7 @@ from typing import Final
 import torch
 from torch import nn
 
+from holdfast.ckpt.memory.memfd import room
 from holdfast.proto import linux
 
 from ...base.device.backend import spare_bytes
@@ -35,21 +37,35 @@ class Visit:
 
 
 class Room:
-    """The memory for postponed weight gradients: half of what an accelerator would have left without them."""
+    """The memory that a rank can spend on a shorter step."""
 
-    def __init__(self, device: torch.device) -> None:
+    def __init__(self, device: torch.device, local_ranks: int = 1) -> None:
         self._device = device
+        self._local_ranks = local_ranks
         self._steps = 0
         self.nbytes = math.inf if device.type == "cpu" else _ROOM_MIN_BYTES
+        """For postponed weight gradients: half of what an accelerator would have left without them."""
+        self.can_double = False
+        """Whether the other half would hold the passes' activations once more."""
 
     def measure(self, used_bytes: int) -> None:
         """Call this after a step's passes, with the most that they have taken."""
         self._steps += 1
+        if self._steps == _MEASURED_AFTER:
+            self.can_double = self._can_double()
         if self._device.type == "cpu":
             if self._steps == 1 and used_bytes > _WORTH_RETAINING_BYTES:  # glibc would unmap the operands in each step.
                 linux.retain_freed_memory(_RETAINED_BYTES)
         elif self._steps >= _MEASURED_AFTER:
             self.nbytes = max(_ROOM_MIN_BYTES, (spare_bytes(self._device) + used_bytes) // 2)
+
+    def _can_double(self) -> bool:
+        if self._device.type == "cpu":  # The process's peak is the only bound that the kernel records.
+            peak_bytes = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss << 10
+            return 2 * peak_bytes <= room().available_bytes // self._local_ranks
+        module = torch.get_device_module(self._device)
+        passes_bytes = int(module.max_memory_allocated(self._device) - module.memory_allocated(self._device))
+        return 2 * passes_bytes <= spare_bytes(self._device)
 
 
 class Backwards:

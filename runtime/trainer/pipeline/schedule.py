@@ -17,7 +17,8 @@ separately. The algorithm depends on the paths:
 - "1f1b" with any other paths (rerouted or uneven): greedy list scheduling with a limit on each rank's forwards in
   flight. Actions nearest to the loss go first. Ties go to the oldest microbatch, or rotate evenly over the routes.
 - "zero_bubble": the order of "1f1b", in which a backward pass (B) leaves its weights' gradients to a later action (W).
-  A rank runs its oldest W when it would wait, or when too many are pending. Interleaving has a shorter warm-up.
+  A rank runs its oldest W when it would wait, or when too many are pending. A `roomy` schedule holds up to twice the
+  activations and pending W actions, so that a late transfer or a slow pass does not stall the other ranks.
 - "gpipe": the same greedy algorithm without limits, and with no backward on a rank before its last forward. Backwards
   run in ascending microbatch order, not in reverse, so that siblings in the gradient tree are merged early.
 
@@ -94,6 +95,7 @@ def make_schedule(
     backward_cost: float = 2.0,
     layer_costs: Sequence[float] | None = None,
     in_flight: Mapping[int, int] | None = None,
+    roomy: bool = False,
 ) -> Schedule:
     """Order all actions of a step.
 
@@ -114,12 +116,15 @@ def make_schedule(
         if plan.schedule == "gpipe":
             orders.update(_Greedy(work, ranks, microbatches, None).run()[1])
         elif rounds is not None and not ranks & limits.keys():
-            orders.update(_classical(work, *rounds, microbatches, lean=plan.schedule == "zero_bubble"))
+            runs, stages = rounds
+            is_early = roomy if plan.schedule == "zero_bubble" else len(runs) > stages
+            orders.update(_classical(work, runs, stages, microbatches, lead=2 if is_early else 1))
         else:
             interleaved = None if ranks & limits.keys() else _interleaved(work, len(ranks), microbatches)
             orders.update(interleaved or _least_memory(work, microbatches, limits))
         if plan.schedule == "zero_bubble" and len(ranks) > 1:
-            orders.update(_with_weight_passes(work, {rank: orders[rank] for rank in ranks}))
+            pending_max = len(ranks) * (2 if roomy else 1)
+            orders.update(_with_weight_passes(work, {rank: orders[rank] for rank in ranks}, pending_max))
     work = work.split(action for order in orders.values() for action in order)
     starts, ends = _replay(work, orders)
     launches = _launches(work, orders, starts, ends)
@@ -242,14 +247,14 @@ def _rounds(plan: Plan, microbatches: Sequence[int]) -> tuple[list[tuple[int, in
 
 
 def _classical(
-    work: _Work, runs: Sequence[tuple[int, int]], stages: int, microbatches: Sequence[int], *, lean: bool
+    work: _Work, runs: Sequence[tuple[int, int]], stages: int, microbatches: Sequence[int], *, lead: int
 ) -> dict[int, list[int]]:
     """Classical 1F1B: warm up, alternate, drain. With several rounds, microbatches run in groups of `stages`.
 
     An incomplete last group is padded with dummy microbatches, which are then removed from the lists. Removing actions
     cannot introduce a deadlock or reorder messages. Without the padding, Megatron's order for such a group can
-    deadlock. Megatron's warm-up leaves time for transfers. A `lean` one leaves that to the W actions, and no rank then
-    holds more activations than the first one does without interleaving.
+    deadlock. A rank warms up with `lead` forwards for each later stage. Megatron's 2 leave time for transfers. With 1,
+    no rank holds more activations than the first one does without interleaving.
     """
     rounds = len(runs) // stages
     slots = [*microbatches, *[None] * (-len(microbatches) % stages)]
@@ -267,8 +272,7 @@ def _classical(
 
     orders: dict[int, list[int]] = {}
     for stage in range(stages):
-        follow = stages - 1 - stage
-        warm_up = min(len(forwards), (follow if rounds == 1 or lean else 2 * follow) + (rounds - 1) * stages)
+        warm_up = min(len(forwards), lead * (stages - 1 - stage) + (rounds - 1) * stages)
         order = orders[runs[stage][0]] = []
         for turn in range(len(forwards) + warm_up):
             if turn < len(forwards):
@@ -427,10 +431,10 @@ class _Greedy:
         self._queues[self._work.rank[action >> 1]][self._work.queue(action)].append(action)
 
 
-def _with_weight_passes(work: _Work, orders: Mapping[int, Sequence[int]]) -> dict[int, list[int]]:
+def _with_weight_passes(work: _Work, orders: Mapping[int, Sequence[int]], pending_max: int) -> dict[int, list[int]]:
     """Add the W actions to the orders of one group of ranks."""
     every = [~(action >> 1) for order in orders.values() for action in order if action & 1]
-    starts, _ = _replay(work.split(every), orders, pending_max=len(orders))
+    starts, _ = _replay(work.split(every), orders, pending_max)
     found: dict[int, list[int]] = {rank: [] for rank in orders}
     for action in sorted(starts, key=starts.__getitem__):
         order = found[work.rank[~action if action < 0 else action >> 1]]

@@ -72,7 +72,7 @@ def test_a_rank_with_little_memory_splits_fewer_passes_and_keeps_the_order_of_a_
     everything = sorted(halves)
     halves.clear()
     room = everything[-1] // 2
-    monkeypatch.setattr(postponed.Room, "__init__", lambda self, device: vars(self).update(nbytes=room))
+    monkeypatch.setattr(postponed.Room, "__init__", lambda self, *_: vars(self).update(nbytes=room, can_double=False))
     monkeypatch.setattr(postponed.Room, "measure", lambda self, used: peaks.append(used))
     peaks = []
     assert_equal(trained(2, 1, ragged()), roomy)
@@ -80,13 +80,32 @@ def test_a_rank_with_little_memory_splits_fewer_passes_and_keeps_the_order_of_a_
     assert 0 < max(peaks) <= room
 
 
-def test_an_accelerator_gives_half_of_its_spare_memory_once_the_optimizer_has_its_state(monkeypatch):
+@pytest.mark.parametrize(("obstacle", "last"), [(None, True), ("memory", False), ("buffer", False)])
+def test_all_ranks_change_to_the_roomy_schedule_unless_one_of_them_cannot(monkeypatch, obstacle, last):
+    answers = iter([True, obstacle != "memory"])
+    monkeypatch.setattr(postponed.Room, "_can_double", lambda self: next(answers))
+    arguments = decoder(microbatches=4, exact=False)
+    if obstacle == "buffer":
+        arguments["layers"][-1].register_buffer("seen", torch.zeros(1))
+    job = ThreadedJob(2, "exact", **arguments)
+    for step, is_roomy in enumerate([False, last, last], 1):
+        job.train(step)
+        assert [worker.runner._executor.is_roomy for worker in job.workers] == [is_roomy] * 2
+    if last:
+        assert_equal(job, trained(2, 3, decoder(microbatches=4, exact=False, schedule="1f1b")))
+
+
+@pytest.mark.parametrize("passes_gib", [3, 4])
+def test_an_accelerator_gives_half_of_its_spare_memory_once_the_optimizer_has_its_state(monkeypatch, passes_gib):
     monkeypatch.setattr(postponed, "spare_bytes", lambda device: 6 << 30)
+    monkeypatch.setattr(torch.cuda, "max_memory_allocated", lambda device: (10 + passes_gib) << 30)
+    monkeypatch.setattr(torch.cuda, "memory_allocated", lambda device: 10 << 30)
     room, found = postponed.Room(torch.device("cuda")), []
     for used in (0, 0, 2 << 30):
         room.measure(used)
         found.append(room.nbytes)
     assert found == [64 << 20, 3 << 30, 4 << 30]
+    assert room.can_double == (passes_gib == 3)
     assert postponed.Room(torch.device("cpu")).nbytes == math.inf
 
 
