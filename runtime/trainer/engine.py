@@ -10,6 +10,7 @@ from typing import Any, cast
 import torch
 from torch import nn
 
+from holdfast.ckpt.memory.metadata import Constant
 from holdfast.ckpt.snapshot_metadata import PlanOrigin, SnapshotMetadata
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.log import terminal
@@ -28,13 +29,14 @@ from ..base.rank.config import Identity
 from ..base.rank.fault_injection import Injector
 from ..base.rank.heartbeat import Lease
 from ..base.repeat import launch
+from ..base.snapshot.deferred import DeferredSnapshot, Deferrer, Listing
 from ..base.state.inspection import declared
 from ..base.state.owner import Entry, Region, Tensors
 from .comm.group import Group
 from .config import TrainerConfig
 from .guard.suspicion import Judgement, judge
 from .layer_builder import LayerBuilder, origin_of
-from .layers.state import check_layers
+from .layers.state import Lists, check_layers
 from .layout import Layout
 from .loop_memory import LoopMemory
 from .loss_scaler import LossScaler
@@ -78,6 +80,10 @@ def _topics(values: Mapping[str, Any]) -> SnapshotMetadata:
     return cast("SnapshotMetadata", values)
 
 
+def _coded(values: Mapping[str, Any]) -> dict[str, Any]:
+    return {key: Constant(value) if isinstance(value, (list, dict)) else value for key, value in values.items()}
+
+
 class Engine:
     """One rank's model, data and plan. It is a StateOwner and outlives generations; see attach()."""
 
@@ -113,6 +119,7 @@ class Engine:
         """How a repeated computation differed. None until guard/repeatability.py has checked, if it has to."""
         self.model: SplitModel | None = None
         self.layout = layout or self._split_model()
+        self._coded_description = _coded(self.model.description if self.model is not None else {})
         self._choices = None if self.rank or identity.incarnation else self.layout.choices()
         self.division = INITIAL_PARTITION
         self.plan = self.layout.training()
@@ -190,6 +197,10 @@ class Engine:
         self.prefetcher.follow(self.plan, self.rank)
         self.prefetcher.source.names = parameters_of(self.state.modules.get(0)) if self.model is None else None
         self.worked = self.state.keys(self.plan.worked(self.rank))
+        self._replicas: tuple[int, ...] = (self.rank,)
+        if not self.config.zero and self.rank < self.plan.world_size:
+            mine = self.plan.hosted(self.rank)
+            self._replicas = tuple(rank for rank in range(self.plan.world_size) if self.plan.hosted(rank) == mine)
         self.shadows = Shadows(self.plan, self.rank, self.state)
         if self.validation is not None:
             names = self.prefetcher.source.names
@@ -199,6 +210,7 @@ class Engine:
         if self.partition:
             working = (rank for rank in range(self.plan.world_size) if self.plan.worked(rank))
             self._origin["ranks"] = [member for rank in working for member in self.tensor_group.members(rank)]
+        self._coded_origin = _coded(self._origin)
 
     def follow(
         self, division: Partition, step: int = 0, release: Callable[[Collection[int]], None] | None = None
@@ -278,10 +290,7 @@ class Engine:
 
     def replicas(self) -> tuple[int, ...]:
         """See StateOwner."""
-        if self.config.zero or self.rank >= self.plan.world_size:
-            return (self.rank,)
-        mine = self.plan.hosted(self.rank)
-        return tuple(rank for rank in range(self.plan.world_size) if self.plan.hosted(rank) == mine)
+        return self._replicas
 
     def replicates(self) -> bool:
         """Whether ranks with the same layers have the same state.
@@ -292,8 +301,7 @@ class Engine:
 
     def passes_change_state(self) -> bool:
         """Whether this rank has state that a forward or backward pass may change."""
-        is_declared = bool(self.config.state or self.state.extra())
-        return is_declared or any(self.state.buffers(layer) or self.rescales(layer) for layer in self.state.modules)
+        return bool(self.config.state) or self.state.has_buffers() or any(map(self.rescales, self.state.modules))
 
     def rescales(self, layer: int) -> bool:
         """With `max_norm`, each replica's forward pass changes the rows that its own microbatches use."""
@@ -385,18 +393,26 @@ class Engine:
         self.state.note_state(name, state, shape)
         return self.state.region(name, state)
 
-    def metadata(self) -> SnapshotMetadata:
-        """Return all state other than the model's and the optimizer's tensors.
+    def defer(self, deferrer: Deferrer, step: int, recorded: bool) -> DeferredSnapshot | None:
+        """See Deferrer.take(). Only the samples of a state that is `recorded` for the replicas cover all tensors."""
+        lists = self.state.lists()
+        listing = Listing.of(self.entries()) if lists is None else lists.listing
+        return deferrer.take(step, listing, self.metadata(lists), thorough=recorded, compare_all=recorded)
+
+    def metadata(self, lists: Lists | None = None) -> SnapshotMetadata:
+        """Return all state other than the model's and the optimizer's tensors. With `lists`, it has encoded parts.
 
         It names the generation that produced it, because two generations may compute different bits for one step.
         """
         due = self._origin["validates"] and self.step > 0 and self.step % self.config.validate_every == 0
-        origin: Any = {**self._origin, "generation": self.born, "validation_due": due, **launch.origin()}
+        planned = self._origin if lists is None else self._coded_origin
+        origin: Any = {**planned, "generation": self.born, "validation_due": due, **launch.origin()}
+        description = self.model.description if self.model is not None else {}
         metadata: SnapshotMetadata = {
             "step": self.step,
             "signature": self.signature(),
             "origin": origin,
-            **_topics(self.state.metadata()),
+            **_topics(self.state.metadata(lists)),
             "report": asdict(self.report) if self.report is not None else None,
             "scaler": self.scaler.state_dict(),
             **_topics(self.prefetcher.metadata(self.step)),
@@ -407,7 +423,7 @@ class Engine:
             "shared": len(self.peers()) > 1,
             **_topics(self.lossy.metadata()),
             **_topics(self.loop.metadata(self.step)),
-            **_topics(self.model.description if self.model is not None else {}),
+            **_topics(description if lists is None else self._coded_description),
         }
         return with_devices(metadata, self.device.devices)
 

@@ -4,6 +4,7 @@ For a tied weight, a hook of `register_post_accumulate_grad_hook()` sees only it
 """
 
 import logging
+from operator import attrgetter
 from typing import Final
 
 from torch import nn
@@ -14,13 +15,14 @@ from .layers.state import ModelState
 from .parameters.slicing import routed_slices, slicing_of
 
 log = logging.getLogger(__name__)
+_HOOKS: Final = attrgetter("_backward_hooks", "_post_accumulate_grad_hooks")
 _OF_MICROBATCH: Final = "each microbatch's part of the gradient, before they are added. That suits a mask"
 _OF_SLICE: Final = "only this rank's tensor-parallel slice. Indices and norms differ from those of the complete weight"
 _INSTEAD: Final = "for the step's complete mean gradient, use .grad in the optimizer's register_step_pre_hook()"
 
 
 def _has_hooks(parameter: nn.Parameter) -> bool:
-    return bool(parameter._backward_hooks or parameter._post_accumulate_grad_hooks) and parameter.requires_grad
+    return any(_HOOKS(parameter)) and parameter.requires_grad
 
 
 class GradientHooks:
@@ -31,6 +33,8 @@ class GradientHooks:
 
     def check(self, state: ModelState) -> None:
         """Warn once, and give each copy of a tied weight its hooks. Raises ConfigError."""
+        if not any(map(any, map(_HOOKS, state.parameters.values()))):
+            return
         for key, parameter in state.parameters.items():
             first = state.parameters[state.first(key)]
             if not _has_hooks(first):

@@ -14,6 +14,7 @@ settings; if there is no such group, the step is not exact.
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from operator import attrgetter
 from typing import Any, Final
 
 from holdfast.proto.errors import ConfigError
@@ -141,10 +142,9 @@ class OptimizerOverrides:
 
     def record_for(self, step: int) -> None:
         """Record the overrides when the script runs `step`. Raises ConfigError if the trainable parameters changed."""
-        same = len(self._groups) == len(self._captured) and all(
-            p.requires_grad for p in self._state.parameters.values()
-        )
-        if not same or any(p.requires_grad for p in self._frozen):
+        is_trained = attrgetter("requires_grad")
+        same = len(self._groups) == len(self._captured) and all(map(is_trained, self._state.parameters.values()))
+        if not same or any(map(is_trained, self._frozen)):
             raise ConfigError(
                 "requires_grad was changed after the Trainer was created, but its trainable parameters are fixed: end "
                 "the loop there, and create another Trainer for the remaining steps"

@@ -16,6 +16,7 @@ from holdfast.proto.recovery.durability import Durability, Holdings
 from ..base.device.determinism import is_repeatable
 from ..base.rank.session import Session
 from ..base.snapshot.commit_decision import COPIES, DEFERS, Action, Commit, decide
+from ..base.snapshot.deferred import DeferredSnapshot
 from ..base.snapshot.double_buffer import barrier_decision, former
 from ..base.snapshot.writer import Snapshots
 from .comm.group import Group
@@ -37,8 +38,13 @@ class BarrierRetention:
         session: Session,
         device: torch.device,
         is_incomplete: Callable[[int], bool] = lambda step: False,
+        take: Callable[[int, bool], DeferredSnapshot | None] | None = None,
     ) -> None:
-        """`is_incomplete` names the steps that must get no snapshot, and gives the same result on all ranks."""
+        """`is_incomplete` names the steps that must get no snapshot, and gives the same result on all ranks.
+
+        `take` is a faster Snapshots.take_deferred(), which also learns whether the step is recorded.
+        """
+        self._take = take or (lambda step, recorded: snapshots.take_deferred(step))
         self._is_incomplete = is_incomplete
         self._snapshots = snapshots
         self._arenas = snapshots.arenas
@@ -72,8 +78,8 @@ class BarrierRetention:
             if not (has_started or snapshots.has_spare):
                 snapshots.count_skipped()
         if commit.keeps_last_step:
-            deferred = snapshots.take_deferred(step) if action in DEFERS else None
-            snapshots.defer(step, deferred, decision, recorded=self._needs_records())
+            recorded = self._needs_records()
+            snapshots.defer(step, self._take(step, recorded) if action in DEFERS else None, decision, recorded=recorded)
 
     def save_just_in_time(self, step: int) -> None:
         """Snapshot the live state after `step` for a host that stops, or lost replicas that no peer can restore."""

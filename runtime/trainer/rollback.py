@@ -29,12 +29,10 @@ class Undo:
     def __init__(self, state: ModelState, device: torch.device) -> None:
         self._state = state
         self._device = device
-        parts = [part for module in state.modules.values() for part in module.modules()]
-        registered: list[Any] = [kept for part in parts for kept in (part._parameters, part._buffers) if kept]
-        self._places = [(kept, dict(kept)) for kept in registered]
-        self._weights = [(weight, weight.data) for module in state.modules.values() for weight in module.parameters()]
-        buffers = {buffer for layer in state.modules for buffer in state.buffers(layer)}
-        self._buffers = [(buffer, buffer.clone()) for buffer in buffers.union(state.counters().values())]
+        inventory = state.inventory()
+        self._places = inventory.places
+        self._weights = inventory.weights
+        self._buffers = [(buffer, buffer.clone()) for buffer in inventory.buffers.union(state.counters().values())]
         # A state_dict may refer to values that its object continues to modify.
         self._user = {name: state.histories[name].copied(value.state_dict()) for name, value in state.user.items()}
         self._extra = copy.deepcopy(state.extra())

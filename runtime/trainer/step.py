@@ -104,6 +104,7 @@ class StepRunner:
         """Stop using the engine's layers, because they are about to change or training has ended."""
         self._reducer.abort()
         self._before = None
+        self.engine.state.drop_lists()
 
     def attach(
         self, group: Group, session: Session, holdings: Holdings, left: Sequence[str] = ()
@@ -297,9 +298,11 @@ class StepRunner:
     def _norm_terms(self, squares: Squares, evidence: Evidence | None) -> list[float]:
         """Return this rank's terms of the squared gradient norm."""
         engine = self.engine
-        engine.lossy.measured({key: math.sqrt(own[0] * parts_of(engine.state, key)) for key, own in squares.items()})
+        if engine.lossy.allowed:
+            norms = {key: math.sqrt(own[0] * parts_of(engine.state, key)) for key, own in squares.items()}
+            engine.lossy.measured(norms)
         if evidence is not None:
-            evidence.final((key[0], own[0]) for key, own in squares.items())
+            evidence.final(squares)
         return [part for key, own in squares.items() if key in self._counted or math.isinf(own[0]) for part in own]
 
     def _gather(

@@ -14,6 +14,7 @@ import os
 import time
 from collections.abc import Callable, Collection
 from dataclasses import replace
+from functools import partial
 from typing import NoReturn
 
 from holdfast.proto.errors import DeviceFault, Fenced, PeerLost
@@ -97,7 +98,8 @@ class Worker:
         self._is_exact = config.exact and is_repeatable(engine.device.device)
         self.snapshots = Snapshots(engine, session, engine.device, every=config.snapshot_every)
         self.snapshots.arenas.reserve()
-        self._retention = BarrierRetention(self.snapshots, session, engine.device.device, engine.loop.is_lost)
+        take = partial(engine.defer, self.snapshots.deferrer)
+        self._retention = BarrierRetention(self.snapshots, session, engine.device.device, engine.loop.is_lost, take)
         self._state_check = StateCheck(engine, self.snapshots, session)
         self._replicas = ReplicaCheck(engine, self.snapshots, session, self._state_check, self.checkpoints.steps)
         self._losses = RepeatedLosses(engine, session)

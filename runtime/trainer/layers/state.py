@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from copy import deepcopy
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 import torch
@@ -18,6 +18,7 @@ from torch import nn
 from torch.nn.parameter import is_lazy
 
 from holdfast.ckpt.memory.history import Histories
+from holdfast.ckpt.memory.metadata import Constant
 from holdfast.ckpt.snapshot_metadata import MASTER
 from holdfast.ckpt.universal.model_names import unwrapped
 from holdfast.proto.errors import ConfigError, is_device_error
@@ -27,6 +28,7 @@ from ...base.compat.features import WRAPPERS
 from ...base.compat.torch_table import TORCH
 from ...base.device import rng
 from ...base.requirements import torch_classes_in
+from ...base.snapshot.deferred import Listing
 from ...base.state.extra_state import extra_state_of, load_extra_state
 from ...base.state.inspection import attributes_of
 from ...base.state.optimizer import OptimizerState
@@ -40,6 +42,7 @@ from ..parallel.optimizer_trial import created_state
 from ..parallel.owners import Division, Owners, divisions_of
 from ..parallel.zero1 import Shards, make_shards
 from ..parallel.zero1_check import prove
+from ..parameters.inventory import Inventory, are_same, values_of
 from ..parameters.optimizer_views import with_parameters
 from ..parameters.placeholders import is_absent, stand_in, with_data
 from ..parameters.registered import missing_from, persistent_buffers
@@ -114,6 +117,17 @@ def resting(layers: Sequence[LayerSpec], modules: Mapping[int, nn.Module]) -> li
     return found
 
 
+@dataclass(frozen=True, slots=True)
+class Lists:
+    """What a step without a snapshot reuses from the one before it."""
+
+    moments: list[torch.Tensor]
+    """All of the optimizer's state."""
+    listing: Listing
+    names: list[Constant]
+    """Those of each parameter group."""
+
+
 class ModelState:
     """All state of a rank that a training step changes, addressed by name."""
 
@@ -146,6 +160,8 @@ class ModelState:
             if type(part).get_extra_state is not nn.Module.get_extra_state
         }
         """Modules that define get_extra_state()."""
+        self._inventory: Inventory | None = None
+        self._lists: Lists | None = None
         self._index_weights(gradient_dtype)
         self._start_undivided(model_weights)
         self._tied = dict(same or {})
@@ -252,6 +268,7 @@ class ModelState:
         `proven` means that this rank's previous process already tested the optimizer. Raises ConfigError if sharding
         would change its results. For `frozen`, see make_shards().
         """
+        self.drop_lists()
         self.shards = make_shards(plan, rank, self.weights, self._tied, stage, frozen=frozen) if stage else None
         distinct = {key: weight for key, weight in self.weights.items() if key not in self._tied}
         self.divisions = divisions_of(distinct, self.shards, rank)
@@ -345,6 +362,36 @@ class ModelState:
             ]
         return found
 
+    def inventory(self) -> Inventory:
+        """Return what the layers have registered now. ZeRO exchanges and frees the weights' memory in every step."""
+        if (inventory := self._inventory) is None or not inventory.is_current():
+            self.drop_lists()
+            inventory = Inventory(self.modules.values())
+            self._inventory = inventory if self.shards is None else None
+        return inventory
+
+    def lists(self) -> Lists | None:
+        """Return the same object for as long as entries() has the same tensors, or None if that cannot be checked."""
+        tables = list(self.optimizer.state.values()) if self.optimizer is not None else []
+        if self.shards is not None or not {dict}.issuperset(map(type, tables)):
+            return None
+        self.inventory()
+        moments = values_of(tables)
+        if self._lists is None or not are_same(moments, self._lists.moments):
+            self._lists = None
+            if {torch.Tensor}.issuperset(map(type, moments)):
+                names = [Constant(group["names"]) for group in self.groups()]
+                self._lists = Lists(moments, Listing.of(self.entries()), names)
+        return self._lists
+
+    def drop_lists(self) -> None:
+        """Release the listed tensors, before they are replaced."""
+        self._inventory = self._lists = None
+
+    def has_buffers(self) -> bool:
+        """Whether the layers have a persistent buffer or extra state."""
+        return bool(self._own) or (self._inventory or self.inventory()).has_buffers()
+
     def unsharded(self, key: Key) -> Entry:
         """Return the entry that a weight would have without ZeRO. It must not be a placeholder."""
         return self._entry(f"{key[0]}.{key[1]}", "weight", self.weights[key].detach(), sharded=False)
@@ -405,12 +452,15 @@ class ModelState:
         """Settings of the optimizer's groups, with the names of their parameters."""
         return self._kept.groups() if self._kept is not None else []
 
-    def metadata(self) -> dict[str, Any]:
-        """Return all state other than the entries, as values that can be snapshotted."""
+    def metadata(self, lists: Lists | None = None) -> dict[str, Any]:
+        """Return all state other than the entries, as values that can be snapshotted. `lists` must be current."""
         user = {name: self.histories[name].condensed(value.state_dict()) for name, value in self.user.items()}
         meta: dict[str, Any] = {"user": user}
         meta["extra"] = self.extra()
-        if self._kept is not None:
+        if self._kept is not None and lists is not None:
+            meta["groups"] = [self._kept.settings(at) | {"names": names} for at, names in enumerate(lists.names)]
+            meta["scalars"] = {}
+        elif self._kept is not None:
             meta["groups"] = self._kept.groups()
             meta["scalars"] = self._kept.scalars()
         if counters := self._counters.changed():
@@ -437,6 +487,7 @@ class ModelState:
 
         Raises ConfigError if a tensor is missing, which means that the snapshot comes from a different model.
         """
+        self.drop_lists()
         self.filled, shaped = True, _Shaped(tensors, self)
         if self.shards is not None:
             self.shards.stale = True

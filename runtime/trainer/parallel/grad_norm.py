@@ -131,6 +131,8 @@ def _row_norms(flat: torch.Tensor, grain: int) -> list[torch.Tensor]:
 def exact_sum(values: Iterable[float]) -> tuple[float, ...]:
     """Return SUMS floats with the same sum as `values`: the rounded sum, followed by the rounding errors."""
     left = list(values)
+    if len(left) == 1 and math.isfinite(left[0]):
+        return left[0], *(0.0,) * (SUMS - 1)
     if not all(map(math.isfinite, left)):
         return math.inf, *(0.0 for _ in range(SUMS - 1))
     found = []

@@ -73,6 +73,7 @@ class Evidence:
         self.watches_layers = detailed or injector.may_corrupt
         """Whether layer_output() and weight_gradients() have anything to do."""
         self._checksums: list[tuple[tuple[int, ...], torch.Tensor | float]] = []
+        self._squares: Mapping[tuple[int, str], Sequence[float]] = {}
         self._details: list[tuple[tuple[int, ...], torch.Tensor]] = []
         self._expert_checksums: Counter[int] = Counter()  # by microbatch
 
@@ -86,9 +87,9 @@ class Evidence:
         for index, (layer, gradient) in enumerate(gradients):
             self._checksums += [((Checked.TIED, -1, layer, index), _total(real)) for real in reals([gradient])]
 
-    def final(self, squares: Iterable[tuple[int, float]]) -> None:
-        """Record the squared norms that this rank contributes to the barrier, each with its layer."""
-        self._checksums += [((Checked.FINAL, -1, layer, index), value) for index, (layer, value) in enumerate(squares)]
+    def final(self, squares: Mapping[tuple[int, str], Sequence[float]]) -> None:
+        """Record the squared norms that this rank contributes to the barrier, by parameter and with the sum first."""
+        self._squares = squares
 
     def layer_output(self, microbatch: int, layer: int, tensors: Sequence[torch.Tensor]) -> None:
         """Observe the outputs of a layer, and later their gradients."""
@@ -153,7 +154,10 @@ class Evidence:
         for key, tensor in self._details:
             value = float(tensor)
             details[key] = max(details.get(key, 0.0), math.inf if math.isnan(value) else value)
-        return RankEvidence({key: float(value) for key, value in self._checksums}, details)
+        checksums = {key: float(value) for key, value in self._checksums}
+        for index, ((layer, _), terms) in enumerate(self._squares.items()):
+            checksums[Checked.FINAL, -1, layer, index] = terms[0]
+        return RankEvidence(checksums, details)
 
     def _measure(self, key: tuple[int, ...], tensor: torch.Tensor | None) -> None:
         if self._detailed:

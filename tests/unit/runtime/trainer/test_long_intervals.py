@@ -8,12 +8,16 @@ import pytest
 import torch
 from torch import nn
 
+from holdfast.ckpt.memory import metadata as blob
 from holdfast.proto.ids import NO_STEP
 from holdfast.runtime.base.data import stream
+from holdfast.runtime.base.snapshot.replica_shards import LiveState
 from holdfast.runtime.trainer.config import TrainerConfig
 from holdfast.runtime.trainer.loop_memory import RECENT_STEPS, SNAPSHOTS_MAX, LoopMemory
 from holdfast.runtime.trainer.prefetch import Prefetcher
+from holdfast.runtime.trainer.rollback import Undo
 
+from support.counting import counted
 from support.threaded_job import ThreadedJob
 
 KIB = 1024
@@ -155,3 +159,62 @@ def test_an_object_that_reading_changes_is_exact_after_many_repeated_steps(kept_
         assert [engine.metadata()["user"] for engine in job.engines] == [expected[step]] * 2
     assert all(torch.equal(weight, plain.get_parameter(name)) for name, weight in job.weights().items())
     assert [engine.lossy.since for engine in job.engines] == [0, 0]
+
+
+def deep_job(linears):
+    layers = [nn.Sequential(*(nn.Linear(2, 2) for _ in range(linears)))]
+    data = [(torch.ones(2), torch.zeros(2))] * 4
+    job = ThreadedJob(
+        1,
+        "exact",
+        layers=layers,
+        loss=nn.functional.mse_loss,
+        data=data,
+        optimizer=torch.optim.AdamW,
+        microbatch_size=1,
+    )
+    job.train(1)
+    return job
+
+
+def between_steps(job):
+    (worker,) = job.workers
+    deferred = worker.engine.defer(worker.snapshots.deferrer, worker.step, False)
+    Undo(worker.engine.state, torch.device("cpu"))
+    worker.engine.adjustments.record_for(worker.step + 1)
+    return deferred
+
+
+def test_a_step_without_a_snapshot_runs_no_code_for_each_tensor():
+    lines = []
+    for job in (deep_job(32), deep_job(320)):
+        for step in (2, 3, 4):
+            job.train(step)
+            count, _ = counted(between_steps, job)
+        lines.append(count)
+    assert lines[1] < 1.1 * lines[0]
+
+
+CHANGES = {
+    "nothing": lambda linear, kept: None,
+    "memory": lambda linear, kept: setattr(linear.weight, "data", linear.weight.data + 1),
+    "buffer": lambda linear, kept: linear.register_buffer("seen", torch.ones(1)),
+    "module": lambda linear, kept: linear.add_module("norm", nn.BatchNorm1d(1, affine=False)),
+    "moment": lambda linear, kept: kept.update(exp_avg=kept["exp_avg"] + 1),
+    "scalar": lambda linear, kept: kept.update(restarts=3),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_a_deferred_step_is_what_a_snapshot_would_hold_after_any_replacement(change):
+    job = deep_job(2)
+    (engine,) = job.engines
+    between_steps(job)
+    linear = engine.state.modules[0][1]
+    CHANGES[change](linear, engine.state.optimizer.state[linear.weight])
+    late, complete = between_steps(job).live(), LiveState.of(engine, 1)
+    assert late.metadata == blob.merged([complete.metadata])
+    assert late.peers == complete.peers
+    for found, expected in zip(late.entries + late.extra, complete.entries + complete.extra, strict=True):
+        assert (found.name, found.state) == (expected.name, expected.state)
+        assert found.tensor.equal(expected.tensor)
