@@ -2,9 +2,10 @@
 
 A turn has one measured step for each side, after one that is not, because a process that has waited is slow at first.
 All sides have the same weights, data, microbatches and fused AdamW, and compute the norm of the gradients. A side fails
-if its first norm differs from the others'. torch's stages are balanced by their matrix products. A number after a
-schedule's name is its chunks per rank. `step` is the median step relative to that of torch's best schedule, with the
-10th and 90th percentiles of the rounds' ratios.
+if its first norm differs from the others'. A Trainer on CPUs makes glibc retain freed memory, which `--allocator
+retained` does for all sides. torch's stages are balanced by their matrix products. A number after a schedule's name is
+its chunks per rank. `step` is the median step relative to that of torch's best schedule, with the 10th and 90th
+percentiles of the rounds' ratios.
 """
 
 import argparse
@@ -108,7 +109,7 @@ def take_turns(settings: Mapping[str, Any], arguments: argparse.Namespace, ranks
         for _ in range(arguments.rounds or settings["rounds"]):
             for job in chance.sample(jobs, len(jobs)):
                 others = [process for other, tree in processes.items() if other is not job for process in tree]
-                _turn(job, others, ranks)
+                job.run(1)
                 for _ in schedules if job is jobs[-1] else range(1):
                     side, turn = _turn(job, others, ranks)
                     turns[side].append(turn)
@@ -182,7 +183,7 @@ def idle(arguments: argparse.Namespace) -> Iterator[Line]:
     """
     for stages in arguments.stages:
         sleep_s = arguments.sleep_ms / 1000
-        settings = {**DECODER, "kind": "emulated", "sleep_s": sleep_s, "warm_steps": 3, "rounds": 3}
+        settings = {**DECODER, "kind": "emulated", "sleep_s": sleep_s, "warm_steps": 9, "rounds": 3}
         settings |= {"blocks": LAYERS_PER_STAGE * stages, "microbatches": 2 * stages}
         sleeps = 3 * settings["blocks"] * settings["microbatches"]
         turns = take_turns(settings, arguments, ranks=stages)
