@@ -14,6 +14,8 @@ from .planner import partition, to_ticks
 
 LOOKUP_COST: Final = 0.05
 """Cost of an embedding table relative to a matrix of its size: only summing its gradient and updating it take time."""
+LOOKUP_TOKENS_MIN: Final = 512
+"""Those passes over the table take as long for any smaller microbatch."""
 TRAINED_BYTES: Final = 16
 """A weight with its gradient and AdamW's state, in float32 or with master weights."""
 ROOM: Final = 1.25

@@ -14,7 +14,7 @@ from itertools import product
 from typing import Final
 
 from ..host_memory import protection_bytes
-from .default_split import LOOKUP_COST, TRAINED_BYTES, Loads, Runs
+from .default_split import LOOKUP_COST, LOOKUP_TOKENS_MIN, TRAINED_BYTES, Loads, Runs
 
 MICROBATCHES: Final = 8
 """Default number of microbatches per replica."""
@@ -145,7 +145,8 @@ def work_of(model: ModelShape, training: Training, layout: Layout) -> list[float
     passes = [4 if training.checkpoint_activations else 3] * len(later)
     if later:
         passes[-1] = 4 if training.logit_tokens else 3
-    return [2 * LOOKUP_COST * embedding, *(count * work for count, work in zip(passes, later, strict=True))]
+    lookup = LOOKUP_COST * embedding * max(1, LOOKUP_TOKENS_MIN / training.tokens)
+    return [2 * lookup, *(count * work for count, work in zip(passes, later, strict=True))]
 
 
 def split_of(model: ModelShape, training: Training, layout: Layout) -> Runs:

@@ -11,7 +11,7 @@ from typing import Any, Final
 import torch
 from torch import nn
 
-from holdfast.proto.planning.default_split import LOOKUP_COST
+from holdfast.proto.planning.default_split import LOOKUP_COST, LOOKUP_TOKENS_MIN
 
 from .nested_tensors import tensors_in
 
@@ -44,7 +44,7 @@ def _forward_work(name: str, args: Sequence[Any], read: Sequence[torch.Tensor], 
     if name == "einsum" and isinstance(args[0], str):
         return _einsum_work(args[0], read)
     if name == "embedding":
-        return LOOKUP_COST * first.numel() * second.numel() if second.requires_grad else 0.0
+        return LOOKUP_COST * max(first.numel(), LOOKUP_TOKENS_MIN) * second.numel() if second.requires_grad else 0.0
     if _MATRICES_INSIDE.fullmatch(name):
         matrices = (tensor for tensor in read if isinstance(tensor, nn.Parameter) and tensor.dim() > 1)
         return math.prod(first.shape[:-1]) * sum(matrix.numel() for matrix in matrices)
