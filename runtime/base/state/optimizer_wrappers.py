@@ -128,7 +128,8 @@ class Counters:
         """Return the numbers that differ from those at the start, by their place and name."""
         found: dict[str, dict[str, float]] = {}
         for place, table in self._tables().items():
-            for name, value in table.items():
+            has_numbers = not {int, float}.isdisjoint(map(type, table.values()))  # `state` has every parameter.
+            for name, value in table.items() if has_numbers else ():
                 if type(value) in (int, float) and isinstance(name, str) and value != self._initial[place].get(name):
                     found.setdefault(place, {})[name] = value
         return found

@@ -160,7 +160,7 @@ class GradientReducer:
         lock = threading.Lock()
         handles = [
             parameter.register_post_accumulate_grad_hook(partial(arrived, index))
-            for index, entry in enumerate(entries if len(self._entries) > 1 else ())
+            for index, entry in enumerate(entries if len(entries) > 1 else ())
             for parameter in entry.bucket.parameters
         ]
         try:

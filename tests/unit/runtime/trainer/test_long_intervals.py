@@ -172,6 +172,7 @@ def deep_job(linears):
         data=data,
         optimizer=torch.optim.AdamW,
         microbatch_size=1,
+        microbatches=1,
     )
     job.train(1)
     return job
