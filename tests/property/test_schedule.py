@@ -270,6 +270,14 @@ def test_a_roomy_schedule_holds_less_than_twice_as_much_and_hides_slow_backward_
     )
 
 
+@pytest.mark.parametrize(("stages", "interleave", "splits"), [(2, 1, 4), (2, 2, 4), (4, 1, 8), (4, 2, 32)])
+def test_a_roomy_schedule_splits_only_the_last_passes_if_that_adds_no_idle_time(stages, interleave, splits):
+    layout = {"stages": stages, "replicas": 1, "microbatches": 16, "interleave": interleave}
+    schedule = make_schedule(grid_plan(layers=stages * interleave, schedule="zero_bubble", **layout), roomy=True)
+    assert schedule.makespan == 3 * 16 * interleave + stages - 1
+    assert {sum(action.kind == "W" for action in mine.actions) for mine in schedule.ranks} == {splits}
+
+
 def test_a_single_stage_postpones_nothing():
     plan = grid_plan(layers=3, stages=1, replicas=2, microbatches=4, schedule="zero_bubble")
     assert words(make_schedule(plan), 0) == "F0 B0 F1 B1"

@@ -32,7 +32,7 @@ Invariants, which tests/support/schedules.py checks for a given schedule:
 
 import heapq
 from collections import defaultdict, deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from fractions import Fraction
 from itertools import accumulate, groupby
@@ -123,8 +123,7 @@ def make_schedule(
             interleaved = None if ranks & limits.keys() else _interleaved(work, len(ranks), microbatches)
             orders.update(interleaved or _least_memory(work, microbatches, limits))
         if plan.schedule == "zero_bubble" and len(ranks) > 1:
-            pending_max = len(ranks) * (2 if roomy else 1)
-            orders.update(_with_weight_passes(work, {rank: orders[rank] for rank in ranks}, pending_max))
+            orders.update(_with_weight_passes(work, {rank: orders[rank] for rank in ranks}, roomy=roomy))
     work = work.split(action for order in orders.values() for action in order)
     starts, ends = _replay(work, orders)
     launches = _launches(work, orders, starts, ends)
@@ -431,10 +430,17 @@ class _Greedy:
         self._queues[self._work.rank[action >> 1]][self._work.queue(action)].append(action)
 
 
-def _with_weight_passes(work: _Work, orders: Mapping[int, Sequence[int]], pending_max: int) -> dict[int, list[int]]:
-    """Add the W actions to the orders of one group of ranks."""
-    every = [~(action >> 1) for order in orders.values() for action in order if action & 1]
-    starts, _ = _replay(work.split(every), orders, pending_max)
+def _with_weight_passes(work: _Work, orders: Mapping[int, Sequence[int]], *, roomy: bool) -> dict[int, list[int]]:
+    """Add the W actions to the orders of one group of ranks.
+
+    A split has a cost, so a `roomy` schedule splits only each rank's last backwards if the step is then as short.
+    """
+    pending_max = len(orders) * (2 if roomy else 1)
+    each = [[~(action >> 1) for action in order if action & 1] for order in orders.values()]
+    counts = (pending_max, 2 * pending_max) if roomy else ()
+    choices = [{weights for own in each for weights in own[-count:]} for count in (*counts, len(work.rank))]
+    replays = (_replay(work.split(chosen), orders, chosen, pending_max) for chosen in choices)
+    starts, _ = min(replays, key=lambda times: max(times[1].values()))
     found: dict[int, list[int]] = {rank: [] for rank in orders}
     for action in sorted(starts, key=starts.__getitem__):
         order = found[work.rank[~action if action < 0 else action >> 1]]
@@ -445,12 +451,12 @@ def _with_weight_passes(work: _Work, orders: Mapping[int, Sequence[int]], pendin
 
 
 def _replay(
-    work: _Work, orders: Mapping[int, Sequence[int]], pending_max: int = 0
+    work: _Work, orders: Mapping[int, Sequence[int]], weights: Collection[int] = (), pending_max: int = 0
 ) -> tuple[dict[int, int], dict[int, int]]:
     """Return each action's start and end tick if it runs as early as possible. This defines the global order.
 
-    With `pending_max`, each backward leaves a W. It runs when its rank would wait for at least half of its duration, or
-    once that many are pending.
+    Each W among `weights` is added after its backward: when its rank would wait for at least half of its duration, or
+    once `pending_max` are pending.
     """
     starts: dict[int, int] = {}
     ends: dict[int, int] = {}
@@ -477,7 +483,7 @@ def _replay(
             ):
                 run(rank, postponed.popleft())
             run(rank, action, arrival)
-            if pending_max and action & 1:
+            if action & 1 and ~(action >> 1) in weights:
                 postponed.append(~(action >> 1))
             done[rank] += 1
             if after is not None and work.rank[after >> 1] != rank:
