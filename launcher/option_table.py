@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
-from holdfast.ckpt.saver.interval import parse_interval
+from holdfast.ckpt.saver.interval import parse_checkpoint_every, parse_interval
 from holdfast.ckpt.saver.step_selection import COMPRESSIONS, EVERY, KEEP
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
@@ -90,7 +90,7 @@ GROUPS: Final = {
             "DIR",
             "protect the job, and keep its checkpoints, its logs and one report of all its launches in DIR; the same "
             "command resumes it. It stands for --protect --snapshot-every auto --checkpoint-dir DIR --checkpoint-every "
-            "30m --resume latest --log-dir DIR/holdfast-logs, each of which yields to an option that you pass",
+            "auto --resume latest --log-dir DIR/holdfast-logs, each of which yields to an option that you pass",
         ),
         Option(
             "--rdzv-file",
@@ -106,11 +106,12 @@ GROUPS: Final = {
         ),
         Option(
             "--checkpoint-every",
-            "N|TIME",
-            "steps between checkpoints, or a time with a unit, such as 30m (default %(default)s)",
+            "auto|N|TIME",
+            "steps between checkpoints, or a time with a unit, such as 30m; auto chooses the time from their measured "
+            "cost and the failures that memory does not survive (default %(default)s)",
             EVERY,
             least=1,
-            parse=parse_interval,
+            parse=parse_checkpoint_every,
         ),
         Option(
             "--resume",
@@ -200,7 +201,7 @@ GROUPS: Final = {
             "--export-every",
             "N|TIME",
             "write a model folder only every N steps, or for the first checkpoint in each such time, and for the last "
-            "checkpoint (default: for every checkpoint)",
+            "checkpoint (default: for every checkpoint, or 30m if their interval is auto)",
             0,
             least=0,
             parse=parse_interval,
@@ -226,7 +227,7 @@ GROUPS: Final = {
         Option(
             "--mtbf",
             "TIME",
-            "the mean time between failures that automatic snapshots expect until the job has seen its own",
+            "the mean time between failures that automatic intervals expect until the experiment has seen its own",
             DEFAULT.mtbf_s,
         ),
         Option(

@@ -79,7 +79,7 @@ class StepNote(NamedTuple):
 NOTE: Final = struct.Struct("<QQq")
 RING: Final = 256
 NOTE_RING: Final = 2048
-"""Enough for the losses of the longest interval between automatic snapshots, and for their repetition."""
+"""Enough for the losses of 1,024 steps and their repetition. Of older steps, only the lasting notes remain."""
 SCALAR_RING: Final = 4 * RING
 _RING_AT: Final = 1024
 _VALUES_AT: Final = _RING_AT + RING * COMMIT.size
@@ -197,7 +197,9 @@ JUST_IN_TIME_S: Final = 60.0
 class LeasePage:
     """View of a lease page over any writable buffer of PAGE_BYTES bytes."""
 
-    def __init__(self, buffer: memoryview) -> None:
+    def __init__(self, buffer: memoryview, fd: int | None = None) -> None:
+        self.fd = fd
+        """This process's descriptor of the page, if it keeps one open."""
         if buffer.nbytes < PAGE_BYTES:
             raise ValueError(f"a lease page has {PAGE_BYTES} bytes, got {buffer.nbytes}")
         self._bytes = buffer[:PAGE_BYTES].cast("B")

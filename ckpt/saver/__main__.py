@@ -1,6 +1,7 @@
 """Entry point of the checkpoint saver process.
 
     python -m holdfast.ckpt.saver --manager-socket NAME --job ID --page F --dir FOLDER --every N
+                                  [--mtbf SECONDS]                   remember failures; --every auto needs it
                                   [--keep N] [--keep-best N] [--keep-every N|TIME]   otherwise as the folder remembers
                                   --world-size N --start STEP --token-env VARIABLE [--news-fd N] [--nice N]
                                   [--compression none|zstd] [--grace SECONDS] [--hash-seed N] [--origin JSON]
@@ -28,15 +29,17 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from holdfast.proto import env
 from holdfast.proto.errors import ConfigError, HoldfastError
 from holdfast.proto.inputs.typed import as_type
 from holdfast.proto.lineage import Start
+from holdfast.proto.recovery.interval import AUTO
 
 from ..ipc import daemon
 from ..ipc.launch import EXPORT_LAST, LEAVE
 from ..memory.client import ManagerClient
 from ..parity.reader import ParityReader
-from .interval import parse_interval
+from .interval import EXPORT_EVERY, parse_checkpoint_every, parse_interval
 from .multihost import MultiHostSaver
 from .ownership import Claim
 from .service import Options, Saver
@@ -53,7 +56,8 @@ def _arguments(argv: Sequence[str]) -> argparse.Namespace:
     add("--page", required=True, metavar="FILE", help="page shared with the ranks")
     add("--dir", required=True, metavar="FOLDER", help="a folder or a URL")
     add("--compression", choices=COMPRESSIONS, default="none")
-    add("--every", required=True, type=parse_interval, metavar="N|TIME", help="steps or time between checkpoints")
+    add("--every", required=True, type=parse_checkpoint_every, metavar="auto|N|TIME", help="between checkpoints")
+    add("--mtbf", type=float, default=0.0, metavar="SECONDS", help="expected time between failures")
     add("--grace", type=float, default="inf", metavar="SECONDS", help="time for the checkpoint of a stopped job")
     add("--keep", type=int, metavar="N")
     add("--keep-best", type=int, metavar="N")
@@ -71,7 +75,10 @@ def _arguments(argv: Sequence[str]) -> argparse.Namespace:
     add("--export-every", type=parse_interval, default=0, metavar="N|TIME", help="but only this often")
     add("--export-dtype", default="", metavar="D")
     add("--export-missing", action="store_true", help="complete missing ones without waiting for a checkpoint")
-    return parser.parse_args(argv)
+    arguments = parser.parse_args(argv)
+    if arguments.every == AUTO:
+        arguments.export_every = arguments.export_every or EXPORT_EVERY
+    return arguments
 
 
 def _await_end(saver: Saver, is_early: threading.Event, exports_last: threading.Event) -> None:
@@ -146,6 +153,8 @@ def main(argv: Sequence[str]) -> int:
         exports=arguments.export_dir,
         export_every=arguments.export_every,
         companions=companions_in(Path(arguments.page).parent, arguments.trainer),
+        mtbf_s=arguments.mtbf,
+        launch=arguments.launch or os.environ.get(env.SEED, ""),
     )
 
     def report(news: dict[str, Any]) -> None:

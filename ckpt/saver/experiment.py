@@ -1,4 +1,4 @@
-"""The record of the experiment in a checkpoint folder: its identity, hash seed, retention and lineage.
+"""The record of the experiment in a checkpoint folder: its identity, hash seed, retention, lineage and failures.
 
 The record moves with the folder. Only the saver that leads, or a rollback, writes it, by one rename or request.
 Invariants:
@@ -11,15 +11,16 @@ import contextlib
 import json
 import logging
 import os
-from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field, fields, replace
+from collections.abc import Callable, Mapping
+from dataclasses import asdict, astuple, dataclass, field, fields, replace
 from pathlib import Path
 from typing import Final
 
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.inputs.limits import InputError
+from holdfast.proto.inputs.limits import COUNT, InputError
 from holdfast.proto.inputs.typed import as_type
 from holdfast.proto.lineage import Lineage, Position, Start
+from holdfast.proto.recovery.interval import History
 
 from ..remote.location import Place
 from ..universal.disk import explained
@@ -51,6 +52,7 @@ class Experiment:
     lineage: Lineage = field(default_factory=Lineage)
     exports: tuple[str, ...] = ()
     """Each --export-dir so far. One inside the folder is relative to it."""
+    history: History = field(default_factory=History)
 
     def chosen(self, *, keep: int | None, keep_best: int | None, keep_every: str | None, hash_seed: int) -> Experiment:
         """The experiment after a launch with these options, of which None means that one was not given."""
@@ -104,8 +106,18 @@ def _read(file: Place) -> Experiment | None:
         if are_counts and isinstance(found.id, str) and isinstance(found.earlier_path, str) and "keep" in record:
             parse_interval(as_type(found.keep_every, str))
             exports = as_type(record.get("exports", []), tuple[str, ...])
-            return replace(found, lineage=as_type(record.get("lineage", {}), Lineage), exports=exports)
+            lineage = as_type(record.get("lineage", {}), Lineage)
+            return replace(found, lineage=lineage, exports=exports, history=_history_in(record.get("history")))
     return None
+
+
+def _history_in(value: object) -> History:
+    """A damaged history counts as none, because it only affects the intervals."""
+    with contextlib.suppress(ValueError):
+        found = as_type(value, History)
+        if all(0 <= number < COUNT for tally in (found.current, found.earlier) for number in astuple(tally)):
+            return found
+    return History()
 
 
 @dataclass(kw_only=True)
@@ -121,6 +133,8 @@ class ExperimentRecord:
     start: Start | None = None
     """None on a host that does not know where its launch has begun."""
     exports: Path | None = None
+    history: Callable[[History], History] | None = None
+    """Adds this launch's failures to the stored ones."""
     known: Experiment | None = None
     """The experiment, once this saver has seen a checkpoint of it."""
 
@@ -136,6 +150,8 @@ class ExperimentRecord:
         found = replace(found, lineage=replace(lineage, launched=len(lineage.rollbacks)))
         if self.exports is not None:
             found = replace(found, exports=tuple(dict.fromkeys((*found.exports, _relative(self.exports, folder)))))
+        if self.history is not None:
+            found = replace(found, history=self.history(found.history))
         found = found.chosen(
             keep=self.keep, keep_best=self.keep_best, keep_every=self.keep_every, hash_seed=self.hash_seed
         )

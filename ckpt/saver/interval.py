@@ -9,15 +9,19 @@ A time counts from the end of the previous write.
 import re
 from collections.abc import Mapping, Sequence
 from datetime import timedelta
-from typing import Final
+from typing import Final, Literal
 
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.inputs.limits import InputError
 from holdfast.proto.inputs.values import parse_duration
+from holdfast.proto.recovery.interval import AUTO
 
 from .step_selection import next_due
 
 Interval = int | timedelta
+CheckpointEvery = Interval | Literal["auto"]
+EXPORT_EVERY: Final = timedelta(minutes=30)
+"""The default for model folders, which are never pruned, if the interval between checkpoints is automatic."""
 NEVER: Final = 1 << 40
 """A step that no job reaches."""
 
@@ -30,6 +34,11 @@ def parse_interval(text: str) -> Interval:
         if not re.search(r"[a-zA-Z]\s*\Z|:", text):
             raise InputError("expected a whole number of steps, or a time with a unit, such as 30m") from None
     return max(timedelta(seconds=parse_duration(text)), timedelta.resolution)
+
+
+def parse_checkpoint_every(text: str) -> CheckpointEvery:
+    """Like parse_interval(), but accept "auto" too."""
+    return AUTO if text.strip() == AUTO else parse_interval(text)
 
 
 def interval_text(every: Interval | str) -> str:
@@ -60,7 +69,7 @@ class DueStep:
     """
 
     def __init__(self, every: Interval, saved: int, further: Sequence[Interval] = ()) -> None:
-        self._every = every
+        self.every = every
         self._further = further
         self._saved = max(saved, 0)
         self._first: tuple[int, float] | None = None  # the step and the time from which the clock runs
@@ -69,11 +78,11 @@ class DueStep:
 
     def after(self, saved: int) -> DueStep:
         """Start a new interval if `saved`, which another host may have committed, is a newer checkpoint."""
-        return DueStep(self._every, saved, self._further) if saved > self._saved else self
+        return DueStep(self.every, saved, self._further) if saved > self._saved else self
 
     def observe(self, newest: int, now_s: float) -> None:
         """Note the step of the host's newest snapshot. Once the time is up, the step after it is due."""
-        if isinstance(self._every, int) or newest == NO_STEP:
+        if isinstance(self.every, int) or newest == NO_STEP:
             return
         self._first = self._first or (newest, now_s)
         first, since_s = self._first
@@ -81,7 +90,7 @@ class DueStep:
         if newest > first > self._saved:
             # Steps from before this saver's time count too, or frequent replacements would prevent every checkpoint.
             unsaved_s *= (newest - self._saved) / (newest - first)
-        if unsaved_s >= self._every.total_seconds():
+        if unsaved_s >= self.every.total_seconds():
             self.bring_forward(newest)
 
     def bring_forward(self, newest: int) -> None:

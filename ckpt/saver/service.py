@@ -29,6 +29,7 @@ from typing import TYPE_CHECKING, Any, Final
 from holdfast.proto.errors import HoldfastError, PeerLost, SnapshotError, SnapshotIncomplete
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lineage import Start
+from holdfast.proto.recovery.interval import AUTO
 from holdfast.proto.recovery.save_duty import SaveDuty
 
 from ..memory.budget import PARITY_SLOT
@@ -47,9 +48,10 @@ from .companions import companions
 from .compose import Composed, compose
 from .disk_space import is_disk_full, plan_early_prune
 from .experiment import Experiment, ExperimentRecord, stored_in
-from .interval import DueStep, Interval, milestones, parse_interval
+from .interval import CheckpointEvery, DueStep, Interval, milestones, parse_interval
 from .local_share import Overwritten, Reading, Taken, ranks_of, take
 from .ownership import Claim
+from .pacing import Pacing
 from .replica_gate import ReplicaGate
 from .save_requests import SaveRequests
 from .shared_page import SaverPage
@@ -91,7 +93,7 @@ class Options:
     """When and where to save checkpoints, and how many to retain."""
 
     folder: Place
-    every: Interval
+    every: CheckpointEvery
     keep: int | None
     keep_best: int | None
     keep_every: str | None = None
@@ -114,12 +116,16 @@ class Options:
     export_every: Interval = 0
     companions: Path | None = None
     """The folder in which a rank saves the files that each checkpoint carries."""
+    mtbf_s: float = 0.0
+    """If either interval is automatic, the expected time between failures. The folder then remembers the real ones."""
+    launch: str = ""
 
 
 class Saver:
     """The checkpoint saver of a single host. Uses a main thread and a heartbeat thread."""
 
     rest_s = 1.0
+    _leads = True
 
     def __init__(
         self,
@@ -156,8 +162,11 @@ class Saver:
             exports=options.exports,
         )
         self._saved = self._newest_saved()
-        self._further = (self._keep_every(), options.export_every)
-        self._due = DueStep(options.every, self._saved, self._further)
+        stored = self._stored()
+        self._further = (parse_interval(options.keep_every or stored.keep_every), options.export_every)
+        self._pacing = Pacing(page, stored.history.continued(options.launch), options.mtbf_s)
+        self._record.history = self._pacing.updated
+        self._due = self._due_after(self._saved)
         self._requests = SaveRequests(self._record.folder)
         self._times_s: dict[Place, float | None] = {}
         self._last_reason = ""
@@ -202,7 +211,13 @@ class Saver:
                 self._schedule(buffers)
                 if self._turn(buffers):
                     since = 0  # changes during the save have not been seen
-            return self._last() and not self._newest_is_damaged()
+                if self._options.mtbf_s and self._leads and not self._pacing.has_begun and holdings(buffers):
+                    self._pacing.has_begun = True
+                    self.remember()
+            self._pacing.has_ended = self._last() and not self._newest_is_damaged()
+            if self._leads and self._pacing.has_begun:
+                self.remember()
+            return self._pacing.has_ended
         finally:
             self._page.due = NO_STEP
             self._ended.set()
@@ -350,6 +365,7 @@ class Saver:
 
     def _begin_write(self, step: int, *, is_in_place: bool) -> None:
         self._losses = {step: None}
+        self._pacing.write_begins(step)
         self._collect_loss()
         self._advanced()
         self._page.reading = step
@@ -369,7 +385,8 @@ class Saver:
     def _written(self, step: int, checkpoint: Checkpoint, *, started: float) -> None:
         self._overwrites = 0
         self._saved = max(self._saved, step)
-        self._due = DueStep(self._options.every, max(self._saved, self._newest()), self._further)
+        newest = max(self._saved, self._newest())
+        self._due = self._due_after(newest)
         self._last_reason, self._page.failed = "", False
         self._page.write_s = time.monotonic() - started
         path, nbytes = checkpoint.root, sum(facts.nbytes for facts in checkpoint.files.values())
@@ -380,8 +397,17 @@ class Saver:
         self._report({"event": "checkpoint_written", "step": step, "path": str(path), "bytes": nbytes, **seconds})
         self._requests.written(step, path, is_last=self._stopping.is_set())
         if self.exporter is not None and isinstance(path, Path):
-            self.exporter.add(step, path, start=self._options.start, every=self._options.every)
+            self.exporter.add(step, path, start=self._options.start, every=self._due.every)
         self._tidy(step)
+        if self._options.every == AUTO and not self._stopping.is_set() and self._page.duty.trains:
+            self._pacing.write_ended(self._stopping.wait)
+            self._due = self._due_after(newest)
+            chosen = {"seconds": self._pacing.interval().total_seconds(), **self._pacing.reasons()}
+            self._report({"event": "checkpoint_interval", **{name: round(value, 3) for name, value in chosen.items()}})
+
+    def _due_after(self, saved: int) -> DueStep:
+        every = self._options.every
+        return DueStep(self._pacing.interval() if isinstance(every, str) else every, saved, self._further)
 
     def _write(self, step: int, taken: list[Taken], reading: Reading, *, last: bool) -> Checkpoint:
         composed = compose(taken, job=self._options.job, time_s=time.time())
@@ -434,7 +460,7 @@ class Saver:
             self._overwrites += isinstance(error, Overwritten)
             return False
         self._page.due, self._page.failed = NO_STEP, True
-        self._due = DueStep(self._options.every, max(step, self._newest()), self._further)
+        self._due = self._due_after(max(step, self._newest()))
         reason = str(error)
         first = reason.partition("[")[0] != self._last_reason
         self._last_reason = reason.partition("[")[0]
@@ -450,13 +476,11 @@ class Saver:
     def _newest_saved(self) -> int:
         return max([self._options.start, *self._store.steps()])
 
-    def _keep_every(self) -> Interval:
-        """If the record cannot be read now, the first checkpoint after each multiple is retained instead."""
-        text = self._options.keep_every
+    def _stored(self) -> Experiment:
+        """If the record cannot be read now, the first checkpoint after each of its milestones is retained instead."""
         with contextlib.suppress(CheckpointError), within(BRIEF_S):
-            if text is None and (stored := stored_in(self._record.folder)) is not None:
-                text = stored.keep_every
-        return parse_interval(text or "0")
+            return stored_in(self._record.folder) or Experiment(id="")
+        return Experiment(id="")
 
     def _milestones(self, experiment: Experiment, found: list[Candidate]) -> set[int]:
         if not (every := parse_interval(experiment.keep_every)):

@@ -9,6 +9,8 @@
     saver   LISTED, CHECKPOINTS  the newest checkpoints in object storage, so that a recovery need not ask the store
     saver   WRITE_MS             how long the last checkpoint took, by which the agent stops before a time limit
     saver   SAVED_MS             when the newest checkpoint was written
+    saver   EARLIER              the failures and the running time of the experiment's earlier launches
+    rank 0  GENERATION           its process, and this launch's failures and parity
     agent   TRAINER              number of the script's current trainer
     agent   DUTY                 whether to save now, because hosts are missing
 
@@ -24,10 +26,11 @@ import time
 from collections.abc import Iterable
 from enum import IntEnum
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.ids import NO_STEP
+from holdfast.proto.recovery.interval import Tally
 from holdfast.proto.recovery.save_duty import SaveDuty
 
 PAGE_BYTES: Final = 4096
@@ -54,6 +57,20 @@ class SaverWord(IntEnum):
     WRITE_MS = 15  # 0 until a checkpoint is written
     LOSSES = 16  # a ring of VALIDATIONS pairs: the key of a trainer's step, or 0, and the bits of a double
     SAVED_MS = LOSSES + 2 * VALIDATIONS  # since the epoch; 0 if unknown
+    EARLIER = 480  # two words: seconds and failures
+    GENERATION = 482  # the fields of Generation
+
+
+class Generation(NamedTuple):
+    """What rank 0 has last published about the job."""
+
+    pid: int
+    lease_fd: int
+    """Its descriptor of its lease page."""
+    placement: int
+    failures: int
+    losses: int
+    """The failures after which the job has returned to a checkpoint."""
 
 
 class SaverPage:
@@ -169,6 +186,26 @@ class SaverPage:
     @saved_time.setter
     def saved_time(self, time_s: float) -> None:
         self._words[SaverWord.SAVED_MS] = round(time_s * 1000)
+
+    @property
+    def earlier(self) -> Tally:
+        """The earlier launches, without their losses."""
+        return Tally(running_s=self._words[SaverWord.EARLIER], failures=self._words[SaverWord.EARLIER + 1])
+
+    @earlier.setter
+    def earlier(self, tally: Tally) -> None:
+        self._words[SaverWord.EARLIER] = round(tally.running_s) & _MASK
+        self._words[SaverWord.EARLIER + 1] = tally.failures & _MASK
+
+    @property
+    def generation(self) -> Generation:
+        """All zero until the first one has formed."""
+        return Generation(*self._words[SaverWord.GENERATION :][: len(Generation._fields)])
+
+    @generation.setter
+    def generation(self, generation: Generation) -> None:
+        for index, value in enumerate(generation, SaverWord.GENERATION):
+            self._words[index] = value
 
     def checkpoints(self, trainer: int) -> set[int] | None:
         """Return the newest steps that the trainer's saver has seen committed, or None if it has not looked yet."""

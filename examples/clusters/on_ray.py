@@ -15,7 +15,7 @@ ranks = gpus or 1
 resources = {"CPU": ranks, "GPU": gpus, "memory": memory_bytes}
 os.environ.setdefault("HOLDFAST_PARITY_SOCKET_IFNAME", "fastest")  # or name an interface, such as ib0
 # The job's secret is a private file that Holdfast creates in `storage`.
-options = ["--snapshot-every", "auto", "--checkpoint-every", "30m"]
+options = ["--snapshot-every", "auto", "--checkpoint-every", "auto"]
 sys.exit(
     holdfast.ray.launch(
         script, arguments, storage=storage, nnodes=3, nproc_per_node=ranks, resources=resources, options=options

@@ -276,6 +276,7 @@ def unused_run_options(arguments: argparse.Namespace, hosts: int) -> list[str]:
     folder = arguments.checkpoint_dir not in ("", checkpoint_options.NONE)
     standbys = arguments.standbys and not arguments.no_python
     neighbours = arguments.recovery.startswith("neighbours") and not arguments.checkpoint_dir
+    has_fixed_intervals = arguments.snapshot_every.strip().isdigit() and arguments.checkpoint_every != AUTO
     rules = {
         "--checkpoint-every --checkpoint-keep --checkpoint-keep-best --checkpoint-keep-every "
         "--checkpoint-compression": (
@@ -287,7 +288,7 @@ def unused_run_options(arguments: argparse.Namespace, hosts: int) -> list[str]:
         else None,
         "--standbys": "with --no-python" if arguments.standbys and not standbys else None,
         "--snapshot-every --mtbf": "with --snapshots off" if arguments.snapshots == "off" else None,
-        "--mtbf": "with a fixed --snapshot-every" if arguments.snapshot_every.strip().isdigit() else None,
+        "--mtbf": "with a fixed --snapshot-every" if has_fixed_intervals else None,
         "--no-protect": None if arguments.experiment and not arguments.protect else "except on --experiment's default",
         "--preload": None if standbys else "without standbys",
         "--snapshots": (

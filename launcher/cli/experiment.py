@@ -9,7 +9,6 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from holdfast.ckpt.remote.location import locate
-from holdfast.ckpt.saver.interval import parse_interval
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.recovery.interval import AUTO
 
@@ -32,7 +31,7 @@ def implied_options(arguments: argparse.Namespace) -> dict[str, object]:
         parts["snapshot_every"] = AUTO
     checkpoints = arguments.checkpoint_dir if "--checkpoint-dir" in arguments.given else folder
     if has_snapshots and checkpoints not in ("", NONE):
-        parts |= {"checkpoint_dir": folder, "checkpoint_every": parse_interval("30m"), "resume": LATEST}
+        parts |= {"checkpoint_dir": folder, "checkpoint_every": AUTO, "resume": LATEST}
         parts["checkpoint_compression"] = "none"
     if not arguments.log_dir and isinstance(place := locate(folder), Path):  # An object store cannot append to a log.
         parts["log_dir"] = str(place / LOGS)

@@ -1,24 +1,29 @@
-"""Chooses the interval between snapshots that gives the best expected goodput. No I/O.
+"""Chooses the intervals between snapshots and between checkpoints that give the best expected goodput. No I/O.
 
 The model is that of `holdfast advise` (launcher/goodput_model.py): snapshots slow the steps down, and a failure undoes
-the steps since the last one.
+the steps since the last one. The same holds for checkpoints and a *loss*: a failure that memory does not survive.
 
-Invariant: every interval is a power of two. Ranks that briefly follow different intervals therefore still have the
-snapshots of the longer one in common.
+Invariant: every interval between snapshots is a power of two. Ranks that briefly follow different intervals therefore
+still have the snapshots of the longer one in common.
 """
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass, replace
 from functools import partial
 from numbers import Real
-from typing import Any, Final, Literal
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 from ..errors import ConfigError
 
+if TYPE_CHECKING:
+    from ..lease import StepCommit
+
 AUTO: Final = "auto"
 Every = int | Literal["auto"]
-INTERVALS: Final = tuple(1 << power for power in range(11))
-"""The longest bounds the steps that a failure repeats if failures are much more frequent than expected."""
+INTERVALS: Final = tuple(1 << power for power in range(21))
+"""The failure rate limits the interval long before the last of these."""
+CALM_STEPS: Final = 1024
 MTBF_S: Final = 3 * 3600.0
 """The time between failures that a job expects until it has seen its own."""
 ALL_REPLICAS_LOST: Final = 0.1
@@ -26,6 +31,14 @@ HOST_LOST: Final = 0.5
 """The assumed fractions of failures that leave no replica to save the state: usually, and if it has none on
 another of several hosts.
 """
+BEYOND_PARITY: Final = 0.1
+"""The assumed fraction of the host losses that parity does not cover."""
+ASSUMED_COST_S: Final = 2.0
+"""The cost of a checkpoint until two have been measured."""
+SHORTEST_S: Final = 60.0
+PAUSE_WRITES: Final = 9
+LONG_PAUSE_S: Final = 1800.0
+"""Between checkpoints, the storage rests for a minute and for the time of nine writes, or else for half an hour."""
 
 
 class _Default(int):
@@ -77,6 +90,83 @@ def failure_rate(mtbf_s: float, failures: int, age_s: float) -> float:
     return (1 + failures) / (mtbf_s + age_s)
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Tally:
+    """The failures in some running time."""
+
+    running_s: float = 0.0
+    failures: int = 0
+    """Those after which the launch has continued."""
+    losses: int = 0
+
+    def __add__(self, other: Tally) -> Tally:
+        return Tally(
+            running_s=self.running_s + other.running_s,
+            failures=self.failures + other.failures,
+            losses=self.losses + other.losses,
+        )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class History:
+    """The failures that an experiment's folder remembers: those of the newest launch, and of all earlier ones."""
+
+    launch: str = ""
+    since: float = 0.0
+    """When that launch began to train, in seconds since the epoch; 0 before."""
+    is_running: bool = False
+    """Whether it had yet to save its last step when this was written."""
+    current: Tally = Tally()
+    earlier: Tally = Tally()
+
+    def continued(self, launch: str) -> History:
+        """The history as `launch` sees it. Another launch that was still running has ended in a loss."""
+        if launch == self.launch:
+            return self
+        return History(launch=launch, earlier=self.earlier + self.current + Tally(losses=int(self.is_running)))
+
+    def at(self, now: float, seen: Tally, *, has_ended: bool) -> History:
+        """The history at a later time of the same launch. A new host may have `seen` fewer failures than there were."""
+        since = self.since or now
+        current = Tally(
+            running_s=max(self.current.running_s, now - since),
+            failures=max(self.current.failures, seen.failures),
+            losses=max(self.current.losses, seen.losses),
+        )
+        return replace(self, since=since, is_running=not has_ended, current=current)
+
+
+def loss_rate(mtbf_s: float, seen: Tally, *, has_parity: bool) -> float:
+    """Losses per second. Until the experiment has had some, they are an assumed fraction of the expected failures."""
+    fraction = HOST_LOST * BEYOND_PARITY if has_parity else HOST_LOST
+    return failure_rate(mtbf_s / fraction, seen.losses, seen.running_s)
+
+
+def time_taken_s(before: Sequence[StepCommit], last: StepCommit) -> float | None:
+    """The time that the steps after `before` up to `last` have taken beyond the usual. None if they cannot show it."""
+    usual = [commit for commit in before if (commit.generation, commit.trainer) == (last.generation, last.trainer)]
+    if len(usual) < 3 or last.step <= usual[-1].step:
+        return None
+    # One pause, such as a compilation or an evaluation, must not hide the cost.
+    seconds = sorted(commit.seconds for commit in usual[1:])[:-1]
+    commits = (last.step - usual[-1].step) * (len(usual) - 1) / max(1, usual[-1].step - usual[0].step)
+    return max(0.0, last.time - usual[-1].time - commits * sum(seconds) / len(seconds))
+
+
+def recurring_cost_s(measured_s: Collection[float]) -> float:
+    """The lower median of the checkpoints' costs and the assumed one, which no single high cost can raise."""
+    return sorted((ASSUMED_COST_S, *measured_s))[len(measured_s) // 2]
+
+
+def checkpoint_interval(cost_s: float, write_s: float, rate: float) -> float:
+    """The seconds from the end of a write to the next checkpoint, if each takes `cost_s` from training.
+
+    This is Young's interval for `rate` losses a second, unless the storage needs a longer rest.
+    """
+    rest_s = max(SHORTEST_S, write_s, min(PAUSE_WRITES * write_s, LONG_PAUSE_S))
+    return max(rest_s, math.sqrt(2 * cost_s / rate) - write_s)
+
+
 def fallback_fraction(*, replicated: bool, several_hosts: bool, updating: float) -> float:
     """Fraction of the failures after which the job returns to a periodic snapshot.
 
@@ -117,10 +207,10 @@ class Burst:
         self.is_on = False
 
     def resumed(self, trainer: int, step: int, *, after_failure: bool) -> None:
-        """A burst begins when a failure undoes all progress, and ends once the job outlasts the longest interval."""
+        """A burst begins when a failure undoes all progress, and ends once the job outlasts CALM_STEPS."""
         before = self._resumed
         self._resumed = (trainer, step)
-        if before is None or before[0] != trainer or step - before[1] >= max(INTERVALS):
+        if before is None or before[0] != trainer or step - before[1] >= CALM_STEPS:
             self.is_on = False
         elif after_failure and step <= before[1]:
             self.is_on = True

@@ -8,6 +8,7 @@ import time
 import pytest
 import torch
 
+from holdfast.ckpt.saver.experiment import stored_in
 from holdfast.launcher.records.experiment import joined
 from holdfast.launcher.records.files import RunRecords, open_run
 from holdfast.launcher.records.summary import summarize
@@ -102,6 +103,8 @@ def test_the_readmes_command_leaves_torchruns_weights_and_files_after_a_kill_and
     assert outputs(protected) == outputs(plain), first + second + third
     assert (first.count("SETUP RUNS"), second.count("SETUP RUNS")) == (4, 2), "two ranks, and again after the kill"
     assert_one_report_has_three_launches(protected / "runs" / "baseline", steps=24)
+    history = stored_in(protected / "runs" / "baseline").history.continued("next")
+    assert (history.earlier.failures, history.earlier.losses) == (1, 0)
 
 
 SLOW_STEPS = """\

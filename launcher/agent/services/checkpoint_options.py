@@ -20,7 +20,7 @@ from holdfast.ckpt.remote.location import Location, Place, locate
 from holdfast.ckpt.saver import rollback
 from holdfast.ckpt.saver.damaged import DAMAGE, damaged_newest, set_aside
 from holdfast.ckpt.saver.experiment import newest_position, stored_in
-from holdfast.ckpt.saver.interval import NEVER, Interval, parse_interval
+from holdfast.ckpt.saver.interval import NEVER, CheckpointEvery, Interval, parse_interval
 from holdfast.ckpt.saver.ownership import await_free
 from holdfast.ckpt.saver.roster import shared_in
 from holdfast.ckpt.saver.step_selection import EVERY, committed_steps, trainer_folders
@@ -35,6 +35,7 @@ from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lineage import Course, Lineage, Start
 from holdfast.proto.log import job_log
 from holdfast.proto.rank_options import GRACE_S
+from holdfast.proto.recovery.interval import AUTO
 
 from ..rendezvous.bootstrap import Bootstrap
 
@@ -54,7 +55,9 @@ class Saving:
     """The validated checkpoint options. If `folder` is None, no checkpoints are written while the job runs."""
 
     folder: Place | None = None
-    every: Interval = EVERY
+    every: CheckpointEvery = EVERY
+    mtbf_s: float = 0.0
+    """The value of --mtbf, or 0 if neither interval is automatic."""
     keep: int | None = None
     keep_best: int | None = None
     keep_every: Interval | None = None
@@ -133,7 +136,7 @@ class Saving:
         folder, number = run, 1
         while max(committed_steps(folder), default=0) > max(self.start, 0):
             folder, number = run / f"again-{number}", number + 1
-        return replace(self, folder=folder, every=NEVER, origin=None)
+        return replace(self, folder=folder, every=NEVER, mtbf_s=0.0, origin=None)
 
     def refreshed(self) -> Saving:
         """Resolve --resume again, since the folder may have changed while this host waited. Raises ConfigError."""
@@ -255,6 +258,7 @@ def plan_saving(arguments: argparse.Namespace, hosts: int) -> Saving:
     saving = Saving(
         folder=folder,
         every=arguments.checkpoint_every,
+        mtbf_s=arguments.mtbf if AUTO in (arguments.checkpoint_every, arguments.snapshot_every.strip()) else 0.0,
         keep=arguments.checkpoint_keep if "--checkpoint-keep" in arguments.given else None,
         keep_best=arguments.checkpoint_keep_best if "--checkpoint-keep-best" in arguments.given else None,
         compression=arguments.checkpoint_compression,

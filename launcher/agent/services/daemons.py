@@ -44,6 +44,7 @@ from holdfast.proto.log import job_log
 from holdfast.proto.messages.rank import HeldBefore
 from holdfast.proto.rank_options import GRACE_S
 from holdfast.proto.recovery.save_duty import SaveDuty
+from holdfast.proto.units import format_duration
 
 from ...coordinator_client import ControlClient
 from ...event_log import EventLog
@@ -370,6 +371,7 @@ class SaverProcess(Service):
         self._last_failed = self._write_failed = self._saved = False
         self._unsaved_trainer = 0
         self._warned_of_grace = False
+        self._announced_interval_s = 0.0
         self._announced_wait = False
         self._duty = SaveDuty.NONE
         self._exports = ExportNews()
@@ -384,6 +386,7 @@ class SaverProcess(Service):
         """See ckpt/saver/__main__.py. The job's starting checkpoint applies only to the script's first trainer."""
         start = self._saving.start if self._running == 1 else NO_STEP
         own = ["--trainer", str(self._running), "--start", str(start), "--compression", self._saving.compression]
+        own += ["--mtbf", str(self._saving.mtbf_s)]
         if self._saving.exports is not None:
             own += ["--export-dir", str(self._saving.exports), *["--export-missing"] * self._exports_missing]
             own += ["--export-every", interval_text(self._saving.export_every)]
@@ -416,8 +419,24 @@ class SaverProcess(Service):
         elif news["event"].startswith("export_"):
             self._events.write(news)
             self._exports.announce(news, is_closing=bool(self._closing_s))
+        elif news["event"] == "checkpoint_interval":
+            self._events.write(news)
+            self._announce_interval(news)
         else:
             self._on_checkpoint(news)
+
+    def _announce_interval(self, news: dict[str, Any]) -> None:
+        """Print the first automatic interval, and any that differs from the last printed one by a factor of two."""
+        if (
+            not self._closing_s
+            and not self._announced_interval_s / 2 < news["seconds"] < 2 * self._announced_interval_s
+        ):
+            self._announced_interval_s = news["seconds"]
+            every, cost, mtbf = (format_duration(news[name]) for name in ("seconds", "cost_seconds", "mtbf_seconds"))
+            job_log.info(
+                f"writing a checkpoint every {every}: each takes about {cost} from training, and a failure that "
+                f"memory does not survive is expected every {mtbf}"
+            )
 
     def _on_checkpoint(self, news: dict[str, Any]) -> None:
         self._exports_missing |= news["event"] == "checkpoint_written"

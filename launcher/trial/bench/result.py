@@ -138,7 +138,7 @@ def _advice(forecast: Forecast, *, is_automatic: bool) -> str:
         settings += f" --snapshot-every auto --mtbf {forecast.mtbf_s:.0f}s"
         verdict += "" if is_automatic or forecast.lost is None else "; measure again with --snapshot-every auto"
     if forecast.verdict == "holdfast":
-        verdict = f"Use {settings} --checkpoint-every 30m"
+        verdict = f"Use {settings} --checkpoint-every auto"
     elif forecast.verdict == "undecided":
         verdict = f"The steps vary too much to decide: raise --steps. Holdfast's settings would be {settings}"
     return (

@@ -86,7 +86,7 @@ class AgentLink:
             raise SystemExit(f"[holdfast] rank {identity.rank} is exiting: its agent is gone or has replaced it")
         self._buffer = data
         self._mapped = mmap.mmap(fds[0], PAGE_BYTES)
-        self.page = LeasePage(memoryview(self._mapped))
+        self.page = LeasePage(memoryview(self._mapped), fds[0])
         self.page.set(Word.STACK_SIGNAL, offer_stack(fds[0]))
         line, _, self._buffer = self._buffer.partition(b"\n")
         self.coordinator: str = json.loads(line)["welcome"]["coordinator"]

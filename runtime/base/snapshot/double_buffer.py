@@ -16,17 +16,19 @@ the saver's page. Invariant: a dead or stuck saver delays snapshots for a bounde
 """
 
 import logging
+import os
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
 from holdfast.ckpt.memory.arena import BUFFERS, SPARES
-from holdfast.ckpt.saver.shared_page import SaverPage
+from holdfast.ckpt.saver.shared_page import Generation, SaverPage
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.messages.rank import RetentionDecision
+from holdfast.proto.messages.rank import Form, RetentionDecision
 from holdfast.proto.recovery.durability import STEP_MAX, Durability, decide_retention, reserved
+from holdfast.proto.recovery.interval import Tally
 
 log = logging.getLogger(__name__)
 
@@ -202,6 +204,18 @@ class SaverReservation:
         """On rank 0, publish the step that all ranks retain, or NO_STEP. Multi-host savers rely on it."""
         if self._page is not None and rank == 0:
             self._page.reserved = reserved(steps, durability)
+
+    def formed(self, form: Form, *, failures: int, lease_fd: int) -> None:
+        """On rank 0, publish a generation that follows so many `failures` of this launch."""
+        if self._page is not None:
+            seen = self._page.generation
+            is_loss = failures > seen.failures and any(source.kind == "disk" for source in form.sources.values())
+            self._page.generation = Generation(os.getpid(), lease_fd, form.placement, failures, seen.losses + is_loss)
+
+    @property
+    def earlier(self) -> Tally:
+        """The failures of the experiment's earlier launches."""
+        return Tally() if self._page is None else self._page.earlier
 
     def validated(self, step: int, loss: float, trainer: int) -> None:
         """Publish the validation loss of `step`, by which the saver selects the best checkpoints."""

@@ -185,6 +185,9 @@ class Snapshots:
         self.redundancy.keep(form.fallback_step)
         self.handover_step = form.handover_step
         self.schedule.in_burst = form.in_burst
+        session = self._session
+        if not session.identity.rank and (lease_fd := session.lease.page.fd) is not None:
+            self.saver.formed(form, failures=max(0, form.generation - session.trainer), lease_fd=lease_fd)
 
     def resumed(self, step: int) -> None:
         """Continue after `step`, in a new generation."""
@@ -237,8 +240,8 @@ class Snapshots:
         status = self.just_in_time.status
         return Exposure(
             identity.mtbf_s,
-            failures=max(0, self._session.generation - self._session.trainer),
-            age_s=max(0.0, time.time() - identity.training_since),
+            failures=self.saver.earlier.failures + max(0, self._session.generation - self._session.trainer),
+            age_s=self.saver.earlier.running_s + max(0.0, time.time() - identity.training_since),
             replicated=status.is_protected,
             several_hosts=identity.world_size > identity.local_ranks and not status.covers_hosts,
             has_parity=bool(self.durability.placement),

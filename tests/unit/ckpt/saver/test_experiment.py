@@ -1,8 +1,11 @@
 """A checkpoint folder remembers its experiment, and its saver deletes only what no user may want."""
 
 import json
+import os
 import shutil
+import time
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from datetime import timedelta
 
 import pytest
@@ -11,11 +14,15 @@ from holdfast.ckpt.cli.app import main
 from holdfast.ckpt.saver.experiment import RECORD, stored_in
 from holdfast.ckpt.saver.interval import milestones
 from holdfast.ckpt.saver.ownership import Claim
+from holdfast.ckpt.saver.pacing import Pacing
+from holdfast.ckpt.saver.shared_page import Generation
 from holdfast.ckpt.saver.step_selection import committed_steps, name_of, still_exists, stored_at
 from holdfast.ckpt.saver.store import store_at
 from holdfast.ckpt.universal.errors import StorageError
 from holdfast.ckpt.universal.tools.verify import verify
 from holdfast.launcher.cli import save
+from holdfast.proto.lease import PAGE_BYTES, LeasePage, StepCommit
+from holdfast.proto.recovery.interval import History, Tally
 
 from support import saver_hosts
 from support.object_store import s3  # noqa: F401
@@ -57,6 +64,47 @@ def test_the_folder_remembers_its_retention_until_another_is_given(folder, launc
     assert launch(folder, 20, 30, 40, 50) == [20, 30, 40, 50]
     assert launch(folder, 60, keep=1) == [50, 60]
     assert (stored_in(folder).keep, stored_in(folder).keep_best) == (1, 2)
+
+
+@pytest.mark.parametrize(
+    ("stored", "losses"),
+    [
+        ({"launch": "a", "is_running": True, "current": {"running_s": 500.0, "failures": 3}}, 1),
+        ({"launch": "a", "is_running": False, "current": {"running_s": 500.0, "failures": 3}}, 0),
+        ({"earlier": {"losses": -1}}, None),
+        ("damaged", None),
+        (None, None),
+    ],
+    ids=["lost", "stopped", "negative", "damaged", "none"],
+)
+def test_the_folder_remembers_failures_and_the_ranks_learn_them(tmp_path, page, launch, stored, losses):
+    launch(run := tmp_path / "run", 10, keep=7)
+    record = json.loads((run / RECORD).read_bytes()) | {"history": stored}
+    put(run / RECORD, json.dumps({name: value for name, value in record.items() if value is not None}).encode())
+    launch(run, 20, mtbf_s=3600.0, launch="b")
+    earlier = Tally() if losses is None else Tally(running_s=500, failures=3, losses=losses)
+    found = stored_in(run)
+    assert (found.keep, found.history.launch, found.history.is_running) == (7, "b", False)
+    assert (found.history.earlier, page.earlier) == (earlier, replace(earlier, losses=0))
+
+
+def test_an_automatic_checkpoint_is_measured_by_the_commits_of_rank_0(tmp_path, page):
+    lease = LeasePage(memoryview(memory := bytearray(PAGE_BYTES)))
+    with (tmp_path / "lease").open("wb", buffering=0) as file:
+
+        def commit(step, time_s):
+            lease.add_commit(StepCommit(time_s, 1.0, 0.0, step, 0, 1, 1))
+            os.pwrite(file.fileno(), memory, 0)
+
+        page.generation = Generation(os.getpid(), file.fileno(), placement=0, failures=0, losses=0)
+        pacing = Pacing(page, History(), mtbf_s=20_000)
+        assert pacing.interval().total_seconds() == 400
+        for step in range(1, 6):
+            commit(step, step)
+        pacing.write_begins(4)
+        now = time.time()
+        pacing.write_ended(lambda _: commit(round(now) + 100, round(now) + 100.5))
+    assert pacing.interval().total_seconds() == pytest.approx(200)
 
 
 @pytest.mark.parametrize("record", [None, b"[" * 100_000, b'{"id": "a", "keep": -1}'], ids=["none", "deep", "wrong"])

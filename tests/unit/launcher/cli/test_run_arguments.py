@@ -166,7 +166,7 @@ def test_the_heuristics_option_overrides_its_variable(monkeypatch):
         mode()
 
 
-PARTS = "--protect --snapshot-every auto --checkpoint-dir runs/a --checkpoint-every 30m --resume latest"
+PARTS = "--protect --snapshot-every auto --checkpoint-dir runs/a --checkpoint-every auto --resume latest"
 LOGS = "--log-dir runs/a/holdfast-logs"
 
 

@@ -6,19 +6,26 @@ import numpy as np
 import pytest
 
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.lease import StepCommit
 from holdfast.proto.recovery.interval import (
     INTERVALS,
     Burst,
+    History,
+    Tally,
     best_interval,
     checked_every,
+    checkpoint_interval,
     chosen_every,
     failure_rate,
     fallback_fraction,
+    loss_rate,
     marks_default,
+    recurring_cost_s,
+    time_taken_s,
 )
 
 
-@pytest.mark.parametrize("mtbf_s", [300, 3600, 3 * 3600, 86400])
+@pytest.mark.parametrize("mtbf_s", [300, 3600, 3 * 3600, 86400, 50 * 86400])
 @pytest.mark.parametrize(("step_s", "snapshot_s"), [(2.0, 0.3), (0.5, 0.05), (20.0, 10.0)])
 def test_the_interval_is_the_power_of_two_nearest_to_youngs_formula(step_s, snapshot_s, mtbf_s):
     young = math.sqrt(2 * snapshot_s * mtbf_s) / step_s
@@ -33,6 +40,46 @@ def test_free_snapshots_are_taken_in_every_step_and_no_interval_is_unbounded():
 def test_a_jobs_own_failures_outweigh_the_expected_rate():
     assert failure_rate(3 * 3600, 0, 0.0) == 1 / 10800
     assert 1 / failure_rate(3 * 3600, 288, 86400) == pytest.approx(300, rel=0.15)
+
+
+@pytest.mark.parametrize(
+    ("cost_s", "write_s", "mtbf_s", "expected_s"),
+    [(2, 10, 40_000, 390), (0, 1, 40_000, 60), (2, 60, 40_000, 540), (2, 600, 40_000, 1800), (2, 4000, 40_000, 4000)],
+)
+def test_checkpoints_have_youngs_interval_unless_the_storage_must_rest(cost_s, write_s, mtbf_s, expected_s):
+    assert checkpoint_interval(cost_s, write_s, 1 / mtbf_s) == pytest.approx(expected_s)
+
+
+def test_parity_makes_losses_rare_until_the_experiment_has_had_some():
+    assert [1 / loss_rate(1000, Tally(), has_parity=has) for has in (False, True)] == pytest.approx([2000, 20_000])
+    assert 1 / loss_rate(1000, Tally(running_s=80_000, failures=500, losses=9), has_parity=True) == pytest.approx(1e4)
+
+
+def test_a_cost_that_occurs_once_does_not_count_for_checkpoints():
+    assert [recurring_cost_s(costs) for costs in ([], [90], [90, 0.5], [90, 0.5, 0.5], [90, 8, 8])] == [2, 2, 2, 0.5, 8]
+
+
+def test_a_checkpoint_costs_what_its_steps_take_beyond_the_usual_ones_of_their_generation():
+    def commit(step, time, seconds, generation=2):
+        return StepCommit(time, seconds, 0.0, step, 0, generation, 1)
+
+    before = [
+        commit(9, 0, 50, generation=1),
+        commit(10, 60, 60),
+        commit(11, 62, 2),
+        commit(12, 92, 30),
+        commit(13, 94, 2),
+    ]
+    assert time_taken_s(before, commit(18, 107, 2)) == 3
+    assert time_taken_s(before, commit(18, 107, 2, generation=3)) is None
+    assert time_taken_s(before, before[-1]) is None
+
+
+def test_a_launch_that_has_not_saved_its_last_step_counts_as_one_loss():
+    first = History().continued("a").at(100, Tally(), has_ended=False).at(160, Tally(failures=2), has_ended=False)
+    assert first.continued("a").at(150, Tally(), has_ended=False) == first, "a new host, whose clock is behind"
+    second = first.continued("b").at(900, Tally(), has_ended=False).at(940, Tally(failures=1), has_ended=True)
+    assert second.continued("c").earlier == Tally(running_s=100, failures=3, losses=1)
 
 
 def test_replicas_cover_all_but_the_update_and_the_loss_of_them_all():
