@@ -62,8 +62,6 @@ class Model(nn.Module):
 
 
 training(Block.forward)
-training(torch.optim.Adam._init_group)
-training(torch.optim.Optimizer.zero_grad.__wrapped__)
 
 
 def adamw(parameters: Any) -> torch.optim.Optimizer:

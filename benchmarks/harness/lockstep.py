@@ -134,14 +134,6 @@ class Job(LoggedJob):
             with contextlib.suppress(psutil.NoSuchProcess):
                 process.kill()
 
-    def processes(self) -> list[psutil.Process]:
-        """The launchers and their descendants."""
-        tree = []
-        for launcher in self.launchers:
-            with contextlib.suppress(psutil.NoSuchProcess):
-                tree += [launcher, *launcher.children(recursive=True)]
-        return tree
-
     def end_s(self, step: int) -> float:
         """The monotonic time at which the last rank completed that step."""
         return max(report["time_s"] for report in self._reports[step].values())

@@ -28,6 +28,8 @@ def log_step(rank: int, step: int, **fields: object) -> None:
 class LoggedJob(contextlib.ExitStack):
     """Launchers in a temporary folder. Leaving the context kills them and their descendants."""
 
+    poll_s = 0.02
+
     def __init__(self, parent: str | None = None) -> None:
         super().__init__()
         folder = tempfile.TemporaryDirectory(prefix="holdfast-bench-", dir=parent, ignore_cleanup_errors=True)
@@ -43,6 +45,14 @@ class LoggedJob(contextlib.ExitStack):
         self.launchers.append(launcher)
         self.callback(_kill_tree, launcher)
         return launcher
+
+    def processes(self) -> list[psutil.Process]:
+        """The launchers and their descendants."""
+        tree = []
+        for launcher in self.launchers:
+            with contextlib.suppress(psutil.NoSuchProcess):
+                tree += [launcher, *launcher.children(recursive=True)]
+        return tree
 
     def steps(self, rank: int = 0) -> list[Entry]:
         return lines(self.folder / f"steps-{rank}.jsonl")
@@ -63,7 +73,7 @@ class LoggedJob(contextlib.ExitStack):
                 return result
             if has_ended or time.monotonic() > deadline_s:
                 raise RuntimeError(f"{self.output()}\nthe job ended or stalled before the measurement was complete")
-            time.sleep(0.02)
+            time.sleep(self.poll_s)
 
     def await_step(self, accept: Callable[[Entry], bool], rank: int = 0) -> Entry:
         """Wait for the first step of a rank that `accept` returns true for."""

@@ -11,6 +11,7 @@ subtracted, so the result includes about a microsecond of the instrument's for e
 
 import contextlib
 import functools
+import inspect
 import json
 import os
 import sys
@@ -129,6 +130,10 @@ class Meter:
     """In a rank, measures the steps after `first` up to `last`, and writes the result to a file for read()."""
 
     def __init__(self, first: int, last: int, engine: Sequence[str] = ()) -> None:
+        from torch import optim  # The benchmark's own process needs no torch.
+
+        training(optim.Adam._init_group)
+        training(inspect.unwrap(optim.Optimizer.zero_grad))
         self._first = first
         self._last = last
         self._hooks = Hooks(functools.partial(is_holdfast, engine=engine))

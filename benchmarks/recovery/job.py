@@ -1,45 +1,37 @@
-"""Time an entire job, from its launch to the saved model, under the README's command and under torchrun.
+"""Measure what protection, saves and failures cost a fine-tune, and compute the time that a long job loses.
 
-    holdfast bench lost_time job       about two hours, 22 GB of memory and 40 GB in TMPDIR
+    holdfast bench lost_time job       about ten minutes on an idle machine, 14 GB of memory and 10 GB in TMPDIR
 
-An unmodified transformers script fine-tunes SmolLM2-135M on two ranks. Under torchrun it has transformers' own
-checkpoints or asynchronous ones of DCP, each at its best interval for one failure in --mtbf, which a short job measures
-first. Under Holdfast it saves none of its own. Only two jobs fit in memory, so each contest has Holdfast and one
-baseline, which take turns of 0.25 s from their launches to their exits:
+An unmodified transformers script fine-tunes SmolLM2-135M on two ranks, with DDP and with FSDP2. The jobs run one after
+another, and each cost is what some steps take beyond the quiet ones beside them:
 
-    dcp_kills            both jobs lose a rank at the same steps, about once in --mtbf
-    transformers_kills   the same against transformers' checkpoints
-    dcp                  no failure
-    saves                no failure; Holdfast writes checkpoints as often as transformers
-    folders              the same, each with a model folder
-    slow_storage         the same with one rank, which leaves a core free, and all writes limited to --storage
+    dcp            torchrun with asynchronous DCP: a save that does not happen, as a control; saves; a killed rank
+    transformers   torchrun with transformers' blocking saves, for DDP: saves; a killed rank
+    holdfast       snapshots and checkpoints at short, fixed intervals; then the loss of all processes, and the README's
+                   command: its CPU time in steps without a snapshot (harness/own_cpu.py); a killed rank
 
-The kills' places between two checkpoints mirror each other, so that a few of them repeat the mean number of steps.
-Lost time compares with the baseline's own steps away from saves and restarts. By default glibc returns no memory to the
-kernel, like a GPU's caching allocator. Otherwise DCP's first save leaves a heap that takes fewer page faults, and its
-later steps are faster than plain torchrun's. For other failure rates, lost time is computed from the measured costs,
-for a job so long that its start does not count, with 95% bootstrap intervals. A ratio of two jobs has the range of the
-launches. A wait for the real disk continues in the other job's turn, but one for the slow storage does not.
+Each process's first save counts once for each failure, and only the later ones count for each interval. The run shows
+whether a replica saves the last step. job_times.py computes the lost time for a job so long that its start does not
+count. The wait for a new host, which all sides share, is left out, and checkpoints are read from the page cache. By
+default glibc returns no memory to the kernel, like a GPU's caching allocator.
 
-Goals: at most 1.04 in `saves`, 0.95 in `slow_storage` and 1.02 in `dcp`; with kills at most a third of the better
-baseline's lost time. The exit code is 1 if a job fails or ends with other weights, or a model folder is missing.
+Goals, with killed ranks: at most 0.5 of the best baseline's lost time with DDP, and 0.6 with FSDP2. The exit code is 1
+if a job fails, or if Holdfast's weights differ from torchrun's.
 """
 
 import argparse
 import contextlib
-import functools
-import hashlib
-import math
+import itertools
 import os
-import random
 import signal
-import sys
-from collections import defaultdict
+import time
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
-from pathlib import Path
+from dataclasses import dataclass
 from statistics import fmean
 
+import psutil
+
+from holdfast.benchmarks.harness import own_cpu
 from holdfast.benchmarks.harness.environments import model_folder, require
 from holdfast.benchmarks.harness.launch import (
     ALLOCATORS,
@@ -49,263 +41,228 @@ from holdfast.benchmarks.harness.launch import (
     TORCHRUN_ENVIRONMENT,
     job_command,
 )
-from holdfast.benchmarks.harness.logged import DEADLINE_S
+from holdfast.benchmarks.harness.logged import Entry, LoggedJob
 from holdfast.benchmarks.harness.rows import Line, exec_row, option, row
-from holdfast.benchmarks.harness.slow_storage import SlowStorage
-from holdfast.benchmarks.harness.time_slices import SlicedJob
-from holdfast.benchmarks.recovery import job_times
-from holdfast.benchmarks.recovery.job_times import Contest, Samples, Step, Timeline, cost_of, phases
+from holdfast.benchmarks.recovery.job_times import (
+    RATES,
+    RESTART_STEPS,
+    Baseline,
+    Protected,
+    Saves,
+    Step,
+    durations,
+    recurring_s,
+    restart_s,
+    typical_s,
+)
 from holdfast.benchmarks.testing.report import lines
-from holdfast.benchmarks.throughput.step_cost import MODEL, RANKS
-from holdfast.proto.inputs.values import parse_duration
+from holdfast.benchmarks.throughput.step_cost import MODEL, RANKS, has_standby
 
-RESTARTS = ("--standalone", "--max-restarts", "100")
 SCRIPT = "benchmarks.baselines.finetune"
-BASELINES = ("transformers", "dcp")
-SLOW_STORAGE = "slow_storage"
-WITH_FOLDERS = ("folders", SLOW_STORAGE)
-EQUAL_SAVES = ("saves", *WITH_FOLDERS)
-CONTESTS = {
-    "dcp_kills": "dcp",
-    "transformers_kills": "transformers",
-    "dcp": "dcp",
-    **dict.fromkeys(EQUAL_SAVES, "transformers"),
-}
-"""The baseline of each contest."""
-EXPORTS = "models"
-TRIAL_EVERY = job_times.SAVE_STEPS + 2
-TRIAL_STEPS = 2 * TRIAL_EVERY + job_times.SAVE_STEPS
+BASELINES = {"ddp": ("dcp", "transformers"), "fsdp2": ("dcp",)}
+WINDOWS = {"dcp": 5, "transformers": 2, "checkpoint": 5, "snapshot": 2}
+"""The steps that a save may slow down, including the kernel's writing."""
+QUIET_STEPS = 2
+CHECKED_STEPS = 14
+"""Holdfast's start-up checks are over after this many steps of a process."""
+CPU_STEPS = 8
+SHORTEST_AUTO = 16
+"""The automatic interval is taken to be a multiple of this, so that the steps in between have no snapshot."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Setup:
-    system: str
     model: str
-    steps: int = TRIAL_STEPS
-    every: int = TRIAL_EVERY
-    """The steps between checkpoints. With 0, Holdfast has only the README's options."""
-    exports: bool = False
-    ranks: int = RANKS
+    layout: str = "ddp"
     allocator: str = "retained"
-    storage_bytes_per_s: int = 0
-    """0 for the machine's own disk."""
-    kills: Sequence[float] = ()
-    """The moment of each kill, in steps."""
+    saves: int = 3
+    """The recurring ones of each kind."""
+    mtbf: str = ""
 
-    def command(self) -> list[str]:
-        script = [SCRIPT, self.model, "--steps", self.steps]
-        if self.system in BASELINES:
-            saves = ["--saves", self.system, "--save-steps", self.every]
-            return job_command(*script, *saves, ranks=self.ranks, launcher=(*TORCHRUN, *RESTARTS))
-        frequent = ["--checkpoint-every", self.every] if self.every else []
-        frequent += ["--export-dir", EXPORTS] if self.exports else []
-        return job_command(*script, ranks=self.ranks, options=frequent, launcher=(*HOLDFAST_RUN, *RECOMMENDED))
+    def command(self, launcher: Sequence[object], *arguments: object) -> list[str]:
+        sharded = ["--fsdp2"] if self.layout == "fsdp2" else []
+        return job_command(SCRIPT, self.model, *sharded, *arguments, ranks=RANKS, launcher=list(map(str, launcher)))
 
 
-class Run(SlicedJob):
-    """One side of a contest."""
+class Run(LoggedJob):
+    """The launches of one side."""
+
+    poll_s = 0.1
 
     def __init__(self, setup: Setup) -> None:
-        env = ALLOCATORS[setup.allocator] | (TORCHRUN_ENVIRONMENT if setup.system in BASELINES else {})
-        storage = SlowStorage(setup.storage_bytes_per_s) if setup.storage_bytes_per_s else None
-        super().__init__(setup.command(), env, storage)
-        self.setup = setup
-        self._kills_s: list[float] = []
+        super().__init__()
+        self._setup = setup
 
-    def take_turn(self) -> None:
-        """Run a slice, and kill a rank if that is due. Raises RuntimeError if the job stalls."""
-        self.run_slice()
-        entries = self.steps()
-        since_step_s = self.clock_s() - self.clock_s(entries[-1]["ns"] if entries else 0)
-        if since_step_s > DEADLINE_S:
-            raise RuntimeError(f"{self.output()}\nthe job has stalled")
-        number = len(self._kills_s)
-        if len(entries) < 2 or number == len(self.setup.kills) or entries[-1]["step"] + 1 <= self.setup.kills[number]:
-            return
-        step_s = self.clock_s(entries[-1]["ns"]) - self.clock_s(entries[-2]["ns"])
-        if entries[-1]["step"] + since_step_s / step_s >= self.setup.kills[number]:
-            self._kills_s.append(round(self.clock_s(), 3))
-            os.kill(self.steps((number + 1) % RANKS)[-1]["pid"], signal.SIGKILL)
+    def launch(self, launcher: Sequence[object], *arguments: object, env: Mapping[str, str] | None = None) -> None:
+        os.sync()
+        self.launched_s = time.monotonic()
+        self.launchers.clear()
+        self.start(self._setup.command(launcher, *arguments), ALLOCATORS[self._setup.allocator] | dict(env or {}))
 
-    def timeline(self) -> Timeline:
-        entries = self.steps()
-        pids = list(dict.fromkeys(entry["pid"] for entry in entries))
-        steps = []
-        for entry in entries:
-            end_s = self.clock_s(entry["ns"])
-            update_s = end_s - self.clock_s(entry["update_ns"])
-            process = pids.index(entry["pid"])
-            steps.append(Step(entry["step"], round(end_s, 3), process, round(update_s, 3), entry["writing"]))
-        total_s = self.clock_s()
-        ending_s = total_s - self.clock_s(int((self.folder / "saving_ns").read_text()))
-        times = {"total_s": round(total_s, 3), "ending_s": round(ending_s, 3), "kills_s": self._kills_s}
-        return Timeline(steps=steps, every=self.setup.every, **times)
+    def reach(self, step: int) -> None:
+        self.await_step(lambda entry: entry["step"] >= step)
 
-    def snapshot_every(self) -> int:
-        """The last interval that Holdfast has chosen."""
-        events = [event for path in self.folder.glob("runs/*/*/events.jsonl") for event in lines(path)]
-        return [1, *(event["every"] for event in events if event["event"] == "snapshot_interval")][-1]
+    def logs(self) -> list[list[Step]]:
+        """The steps of each process of rank 0."""
+        return [list(map(_step, entries)) for _, entries in itertools.groupby(self.steps(), lambda entry: entry["pid"])]
 
+    def kill_rank(self) -> float:
+        """Kill rank 1 early in a step, and wait for the next process's start. Returns the time of the kill."""
+        count = len(self.logs())
+        self.train(1)
+        time.sleep(typical_s(self.logs()[-1]) / 4)
+        killed_s = time.monotonic()
+        os.kill(self.steps(1)[-1]["pid"], signal.SIGKILL)
+        self.wait(lambda: len(logs := self.logs()) > count and len(logs[-1]) >= RESTART_STEPS)
+        return killed_s
 
-@contextlib.contextmanager
-def finished(*setups: Setup) -> Iterator[list[Run]]:
-    """Run jobs in turns until all have ended. Their folders last as long as the context."""
-    os.sync()
-    with contextlib.ExitStack() as stack:
-        runs = [stack.enter_context(Run(setup)) for setup in setups]
-        while running := [run for run in runs if run.is_running()]:
-            for run in running:
-                run.take_turn()
-        yield runs
+    def lose_host(self) -> None:
+        """Kill all processes, so that none can react to the end of another."""
+        tree = self.processes()
+        for number, process in itertools.product((signal.SIGSTOP, signal.SIGKILL), tree):
+            with contextlib.suppress(psutil.NoSuchProcess):
+                process.send_signal(number)
+        self.launchers[0].wait()
+        psutil.wait_procs(tree[1:], timeout=5)
+
+    def writes(self) -> dict[int, float]:
+        """The seconds that Holdfast has needed for the checkpoint of each step."""
+        events = [event for path in self.folder.glob("runs/*/*/events*.jsonl") for event in lines(path)]
+        return {event["step"]: event["seconds"] for event in events if event["event"] == "checkpoint_written"}
+
+    def weights(self) -> set[tuple[int, float]]:
+        return {(entry["step"], entry["weights"]) for entry in self.steps()}
 
 
-def weights_of(folder: Path) -> str:
-    """A digest of the tensors in a model's folder."""
-    from safetensors.numpy import load_file
-
-    digest = hashlib.sha256()
-    for name, values in sorted(load_file(folder / "model.safetensors").items()):
-        digest.update(name.encode())
-        digest.update(values.data)
-    return digest.hexdigest()[:16]
+def _step(entry: Entry) -> Step:
+    return Step(entry["step"], entry["ns"] / 1e9, (entry["ns"] - entry["update_ns"]) / 1e9, entry["writing"])
 
 
-def compare_folders(own: Run, baseline: Run) -> Line:
-    """Compare each of Holdfast's model folders with transformers' checkpoint of that step."""
-    exported = {int(path.name.removeprefix("step-")): path for path in own.folder.glob(f"{EXPORTS}/step-*")}
-    saved = {int(path.name.removeprefix("checkpoint-")): path for path in baseline.folder.glob("output/checkpoint-*")}
-    missing = saved.keys() - exported.keys()
-    return {
-        "folders": [len(exported), len(saved)],
-        "missing": sorted(missing),
-        "failed": bool(missing) or any(weights_of(exported[step]) != weights_of(saved[step]) for step in saved),
-    }
+def _rounded(values: Sequence[float]) -> list[float]:
+    return [round(value, 3) for value in values]
 
 
-def calibrate(trial: Setup, arguments: argparse.Namespace) -> tuple[Setup, float]:
-    """Return a baseline's job at its best interval, and the steps until one of its checkpoints is complete."""
-    with finished(trial) as (run,):
-        timeline = run.timeline()
-    step_s = fmean(seconds for _, seconds in timeline.undisturbed())
-    every = job_times.best_interval(cost_of(timeline.save_costs()), arguments.mtbf / step_s)
-    return replace(trial, steps=round(arguments.training / step_s), every=max(TRIAL_EVERY, every)), timeline.save_lag()
-
-
-def play(name: str, baseline: Setup) -> Line:
-    """Run one contest."""
-    every = baseline.every if name in EQUAL_SAVES else 0
-    own = replace(baseline, system="holdfast", every=every, exports=name in WITH_FOLDERS)
-    with finished(own, baseline) as runs:
-        line = {"contest": name, "weights": [weights_of(run.folder / "model") for run in runs]}
-        line["snapshot_every"] = runs[0].snapshot_every()
-        line["kills"] = baseline.kills
-        if name in WITH_FOLDERS:
-            line |= compare_folders(*runs)
-        return line | {"raw": [vars(run.timeline()) for run in runs]}
-
-
-def contest_row(name: str, launches: Sequence[Contest]) -> Line:
-    """The means over the launches of a contest, and the ratio of each."""
-    seconds = [fmean(side.total_s for side in sides) for sides in zip(*launches, strict=True)]
-    ratios = [own.total_s / baseline.total_s for own, baseline in launches]
-    baseline = launches[0].baseline
-    line = {
-        "against": name,
-        "steps": baseline.steps[-1].number,
-        "every": baseline.every,
-        "seconds": [round(side_s) for side_s in seconds],
-        "ratio": f"{seconds[0] / seconds[1]:.3f} ({min(ratios):.3f}-{max(ratios):.3f})",
-        "baseline_lost": f"{fmean(contest.lost(contest.baseline) for contest in launches):.1%}",
-    }
-    if CONTESTS[name] == "transformers":
-        line["holdfast_lost"] = f"{fmean(contest.lost(contest.holdfast) for contest in launches):.1%}"
-        line["start_cost_s"] = round(fmean(contest.start_cost_s() for contest in launches), 1)
-    return line
-
-
-def samples_of(contests: Mapping[str, Sequence[Contest]], snapshot_every: int) -> dict[str, Samples]:
-    """Collect the costs of Holdfast and of each baseline that has had kills, from all jobs without model folders."""
-    contests = {name: launches for name, launches in contests.items() if name not in WITH_FOLDERS}
-    healthy = contests["saves"]
-    own = [contest.holdfast for launches in contests.values() for contest in launches]
-    samples = {
-        "holdfast": Samples(
-            saves=[cost for contest in healthy for cost in contest.holdfast.save_costs()],
-            downtimes=[steps for job in own for steps in job.downtimes()],
-            step_ratios=[ratio for contest in healthy for ratio in contest.step_ratios()] or [1.0],
-            repeated=job_times.repeated_from_memory(healthy[0].holdfast, snapshot_every),
-            in_memory=True,
+def measure_baseline(setup: Setup, system: str) -> tuple[Baseline, Line, set[tuple[int, float]]]:
+    """Returns the costs, the controls and the weights."""
+    window = WINDOWS[system]
+    every = window + QUIET_STEPS
+    control = RESTART_STEPS + 1
+    saved = [control + every * number for number in range(1, setup.saves + 2)]
+    arguments = ["--saves", system, "--first-save", saved[0], "--save-steps", every, "--meter", control, saved[0] - 1]
+    with Run(setup) as run:
+        run.launch((*TORCHRUN, "--standalone", "--max-restarts", 1), *arguments, env=TORCHRUN_ENVIRONMENT)
+        run.reach(saved[-1] + window)
+        killed_s = run.kill_rank()
+        steps, restarted = run.logs()
+        saves = Saves(durations(steps), dict.fromkeys((control, *saved), window))
+        step_s = fmean(saves.quiet().values())
+        writing = sum(step.writing for step in steps if saved[1] < step.number <= saved[-1] + window)
+        costs = Baseline(
+            step_s=round(step_s, 3),
+            saves_s=_rounded([saves.cost_s(step) for step in saved]),
+            write_s=round(writing * step_s / setup.saves, 3),
+            restart_s=round(restart_s(restarted[:RESTART_STEPS], killed_s, step_s), 3),
         )
+        controls = {"control_s": round(saves.cost_s(control), 3), "cpu": own_cpu.read(run.folder, RANKS)}
+        return costs, controls, {(step, weights) for step, weights in run.weights() if step <= saved[0]}
+
+
+def _measure_saves(run: Run, count: int) -> tuple[Line, int]:
+    """Snapshots and checkpoints alternate. Returns their costs and the newest checkpoint, after the host is lost."""
+    half = WINDOWS["checkpoint"]
+    checkpoints = [2 * half * number for number in range(1, count + 2)]
+    snapshots = [step - half for step in checkpoints]
+    run.launch((*HOLDFAST_RUN, *RECOMMENDED, "--snapshot-every", half, "--checkpoint-every", 2 * half))
+    run.reach(checkpoints[-1] + half)
+    run.wait(lambda: max(run.writes(), default=0) >= checkpoints[-1])
+    run.lose_host()
+    (steps,) = run.logs()
+    windows = dict.fromkeys(checkpoints, WINDOWS["checkpoint"]) | dict.fromkeys(snapshots, WINDOWS["snapshot"])
+    saves = Saves(durations(steps[: checkpoints[-1] + half]), windows)
+    writes = run.writes()
+    costs = {
+        "step_s": round(fmean(saves.quiet().values()), 3),
+        "snapshots_s": _rounded([saves.cost_s(step) for step in snapshots]),
+        "saves_s": _rounded([saves.cost_s(step) for step in checkpoints]),
+        "write_s": round(recurring_s(list(writes.values())), 3),
     }
-    for system in BASELINES:
-        jobs = [contest.baseline for name in contests if CONTESTS[name] == system for contest in contests[name]]
-        if f"{system}_kills" in contests:
-            samples[system] = Samples(
-                saves=[cost for job in jobs for cost in job.save_costs()],
-                downtimes=[steps for job in jobs for steps in job.downtimes()],
-                repeated=jobs[0].save_lag(),
-            )
-    return samples
+    return costs, max(writes)
 
 
-def computed_row(system: str, samples: Samples, step_s: float) -> Line:
-    line = {"system": system, "step_s": round(step_s, 2), "step_ratio": round(fmean(samples.step_ratios), 3)}
-    line["save_s"] = round(cost_of(samples.saves) * step_s, 1)
-    line["downtime_s"] = round(fmean(samples.downtimes) * step_s, 1)
-    for name, mtbf_s in job_times.FAILURES.items():
-        bounds = job_times.interval(lambda chance, mtbf_s=mtbf_s: samples.resampled(chance).lost(step_s, mtbf_s))
-        line[name] = "{:.1%} ({:.1%}-{:.1%})".format(samples.lost(step_s, mtbf_s), *bounds)
-    return line
+def measure_holdfast(setup: Setup, agent_ms: float) -> tuple[Protected, Line, set[tuple[int, float]]]:
+    """Like measure_baseline(). `agent_ms` is the CPU time that torchrun takes from a step."""
+    with Run(setup) as run:
+        saves, resumed = _measure_saves(run, setup.saves)
+        first = resumed + CHECKED_STEPS + own_cpu.LEAD_STEPS
+        first += (2 - first) % SHORTEST_AUTO
+        expected = ("--mtbf", setup.mtbf) if setup.mtbf else ()
+        run.launch((*HOLDFAST_RUN, *RECOMMENDED, *expected), "--meter", first, first + CPU_STEPS)
+        cpu = run.wait(lambda: own_cpu.read(run.folder, RANKS))
+        run.wait(lambda: has_standby(run) and 2 <= run.steps()[-1]["step"] % SHORTEST_AUTO < SHORTEST_AUTO - 3)
+        killed_s = run.kill_rank()
+        _, steps, restarted = run.logs()
+        step_s = typical_s(steps)
+        seconds = durations(steps)
+        profiled_s = sum(seconds[first - earlier] - step_s for earlier in range(own_cpu.LEAD_STEPS))
+        checks_s = restart_s(steps[RESTART_STEPS:CHECKED_STEPS], steps[RESTART_STEPS - 1].end_s, step_s)
+        repeated = steps[-1].number + 1 - restarted[0].number
+        costs = Protected(
+            **saves,
+            cpu_s=round(max(0.0, cpu["total_ms"] - agent_ms) / 1e3, 6),
+            restart_s=round(restart_s(restarted[:RESTART_STEPS], killed_s, step_s) + max(0.0, checks_s), 3),
+            relaunch_s=round(restart_s(steps, run.launched_s, step_s) - profiled_s, 3),
+            is_saved_by_replica=repeated <= 1,
+            repeated=repeated if repeated <= 1 else 0,
+            updating=round(fmean(step.update_s for step in steps[RESTART_STEPS:]) / step_s, 3),
+        )
+        return costs, {"cpu": cpu}, run.weights()
 
 
-def summary(recorded: Sequence[Line]) -> Iterator[Line]:
-    """The figures of the recorded launches. Those for other failure rates need `saves` and a contest with kills."""
-    contests = defaultdict(list)
-    for line in recorded:
-        contests[line["contest"]].append(Contest(*map(Timeline.of, line["raw"])))
-    for name, launches in contests.items():
-        yield contest_row(name, launches)
-    if "saves" in contests and any(name.endswith("_kills") for name in contests):
-        step_s = fmean(seconds for contest in contests["saves"] for _, seconds in contest.baseline.undisturbed())
-        every = next(line["snapshot_every"] for line in recorded if line["contest"] == "saves")
-        for system, samples in samples_of(contests, every).items():
-            yield computed_row(system, samples, step_s)
-    digests = defaultdict(set)  # A contest has the same steps and ranks as its counterpart with kills.
-    for line in recorded:
-        digests[CONTESTS[line["contest"]], line["contest"] == SLOW_STORAGE].update(line["weights"])
-    equal = all(len(found) == 1 for found in digests.values())
-    yield {"equal_weights": equal, "failed": not equal}
+def lost_time(layout: str, own: Protected, baselines: Mapping[str, Baseline]) -> Iterator[Line]:
+    """The table's rows: the best baseline's lost time, and Holdfast's with its ratio to that."""
+    best = {name: min(baseline.lost(mtbf_s) for baseline in baselines.values()) for name, mtbf_s in RATES.items()}
+    yield {"layout": layout, "side": "the best baseline", **{name: _percent(lost) for name, lost in best.items()}}
+    for side, loses_host in (("Holdfast, killed ranks", False), ("Holdfast, a lost only host", True)):
+        lost = {name: own.lost(mtbf_s, loses_host=loses_host) for name, mtbf_s in RATES.items()}
+        cells = {name: f"{_percent(lost[name])} ({lost[name] / best[name]:.2f})" for name in RATES}
+        yield {"layout": layout, "side": side, **cells}
+
+
+def _percent(share: float) -> str:
+    return f"{share:.1%}" if share >= 0.01 else f"{share:.2%}"
+
+
+def _cost_line(layout: str, system: str, costs: Baseline | Protected, raw: Line) -> Line:
+    line = {"layout": layout, "system": system, "checkpoint": f"{recurring_s(costs.saves_s):.1f} s"}
+    line |= {"first": f"{costs.saves_s[0]:.1f} s", "restart": f"{costs.restart_s:.1f} s"}
+    if isinstance(costs, Protected):
+        line |= {"snapshot": f"{recurring_s(costs.snapshots_s):.2f} s", "step": f"{costs.cpu_s * 1e3:.1f} ms"}
+    else:
+        line["control"] = f"{raw['control_s']:.2f} s"
+    return line | {"costs": vars(costs), "raw": raw}
 
 
 @row(
-    option("--only", nargs="+", choices=CONTESTS, default=list(CONTESTS)),
-    option("--training", type=parse_duration, default=240.0, metavar="DURATION", help="of the unbroken job (4m)"),
-    option("--mtbf", type=parse_duration, default=300.0, metavar="DURATION", help="default 5m"),
-    option("--launches", type=int, choices=range(1, 100), metavar="N", default=2, help="of each contest (default 2)"),
+    option("--only", nargs="+", choices=BASELINES, default=list(BASELINES)),
+    option("--saves", type=int, choices=range(1, 100), metavar="N", default=3, help="after the first (default 3)"),
+    option("--mtbf", default="", metavar="DURATION", help="for the launch in which Holdfast's steps are measured"),
     option("--allocator", choices=ALLOCATORS, default="retained", help="on all sides (default %(default)s)"),
-    option("--storage", type=int, choices=range(1, 10**5), metavar="MB/S", default=250, help="default %(default)s"),
     option("--model", default=MODEL, help="a name or a folder (default %(default)s)"),
-    option("--seed", type=int, default=0),
 )
 def main(arguments: argparse.Namespace) -> Iterator[Line]:
     require("transformers", "this benchmark")
-    model = model_folder(arguments.model)
-    calibrated = functools.cache(functools.partial(calibrate, arguments=arguments))
-    planned = phases(math.ceil(arguments.training / arguments.mtbf), random.Random(arguments.seed))
-    recorded = []
-    for name in arguments.only:
-        trial = Setup(system=CONTESTS[name], model=model, allocator=arguments.allocator)
-        if name == SLOW_STORAGE:
-            trial = replace(trial, ranks=1, storage_bytes_per_s=arguments.storage * 10**6)
-        baseline, lag = calibrated(trial)
-        if name.endswith("_kills"):
-            moments = job_times.kill_moments(baseline.steps, planned, baseline.every, lag)
-            baseline = replace(baseline, kills=[round(moment, 2) for moment in moments])
-        for _ in range(arguments.launches):
-            print(f"{name}: {baseline}", file=sys.stderr, flush=True)
-            recorded.append(play(name, baseline))
-            yield recorded[-1]
-    yield from summary(recorded)
+    options = {name: getattr(arguments, name) for name in ("allocator", "saves", "mtbf")}
+    for layout in arguments.only:
+        setup = Setup(model=model_folder(arguments.model), layout=layout, **options)
+        measured = {system: measure_baseline(setup, system) for system in BASELINES[layout]}
+        for system, (costs, controls, _) in measured.items():
+            yield _cost_line(layout, system, costs, controls)
+        _, controls, plain = measured["dcp"]
+        own, raw, weights = measure_holdfast(setup, controls["cpu"]["daemons_ms"])
+        yield _cost_line(layout, "holdfast", own, raw)
+        yield from lost_time(layout, own, {system: costs for system, (costs, _, _) in measured.items()})
+        is_equal = plain <= weights and len(weights) == len(dict(weights))
+        yield {"layout": layout, "equal_weights": is_equal, "failed": not is_equal}
 
 
 if __name__ == "__main__":

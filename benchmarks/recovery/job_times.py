@@ -1,224 +1,144 @@
-"""From the step logs that job.py records to the times and costs that it reports. Nothing here measures.
+"""From step logs to costs, and from costs to the time that a long job loses. Nothing here measures.
 
-Every contest pairs Holdfast with a baseline. The baseline's steps away from saves and restarts give the time of the
-*unbroken* job, which has no failure and no checkpoint, on the machine as it was in that contest.
+The model is that of `holdfast advise` (docs/adr/0022-goodput-model.md). A baseline has its best interval. Holdfast has
+those that its own functions choose after EXPERIENCE_S at the same failure rate, with the default --mtbf.
 """
 
 import itertools
 import math
-import random
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from statistics import fmean, quantiles
-from typing import Any, NamedTuple
+from statistics import fmean, median
+from typing import NamedTuple
 
-from holdfast.proto.recovery.interval import fallback_fraction, kept_fraction
+from holdfast.proto.recovery import interval
 
-SAVE_STEPS = 5
-"""A save may slow this many steps down, including the kernel's writing."""
 RESTART_STEPS = 4
-"""So may a restart: Holdfast searches for unprotected state after each of a process's first four steps."""
-START_STEPS = 20
-"""Holdfast's start is over by then. It includes the checksums of the first steps and the first checkpoint."""
-WINDOWS = 8
-CHECKPOINT_EVERY_S = 1800.0
-FAILURES = {"5 min": 300.0, "3 h": 3 * 3600.0, "12 days": 12 * 86400.0}
-INTERVALS = sorted({round(1.05**power) for power in range(300)})
-
-
-@dataclass(frozen=True)
-class Costs:
-    """What a system loses, in steps of the unbroken job."""
-
-    steady: float
-    """In every step, apart from saves."""
-    save: float
-    failure: float
-    """In each failure, apart from what grows with the interval."""
-    intervals: float
-    """Intervals that a failure redoes: 0.5 for a return to the newest save, 0 if the state survives."""
-
-    def goodput(self, every: float, mtbf: float) -> float:
-        """The model of `holdfast advise`. `mtbf` is the time between failures, in steps."""
-        step = 1 + self.steady + self.save / every
-        return kept_fraction(2 * self.intervals * every * step / mtbf) * math.exp(-self.failure / mtbf) / step
-
-    def best_interval(self, mtbf: float) -> int:
-        return max(INTERVALS, key=lambda every: self.goodput(every, mtbf) if every <= max(1, mtbf) else 0.0)
-
-
-def cost_of(saves: Sequence[float]) -> float:
-    """The mean cost. Noise earns no system a credit."""
-    return max(0.0, fmean(saves or [0.0]))
-
-
-def phases(kills: int, chance: random.Random) -> list[float]:
-    """Return seeded fractions of an interval. Their mean is one half, so that few kills estimate the mean loss."""
-    early = [chance.uniform(0.05, 0.5) for _ in range(kills // 2)]
-    return [phase for one in early for phase in (one, 1 - one)] + [0.5] * (kills % 2)
+"""The first steps of a process, which belong to its start."""
+EXPERIENCE_S = 30 * 86400.0
+RATES = {"5 min": 300.0, "3 h": 3 * 3600.0, "1 day": 86400.0, "12 days": 12 * 86400.0}
+INTERVALS = sorted({round(1.02**power) for power in range(700)})
 
 
 class Step(NamedTuple):
-    """A step as rank 0 has logged it, on the job's own clock."""
+    """A step as rank 0 has logged it."""
 
     number: int
     end_s: float
-    process: int
-    """Counted from 0."""
     update_s: float = 0.0
     """The time from the start of the optimizer's update to the end."""
     writing: bool = False
     """Whether an asynchronous checkpoint of DCP was still being written."""
 
 
-@dataclass(frozen=True, kw_only=True)
-class Timeline:
-    """One job, from its launch to its exit."""
-
-    steps: Sequence[Step]
-    total_s: float
-    ending_s: float
-    """From the start of the model's last save to the exit."""
-    every: int
-    """The steps between checkpoints, or 0 if only the last step has one."""
-    kills_s: Sequence[float] = ()
-
-    @classmethod
-    def of(cls, recorded: Mapping[str, Any]) -> Timeline:
-        return cls(**{**recorded, "steps": [Step(*step) for step in recorded["steps"]]})
-
-    def durations(self) -> list[tuple[Step, float]]:
-        """Each step with its seconds, except for the first ones of each process."""
-        processes = [list(steps) for _, steps in itertools.groupby(self.steps, key=lambda step: step.process)]
-        pairs = [pair for steps in processes for pair in itertools.pairwise(steps[RESTART_STEPS - 1 :])]
-        return [(step, step.end_s - previous.end_s) for previous, step in pairs]
-
-    def follows_save(self, step: Step) -> bool:
-        return bool(self.every) and step.number > self.every and (step.number - 1) % self.every < SAVE_STEPS
-
-    def undisturbed(self) -> list[tuple[Step, float]]:
-        """Raises RuntimeError if there is no such step."""
-        found = [(step, seconds) for step, seconds in self.durations() if not self.follows_save(step)]
-        if not found:
-            raise RuntimeError("every step follows a save or a restart")
-        return found
-
-    def step_s(self, near_s: float) -> float:
-        """The mean of the undisturbed steps around that time."""
-        nearest = sorted(self.undisturbed(), key=lambda pair: abs(pair[0].end_s - near_s))
-        return fmean(seconds for _, seconds in nearest[:8])
-
-    def save_costs(self) -> list[float]:
-        """The undisturbed steps that each checkpoint has added."""
-        following = [(step, seconds) for step, seconds in self.durations() if self.follows_save(step)]
-        costs = []
-        for _, group in itertools.groupby(following, lambda pair: (pair[0].process, pair[0].number // self.every)):
-            steps, seconds = zip(*group, strict=True)
-            if len(steps) == SAVE_STEPS:
-                costs.append(sum(seconds) / self.step_s(steps[SAVE_STEPS // 2].end_s) - SAVE_STEPS)
-        return costs
-
-    def save_lag(self) -> float:
-        """The steps that end before a checkpoint is complete."""
-        saves = sum(step.number % self.every == 0 for step in self.steps[:-1])
-        return sum(step.writing for step in self.steps) / max(1, saves)
-
-    def downtimes(self) -> list[float]:
-        """The undisturbed steps that each kill has cost, without those that were repeated."""
-        found = []
-        for process, killed_s in enumerate(self.kills_s, 1):
-            steps = [step for step in self.steps if step.process == process][:RESTART_STEPS]
-            found.append((steps[-1].end_s - killed_s) / self.step_s(killed_s) - len(steps))
-        return found
-
-    def unbroken_s(self, until_s: float) -> float:
-        """Of a baseline: its time without kills and checkpoints, at its speed up to that time."""
-        start = self.steps[RESTART_STEPS - 1]
-        steps = self.undisturbed()
-        seconds = [seconds for step, seconds in steps if step.end_s <= max(until_s, steps[0][0].end_s)]
-        return start.end_s + (self.steps[-1].number - start.number) * fmean(seconds) + self.ending_s
+def durations(steps: Sequence[Step]) -> dict[int, float]:
+    """The seconds of each step of one process, after its start."""
+    return {step.number: step.end_s - before.end_s for before, step in itertools.pairwise(steps[RESTART_STEPS - 1 :])}
 
 
-class Contest(NamedTuple):
-    """Two jobs that have taken turns."""
+@dataclass(frozen=True)
+class Saves:
+    """The steps of one process, in which a save after step k may slow down the next `windows[k]` steps."""
 
-    holdfast: Timeline
-    baseline: Timeline
+    seconds: dict[int, float]
+    windows: dict[int, int]
 
-    def lost(self, side: Timeline) -> float:
-        """The fraction of a side's time that the unbroken job does not need."""
-        return 1 - self.baseline.unbroken_s(side.total_s) / side.total_s
+    def quiet(self) -> dict[int, float]:
+        slowed = {saved + later for saved, count in self.windows.items() for later in range(1, count + 1)}
+        return {number: seconds for number, seconds in self.seconds.items() if number not in slowed}
 
-    def step_ratios(self) -> list[float]:
-        """Holdfast's step after its start, with its snapshots, over a plain step, in equal windows of time."""
-        own = [(step.end_s, seconds) for step, seconds in self.holdfast.undisturbed() if step.number > START_STEPS]
-        plain = [(step.end_s, seconds) for step, seconds in self.baseline.undisturbed()]
-        if not own:
-            return []
-        first_s = own[0][0]
-        width_s = (own[-1][0] - first_s) / WINDOWS + 1e-6
-        ratios = []
-        for window in range(WINDOWS):
-            sides = [[s for end_s, s in side if (end_s - first_s) // width_s == window] for side in (own, plain)]
-            if all(sides):
-                ratios.append(fmean(sides[0]) / fmean(sides[1]))
-        return ratios
-
-    def start_cost_s(self) -> float:
-        """What Holdfast's start adds to a job."""
-        steps = self.holdfast.steps[:START_STEPS]
-        start = self.baseline.steps[RESTART_STEPS - 1]
-        middle_s = (start.end_s + steps[-1].end_s) / 2
-        return steps[-1].end_s - start.end_s - (len(steps) - start.number) * self.baseline.step_s(middle_s)
+    def cost_s(self, saved: int) -> float:
+        """What the window has taken beyond the mean of the nearest quiet steps."""
+        count = self.windows[saved]
+        quiet = self.quiet()
+        nearest = sorted(quiet, key=lambda number: abs(number - saved - (count + 1) / 2))[:6]
+        window_s = sum(self.seconds[saved + later] for later in range(1, count + 1))
+        return window_s - count * fmean(quiet[number] for number in nearest)
 
 
-def kill_moments(steps: int, phases: Sequence[float], every: int, lag: float) -> list[float]:
-    """Spread kills over a job. Each comes at its phase of the interval between two complete checkpoints, in steps."""
-    moments = []
-    for number, phase in enumerate(phases):
-        offset = max(1.0, lag + phase * every)
-        saved = every * round((steps * (number + 0.5) / len(phases) - offset) / every)
-        moments.append(max(every, saved) + offset)
-    return moments
+def restart_s(steps: Sequence[Step], since_s: float, step_s: float) -> float:
+    """What the first steps of a process, and the wait for them since `since_s`, have taken beyond usual steps."""
+    return steps[-1].end_s - since_s - len(steps) * step_s
 
 
-def best_interval(save: float, mtbf: float) -> int:
-    """The steps between checkpoints that cost `save` steps each, at one failure in `mtbf` steps."""
-    return Costs(0.0, save, 0.0, 0.5).best_interval(mtbf)
+def typical_s(steps: Sequence[Step]) -> float:
+    return median(durations(steps).values())
+
+
+def recurring_s(costs_s: Sequence[float]) -> float:
+    """The mean cost without the process's first save. Noise earns no system a credit."""
+    return max(0.0, fmean(costs_s[1:]))
+
+
+def one_time_s(costs_s: Sequence[float]) -> float:
+    """What the first save costs beyond a later one. Each failure brings a new process, which pays it again."""
+    return max(0.0, costs_s[0] - recurring_s(costs_s))
+
+
+def _kept(work_s: float, save_s: float, rate: float) -> float:
+    """The goodput with a save after each `work_s`, to which `rate` failures a second return."""
+    return work_s / (work_s + save_s) * interval.kept_fraction(min(500.0, rate * (work_s + save_s)))
 
 
 @dataclass(frozen=True, kw_only=True)
-class Samples:
-    """A system's measured costs in steps, from which its lost time at any failure rate is computed."""
+class Baseline:
+    """The costs under torchrun. A lost host is charged like a killed rank, without torchrun's own start."""
 
-    saves: Sequence[float]
-    downtimes: Sequence[float]
-    step_ratios: Sequence[float] = (1.0,)
-    repeated: float = 0.0
-    """The steps that a failure repeats, apart from half an interval between checkpoints."""
-    in_memory: bool = False
+    step_s: float
+    saves_s: Sequence[float]
+    write_s: float
+    """The training that passes before a checkpoint is complete."""
+    restart_s: float
 
-    def lost(self, step_s: float, mtbf_s: float) -> float:
-        """A baseline has its best interval. Holdfast has the README's, and a failure does not return to it."""
-        steady = max(0.0, fmean(self.step_ratios) - 1)
-        failure = fmean(self.downtimes) + self.repeated
-        costs = Costs(steady, cost_of(self.saves), failure, 0.0 if self.in_memory else 0.5)
-        every = CHECKPOINT_EVERY_S / step_s if self.in_memory else costs.best_interval(mtbf_s / step_s)
-        return 1 - costs.goodput(every, mtbf_s / step_s)
-
-    def resampled(self, chance: random.Random) -> Samples:
-        lists = {name: getattr(self, name) for name in ("saves", "downtimes", "step_ratios")}
-        return Samples(**vars(self) | {name: chance.choices(values, k=len(values)) for name, values in lists.items()})
+    def lost(self, mtbf_s: float) -> float:
+        """The share of the time, at the best interval that the write can sustain."""
+        works_s = [every * self.step_s for every in INTERVALS if every * self.step_s >= self.write_s]
+        kept = max(_kept(work_s, recurring_s(self.saves_s), 1 / mtbf_s) for work_s in works_s)
+        return 1 - kept * math.exp(-(self.restart_s + one_time_s(self.saves_s) + self.write_s) / mtbf_s)
 
 
-def repeated_from_memory(timeline: Timeline, snapshot_every: int) -> float:
-    """The steps that Holdfast expects a failure to repeat. A few kills cannot show how often no replica saves them."""
-    updating = fmean(step.update_s / seconds for step, seconds in timeline.undisturbed())
-    return 0.5 + fallback_fraction(replicated=True, several_hosts=False, updating=updating) * snapshot_every / 2
+@dataclass(frozen=True, kw_only=True)
+class Protected:
+    """The costs under Holdfast."""
 
+    step_s: float
+    cpu_s: float
+    """Its share of a step without a snapshot, beyond that of torchrun's agent."""
+    snapshots_s: Sequence[float]
+    saves_s: Sequence[float]
+    """Of the checkpoints, each with its snapshot."""
+    write_s: float
+    restart_s: float
+    relaunch_s: float
+    """Like `restart_s`, for a new launch from a checkpoint."""
+    is_saved_by_replica: bool
+    repeated: int
+    """The finished steps that ran again although a replica had saved them."""
+    updating: float
+    """See fallback_fraction()."""
 
-def interval(draw: Callable[[random.Random], float]) -> tuple[float, float]:
-    """The 95% bootstrap interval of a figure, given a function that computes it from one resample."""
-    chance = random.Random(0)
-    cuts = quantiles((draw(chance) for _ in range(400)), n=40)
-    return cuts[0], cuts[-1]
+    def returning(self) -> float:
+        replicated = self.is_saved_by_replica
+        return interval.fallback_fraction(replicated=replicated, several_hosts=False, updating=self.updating)
+
+    def intervals_s(self, seen: interval.Tally) -> tuple[float, float]:
+        """The training between two snapshots, and between two checkpoints."""
+        rate = interval.failure_rate(interval.MTBF_S, seen.failures, seen.running_s)
+        every = interval.best_interval(self.step_s, recurring_s(self.snapshots_s), rate * self.returning())
+        losses = interval.loss_rate(interval.MTBF_S, seen, has_parity=False)
+        pause_s = interval.checkpoint_interval(recurring_s(self.saves_s), self.write_s, losses)
+        return every * self.step_s, pause_s + self.write_s
+
+    def lost(self, mtbf_s: float, *, loses_host: bool) -> float:
+        """The share of the time, if each failure kills a rank or if each takes the only host."""
+        count = round(EXPERIENCE_S / mtbf_s)
+        seen = interval.Tally(running_s=count * mtbf_s, **{"losses" if loses_host else "failures": count})
+        snapshot_every_s, checkpoint_every_s = self.intervals_s(seen)
+        failure_s = one_time_s(self.snapshots_s)
+        if loses_host:
+            failure_s += self.relaunch_s + one_time_s(self.saves_s) + self.write_s
+        else:
+            failure_s += self.restart_s + (1 - self.returning()) * (self.repeated + 0.5) * self.step_s
+        kept = _kept(snapshot_every_s, recurring_s(self.snapshots_s), 0 if loses_host else self.returning() / mtbf_s)
+        kept *= _kept(checkpoint_every_s, recurring_s(self.saves_s), 1 / mtbf_s if loses_host else 0)
+        return 1 - kept * math.exp(-failure_s / mtbf_s) / (1 + self.cpu_s / self.step_s)

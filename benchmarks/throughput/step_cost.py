@@ -34,6 +34,7 @@ import psutil
 from holdfast.benchmarks.harness.environments import model_folder, require
 from holdfast.benchmarks.harness.launch import ALLOCATORS, HF_TRAINER, HOLDFAST_RUN, RECOMMENDED, TORCHRUN, job_command
 from holdfast.benchmarks.harness.lockstep import Job, cpu_s
+from holdfast.benchmarks.harness.logged import LoggedJob
 from holdfast.benchmarks.harness.rows import Line, exec_row, option, row
 from holdfast.benchmarks.harness.time_slices import run_sliced
 
@@ -154,7 +155,7 @@ def blocks(rounds: Sequence[Round]) -> list[Round]:
     return [{side: sum(times[side] for times in part) for side in rounds[0]} for part in parts]
 
 
-def has_standby(job: Job) -> bool:
+def has_standby(job: LoggedJob) -> bool:
     """The fork server's imports belong to the start, also where they are postponed."""
     with contextlib.suppress(psutil.NoSuchProcess):
         return any("holdfast standby" in " ".join(process.cmdline()) for process in job.processes())

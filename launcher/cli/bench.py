@@ -26,7 +26,7 @@ class Row(NamedTuple):
 
 BENCHMARKS: Final = {
     "lost_time": {
-        "job": Row("recovery.job:main", "an entire job under the recommended command, against torchrun"),
+        "job": Row("recovery.job:main", "the time that a long job loses at four failure rates, against torchrun"),
         "lost_host": Row("recovery.lost_host:lost_host", "a lost host on a slow network, against 0.8.0 (needs root)"),
     },
     "step_cost": {
