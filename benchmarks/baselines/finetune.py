@@ -66,9 +66,9 @@ class BlockingCheckpoints(transformers.TrainerCallback):
 class StepLog(transformers.TrainerCallback):
     """Logs the end of each step, before any save of that step, with the sum of a small parameter."""
 
-    def __init__(self, checkpoints: AsyncCheckpoints | None, meter: Meter | None) -> None:
+    def __init__(self, checkpoints: AsyncCheckpoints | None) -> None:
         self._checkpoints = checkpoints
-        self._meter = meter
+        self._meter = Meter()
         self._first_step = checkpoints.first_step if checkpoints else 0
         self._update_ns = 0
 
@@ -82,8 +82,7 @@ class StepLog(transformers.TrainerCallback):
         weights = (weight.to_local() if isinstance(weight, DTensor) else weight).double().sum().item()
         writing = self._checkpoints is not None and self._checkpoints.is_writing()
         log_step(args.process_index, step, update_ns=self._update_ns, writing=writing, weights=weights)
-        if self._meter is not None:
-            self._meter.step_ended(step)
+        self._meter.step_ended(step)
 
 
 class Rows(torch.utils.data.Dataset):
@@ -105,7 +104,6 @@ def main() -> None:
     parser.add_argument("--saves", choices=["none", "transformers", "dcp"], default="none")
     parser.add_argument("--first-save", type=int, default=STEPS)
     parser.add_argument("--save-steps", type=int, default=1)
-    parser.add_argument("--meter", type=int, nargs=2, metavar=("FIRST", "LAST"))
     arguments = parser.parse_args()
     transformers.set_seed(0)
     due = range(arguments.first_save, STEPS, arguments.save_steps)
@@ -132,7 +130,7 @@ def main() -> None:
     for function in (inspect.unwrap(type(model).forward), torch.autograd.backward):
         training(function)
     rows = torch.randint(model.config.vocab_size, (STEPS * settings.world_size, TOKENS))
-    callbacks = [StepLog(checkpoints, Meter(*arguments.meter) if arguments.meter else None)]
+    callbacks = [StepLog(checkpoints)]
     callbacks += {"none": [], "transformers": [BlockingCheckpoints(due)], "dcp": [checkpoints]}[arguments.saves]
     data = Rows(rows[first_step * settings.world_size :])
     trainer = transformers.Trainer(model, settings, train_dataset=data, callbacks=callbacks)

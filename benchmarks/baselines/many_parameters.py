@@ -140,12 +140,12 @@ APIS = {
 def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("api", choices=APIS)
-    for name in ("tensors", "first", "last"):
+    for name in ("tensors", "steps"):
         parser.add_argument(name, type=int)
     arguments = parser.parse_args()
     torch.manual_seed(0)
-    meter = Meter(arguments.first, arguments.last, ENGINE if arguments.api == "trainer" else ())
-    APIS[arguments.api](Model(arguments.tensors), 2 * arguments.last, meter)
+    meter = Meter(ENGINE if arguments.api == "trainer" else ())
+    APIS[arguments.api](Model(arguments.tensors), arguments.steps, meter)
 
 
 if __name__ == "__main__":

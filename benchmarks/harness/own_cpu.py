@@ -33,6 +33,7 @@ PROFILED_STEPS = 2
 LEAD_STEPS = PROFILED_STEPS + 2
 """The steps before the measured ones. In the last two, Python specializes the instrumented code again."""
 LARGEST = 8
+REQUEST = "measured-steps.json"
 STANDBYS = ("holdfast standby", "holdfast zygote", "agent.forkserver")
 PACKAGES = ("runtime", "ckpt", "proto", "launcher")
 _EVENTS = sys.monitoring.events
@@ -127,15 +128,15 @@ class Hooks:
 
 
 class Meter:
-    """In a rank, measures the steps after `first` up to `last`, and writes the result to a file for read()."""
+    """In a rank, measures the steps that request() has named, and writes the result to a file for read()."""
 
-    def __init__(self, first: int, last: int, engine: Sequence[str] = ()) -> None:
+    def __init__(self, engine: Sequence[str] = ()) -> None:
         from torch import optim  # The benchmark's own process needs no torch.
 
         training(optim.Adam._init_group)
         training(inspect.unwrap(optim.Optimizer.zero_grad))
-        self._first = first
-        self._last = last
+        self._first = 0
+        self._last = 0
         self._hooks = Hooks(functools.partial(is_holdfast, engine=engine))
         self._totals_s: list[float] = []
         self._before: dict[str, Any] = {}
@@ -143,6 +144,8 @@ class Meter:
 
     @training
     def step_ended(self, step: int) -> None:
+        if not self._last and os.path.exists(REQUEST):
+            self._first, self._last = json.loads(Path(REQUEST).read_text())
         if step == self._first - LEAD_STEPS:
             self._is_on = True
             self._hooks.profile()
@@ -191,11 +194,18 @@ def _processes() -> dict[str, float]:
     return found
 
 
+def request(folder: Path, first: int, last: int) -> None:
+    """Have a job measure the steps after `first` up to `last`. It must not have reached `first - LEAD_STEPS`."""
+    (folder / "request.tmp").write_text(json.dumps([first, last]))
+    (folder / "request.tmp").rename(folder / REQUEST)
+
+
 def read(folder: Path, ranks: int) -> dict[str, Any]:
     """The milliseconds of a step, as means over the ranks, which share the daemons. Empty until all have reported."""
     reports = [json.loads(path.read_text()) for path in folder.glob("cpu-*.json")]
     if len(reports) < ranks:
         return {}
+    (folder / REQUEST).unlink(missing_ok=True)  # A later process may repeat those steps.
     steps = len(reports[0]["totals_s"]) - 1
     pids = {str(report["pid"]) for report in reports}
 

@@ -65,7 +65,7 @@ WINDOWS = {"dcp": 5, "transformers": 2, "checkpoint": 5, "snapshot": 2}
 QUIET_STEPS = 2
 CHECKED_STEPS = 14
 """Holdfast's start-up checks are over after this many steps of a process."""
-CPU_STEPS = 8
+CPU_STEPS = 6
 SHORTEST_AUTO = 16
 """The automatic interval is taken to be a multiple of this, so that the steps in between have no snapshot."""
 
@@ -78,6 +78,7 @@ class Setup:
     saves: int = 3
     """The recurring ones of each kind."""
     mtbf: str = ""
+    after: int = 0
 
     def command(self, launcher: Sequence[object], *arguments: object) -> list[str]:
         sharded = ["--fsdp2"] if self.layout == "fsdp2" else []
@@ -125,10 +126,13 @@ class Run(LoggedJob):
         self.launchers[0].wait()
         psutil.wait_procs(tree[1:], timeout=5)
 
+    def events(self, kind: str) -> list[Entry]:
+        events = [event for path in self.folder.glob("runs/*/*/events*.jsonl") for event in lines(path)]
+        return [event for event in events if event["event"] == kind]
+
     def writes(self) -> dict[int, float]:
         """The seconds that Holdfast has needed for the checkpoint of each step."""
-        events = [event for path in self.folder.glob("runs/*/*/events*.jsonl") for event in lines(path)]
-        return {event["step"]: event["seconds"] for event in events if event["event"] == "checkpoint_written"}
+        return {event["step"]: event["seconds"] for event in self.events("checkpoint_written")}
 
     def weights(self) -> set[tuple[int, float]]:
         return {(entry["step"], entry["weights"]) for entry in self.steps()}
@@ -148,10 +152,12 @@ def measure_baseline(setup: Setup, system: str) -> tuple[Baseline, Line, set[tup
     every = window + QUIET_STEPS
     control = RESTART_STEPS + 1
     saved = [control + every * number for number in range(1, setup.saves + 2)]
-    arguments = ["--saves", system, "--first-save", saved[0], "--save-steps", every, "--meter", control, saved[0] - 1]
+    arguments = ["--saves", system, "--first-save", saved[0], "--save-steps", every]
     with Run(setup) as run:
+        own_cpu.request(run.folder, control, saved[0] - 1)
         run.launch((*TORCHRUN, "--standalone", "--max-restarts", 1), *arguments, env=TORCHRUN_ENVIRONMENT)
         run.reach(saved[-1] + window)
+        cpu = own_cpu.read(run.folder, RANKS)
         killed_s = run.kill_rank()
         steps, restarted = run.logs()
         saves = Saves(durations(steps), dict.fromkeys((control, *saved), window))
@@ -163,7 +169,7 @@ def measure_baseline(setup: Setup, system: str) -> tuple[Baseline, Line, set[tup
             write_s=round(writing * step_s / setup.saves, 3),
             restart_s=round(restart_s(restarted[:RESTART_STEPS], killed_s, step_s), 3),
         )
-        controls = {"control_s": round(saves.cost_s(control), 3), "cpu": own_cpu.read(run.folder, RANKS)}
+        controls = {"control_s": round(saves.cost_s(control), 3), "cpu": cpu}
         return costs, controls, {(step, weights) for step, weights in run.weights() if step <= saved[0]}
 
 
@@ -193,12 +199,15 @@ def measure_holdfast(setup: Setup, agent_ms: float) -> tuple[Protected, Line, se
     """Like measure_baseline(). `agent_ms` is the CPU time that torchrun takes from a step."""
     with Run(setup) as run:
         saves, resumed = _measure_saves(run, setup.saves)
-        first = resumed + CHECKED_STEPS + own_cpu.LEAD_STEPS
-        first += (2 - first) % SHORTEST_AUTO
         expected = ("--mtbf", setup.mtbf) if setup.mtbf else ()
-        run.launch((*HOLDFAST_RUN, *RECOMMENDED, *expected), "--meter", first, first + CPU_STEPS)
+        run.launch((*HOLDFAST_RUN, *RECOMMENDED, *expected))
+        run.reach(resumed + max(CHECKED_STEPS, setup.after))
+        run.wait(lambda: run.events("snapshot_interval") and has_standby(run))  # Both may be postponed.
+        first = run.steps()[-1]["step"] + 2 + own_cpu.LEAD_STEPS
+        while not 2 <= first % SHORTEST_AUTO <= SHORTEST_AUTO - CPU_STEPS - 4:  # The kill follows these steps.
+            first += 1
+        own_cpu.request(run.folder, first, first + CPU_STEPS)
         cpu = run.wait(lambda: own_cpu.read(run.folder, RANKS))
-        run.wait(lambda: has_standby(run) and 2 <= run.steps()[-1]["step"] % SHORTEST_AUTO < SHORTEST_AUTO - 3)
         killed_s = run.kill_rank()
         _, steps, restarted = run.logs()
         step_s = typical_s(steps)
@@ -215,7 +224,11 @@ def measure_holdfast(setup: Setup, agent_ms: float) -> tuple[Protected, Line, se
             repeated=repeated if repeated <= 1 else 0,
             updating=round(fmean(step.update_s for step in steps[RESTART_STEPS:]) / step_s, 3),
         )
-        return costs, {"cpu": cpu}, run.weights()
+        return (
+            costs,
+            {"cpu": cpu, "every": [event["every"] for event in run.events("snapshot_interval")]},
+            run.weights(),
+        )
 
 
 def lost_time(layout: str, own: Protected, baselines: Mapping[str, Baseline]) -> Iterator[Line]:
@@ -246,12 +259,13 @@ def _cost_line(layout: str, system: str, costs: Baseline | Protected, raw: Line)
     option("--only", nargs="+", choices=BASELINES, default=list(BASELINES)),
     option("--saves", type=int, choices=range(1, 100), metavar="N", default=3, help="after the first (default 3)"),
     option("--mtbf", default="", metavar="DURATION", help="for the launch in which Holdfast's steps are measured"),
+    option("--after", type=int, default=0, metavar="N", help="the fewest steps that the same launch takes before that"),
     option("--allocator", choices=ALLOCATORS, default="retained", help="on all sides (default %(default)s)"),
     option("--model", default=MODEL, help="a name or a folder (default %(default)s)"),
 )
 def main(arguments: argparse.Namespace) -> Iterator[Line]:
     require("transformers", "this benchmark")
-    options = {name: getattr(arguments, name) for name in ("allocator", "saves", "mtbf")}
+    options = {name: getattr(arguments, name) for name in ("allocator", "saves", "mtbf", "after")}
     for layout in arguments.only:
         setup = Setup(model=model_folder(arguments.model), layout=layout, **options)
         measured = {system: measure_baseline(setup, system) for system in BASELINES[layout]}

@@ -26,7 +26,8 @@ SCRIPT = "benchmarks.baselines.many_parameters"
 def measure(api: str, tensors: int, first: int, last: int) -> Line:
     launcher = (*HOLDFAST_RUN, *RECOMMENDED, "--standalone")
     with LoggedJob() as job:
-        job.start(job_command(SCRIPT, api, tensors, first, last, ranks=RANKS, launcher=launcher))
+        own_cpu.request(job.folder, first, last)
+        job.start(job_command(SCRIPT, api, tensors, 2 * last, ranks=RANKS, launcher=launcher))
         return {"api": api, "tensors": tensors, **job.wait(lambda: own_cpu.read(job.folder, RANKS))}
 
 
