@@ -108,7 +108,8 @@ GROUPS: Final = {
             "--checkpoint-every",
             "auto|N|TIME",
             "steps between checkpoints, or a time with a unit, such as 30m; auto chooses the time from their measured "
-            "cost and the failures that memory does not survive (default %(default)s)",
+            "cost and the failures that memory does not survive, but waits at least a minute, and for nine writes or "
+            "30m (default %(default)s)",
             EVERY,
             least=1,
             parse=parse_checkpoint_every,

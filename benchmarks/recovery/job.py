@@ -246,7 +246,7 @@ def _percent(share: float) -> str:
 
 
 def _cost_line(layout: str, system: str, costs: Baseline | Protected, raw: Line) -> Line:
-    line = {"layout": layout, "system": system, "checkpoint": f"{recurring_s(costs.saves_s):.1f} s"}
+    line = {"layout": layout, "system": system, "checkpoint": f"{costs.save_s:.1f} s"}
     line |= {"first": f"{costs.saves_s[0]:.1f} s", "restart": f"{costs.restart_s:.1f} s"}
     if isinstance(costs, Protected):
         line |= {"snapshot": f"{recurring_s(costs.snapshots_s):.2f} s", "step": f"{costs.cpu_s * 1e3:.1f} ms"}

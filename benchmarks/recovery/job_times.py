@@ -90,10 +90,14 @@ class Baseline:
     """The training that passes before a checkpoint is complete."""
     restart_s: float
 
+    @property
+    def save_s(self) -> float:
+        return recurring_s(self.saves_s)
+
     def lost(self, mtbf_s: float) -> float:
         """The share of the time, at the best interval that the write can sustain."""
         works_s = [every * self.step_s for every in INTERVALS if every * self.step_s >= self.write_s]
-        kept = max(_kept(work_s, recurring_s(self.saves_s), 1 / mtbf_s) for work_s in works_s)
+        kept = max(_kept(work_s, self.save_s, 1 / mtbf_s) for work_s in works_s)
         return 1 - kept * math.exp(-(self.restart_s + one_time_s(self.saves_s) + self.write_s) / mtbf_s)
 
 
@@ -117,6 +121,11 @@ class Protected:
     updating: float
     """See fallback_fraction()."""
 
+    @property
+    def save_s(self) -> float:
+        """Whatever the noise, a checkpoint costs at least its snapshot."""
+        return max(recurring_s(self.saves_s), recurring_s(self.snapshots_s))
+
     def returning(self) -> float:
         replicated = self.is_saved_by_replica
         return interval.fallback_fraction(replicated=replicated, several_hosts=False, updating=self.updating)
@@ -126,7 +135,7 @@ class Protected:
         rate = interval.failure_rate(interval.MTBF_S, seen.failures, seen.running_s)
         every = interval.best_interval(self.step_s, recurring_s(self.snapshots_s), rate * self.returning())
         losses = interval.loss_rate(interval.MTBF_S, seen, has_parity=False)
-        pause_s = interval.checkpoint_interval(recurring_s(self.saves_s), self.write_s, losses)
+        pause_s = interval.checkpoint_interval(self.save_s, self.write_s, losses)
         return every * self.step_s, pause_s + self.write_s
 
     def lost(self, mtbf_s: float, *, loses_host: bool) -> float:
@@ -140,5 +149,5 @@ class Protected:
         else:
             failure_s += self.restart_s + (1 - self.returning()) * (self.repeated + 0.5) * self.step_s
         kept = _kept(snapshot_every_s, recurring_s(self.snapshots_s), 0 if loses_host else self.returning() / mtbf_s)
-        kept *= _kept(checkpoint_every_s, recurring_s(self.saves_s), 1 / mtbf_s if loses_host else 0)
+        kept *= _kept(checkpoint_every_s, self.save_s, 1 / mtbf_s if loses_host else 0)
         return 1 - kept * math.exp(-failure_s / mtbf_s) / (1 + self.cpu_s / self.step_s)
