@@ -98,7 +98,7 @@ def test_the_schedule_is_idle_only_until_the_next_snapshot_or_checkpoint(end, du
 
 @pytest.mark.parametrize(
     ("earlier_s", "search_s", "every", "holds"),
-    [(None, 0, 128, False), (None, 0.2, 512, False), (None, 20, 1024, True), (0.2, 20, 512, False)],
+    [(None, 0, 128, False), (None, 0.2, 512, False), (None, 60, 1024, True), (0.2, 60, 512, False)],
 )
 def test_the_search_before_a_snapshot_is_priced_by_its_usual_time(earlier_s, search_s, every, holds):
     schedule = Schedule("auto")
