@@ -717,7 +717,7 @@ class ReplicaSums(_message.Message):
     def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., sums: _Optional[_Mapping[str, int]] = ..., is_shared: bool = ..., must_agree: bool = ..., trainer: _Optional[int] = ...) -> None: ...
 
 class SnapshotReport(_message.Message):
-    __slots__ = ("generation", "step", "steps", "placement", "parity", "due", "protected", "last", "fingerprint", "stalled", "every", "count_only")
+    __slots__ = ("generation", "step", "steps", "placement", "parity", "due", "protected", "last", "fingerprint", "stalled", "every", "count_only", "no_records")
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     STEPS_FIELD_NUMBER: _ClassVar[int]
@@ -730,6 +730,7 @@ class SnapshotReport(_message.Message):
     STALLED_FIELD_NUMBER: _ClassVar[int]
     EVERY_FIELD_NUMBER: _ClassVar[int]
     COUNT_ONLY_FIELD_NUMBER: _ClassVar[int]
+    NO_RECORDS_FIELD_NUMBER: _ClassVar[int]
     generation: int
     step: int
     steps: _containers.RepeatedScalarFieldContainer[int]
@@ -742,7 +743,8 @@ class SnapshotReport(_message.Message):
     stalled: bool
     every: int
     count_only: bool
-    def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., steps: _Optional[_Iterable[int]] = ..., placement: _Optional[int] = ..., parity: _Optional[int] = ..., due: _Optional[int] = ..., protected: _Optional[int] = ..., last: bool = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ..., stalled: bool = ..., every: _Optional[int] = ..., count_only: bool = ...) -> None: ...
+    no_records: bool
+    def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., steps: _Optional[_Iterable[int]] = ..., placement: _Optional[int] = ..., parity: _Optional[int] = ..., due: _Optional[int] = ..., protected: _Optional[int] = ..., last: bool = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ..., stalled: bool = ..., every: _Optional[int] = ..., count_only: bool = ..., no_records: bool = ...) -> None: ...
 
 class RankOrder(_message.Message):
     __slots__ = ("fence", "form", "addresses", "keep", "planned_end")
@@ -872,7 +874,7 @@ class Addresses(_message.Message):
     def __init__(self, generation: _Optional[int] = ..., values: _Optional[_Mapping[int, bytes]] = ...) -> None: ...
 
 class RetentionDecision(_message.Message):
-    __slots__ = ("generation", "decided", "steps", "sealed", "protected", "placement", "due", "inexact_since", "replicas_differ", "every", "awaited", "count_only")
+    __slots__ = ("generation", "decided", "steps", "sealed", "protected", "placement", "due", "inexact_since", "replicas_differ", "every", "awaited", "count_only", "no_records")
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     DECIDED_FIELD_NUMBER: _ClassVar[int]
     STEPS_FIELD_NUMBER: _ClassVar[int]
@@ -885,6 +887,7 @@ class RetentionDecision(_message.Message):
     EVERY_FIELD_NUMBER: _ClassVar[int]
     AWAITED_FIELD_NUMBER: _ClassVar[int]
     COUNT_ONLY_FIELD_NUMBER: _ClassVar[int]
+    NO_RECORDS_FIELD_NUMBER: _ClassVar[int]
     generation: int
     decided: int
     steps: _containers.RepeatedScalarFieldContainer[int]
@@ -897,7 +900,8 @@ class RetentionDecision(_message.Message):
     every: int
     awaited: int
     count_only: bool
-    def __init__(self, generation: _Optional[int] = ..., decided: _Optional[int] = ..., steps: _Optional[_Iterable[int]] = ..., sealed: _Optional[int] = ..., protected: _Optional[int] = ..., placement: _Optional[int] = ..., due: _Optional[int] = ..., inexact_since: _Optional[int] = ..., replicas_differ: bool = ..., every: _Optional[int] = ..., awaited: _Optional[int] = ..., count_only: bool = ...) -> None: ...
+    no_records: bool
+    def __init__(self, generation: _Optional[int] = ..., decided: _Optional[int] = ..., steps: _Optional[_Iterable[int]] = ..., sealed: _Optional[int] = ..., protected: _Optional[int] = ..., placement: _Optional[int] = ..., due: _Optional[int] = ..., inexact_since: _Optional[int] = ..., replicas_differ: bool = ..., every: _Optional[int] = ..., awaited: _Optional[int] = ..., count_only: bool = ..., no_records: bool = ...) -> None: ...
 
 class AgentMessage(_message.Message):
     __slots__ = ("hello", "planned_end", "started", "exited", "beat", "failed", "promised", "acknowledged", "leaving", "retired", "warm", "stalls", "batch_failed")

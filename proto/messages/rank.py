@@ -371,6 +371,8 @@ class SnapshotReport:
     """The interval between snapshots that it proposes; 0 for none."""
     count_only: bool = False
     """Whether it proposes to only count the steps between them."""
+    no_records: bool = False
+    """Whether it finds that preparing those steps for its replicas loses time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -600,6 +602,8 @@ class RetentionDecision:
     ranks: tuple[int, ...] = local(())
     count_only: bool = False
     """Whether all ranks propose to only count the steps between snapshots."""
+    no_records: bool = False
+    """Whether all find that preparing those steps for their replicas loses time."""
 
     @property
     def is_pending(self) -> bool:

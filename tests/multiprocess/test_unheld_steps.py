@@ -47,11 +47,12 @@ def test_a_rank_that_stops_late_is_replaced_and_a_change_between_two_snapshots_c
 def test_a_loop_with_a_break_keeps_each_step_ready_and_continues_exactly(tmp_path):
     script = SCRIPTS / "breaks_early.py"
 
-    def launch(folder, last):
+    def launch(folder, last, faults=()):
         options = ("--snapshot-every", "auto", "--mtbf", "999d", "--checkpoint-dir", folder, "--resume", "latest")
-        ended = jobs.job(tmp_path, 1, script, str(last), options=options)
+        ended = jobs.job(tmp_path, 2, script, str(last), options=options, faults=list(faults))
+        assert ("replicas no longer save the last step" in ended.err) == (last != 310 or bool(faults)), ended.err
         assert ended.code == 0, ended.err
         assert max(committed_steps(tmp_path / folder)) == last
         return ended.out
 
-    assert launch("twice", 300) != launch("twice", 310) == launch("once", 310)
+    assert launch("twice", 300) != launch("twice", 310) == launch("once", 310, ["rank=1,step=200,at=user"])

@@ -58,7 +58,8 @@ class Retention:
         held = {step for holds in reports for step in holds.steps if step <= decided}
         must = all(holds.last for holds in reports)
         decision = decide_retention(held, decided, durability, must=must, generation=self._generation)
-        return replace(decision, count_only=all(holds.count_only for holds in reports))
+        count_only = all(holds.count_only for holds in reports)
+        return replace(decision, count_only=count_only, no_records=all(holds.no_records for holds in reports))
 
 
 def _holdings(holds: SnapshotReport, decided: int) -> Holdings:

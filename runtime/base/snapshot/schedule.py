@@ -174,6 +174,8 @@ class Schedule:
         """The interval that all ranks follow. 0 until a new process has learned it."""
         self.is_deferring = True
         """Whether the steps without a snapshot are deferred."""
+        self.no_records = False
+        """Whether that is only for a planned end. See RetentionDecision."""
         self.is_provisional = False
         """Whether the interval only times the first snapshot that can be measured."""
         self.in_burst = False
@@ -212,6 +214,11 @@ class Schedule:
     def step_s(self) -> float:
         """The time of the last step that no snapshot has slowed down, or 0."""
         return self._quiet[-1] if self._quiet else 0.0
+
+    @property
+    def is_recording(self) -> bool:
+        """Whether replicas can save a step without a snapshot after a failure."""
+        return self.is_deferring and not self.no_records
 
     @property
     def is_measured(self) -> bool:
@@ -380,7 +387,7 @@ class Schedule:
         if gains_time != self._deferring_gains_time:
             self._deferring_gains_time = gains_time
             self._decided_at = self._commits[1]
-        is_saved_by_replica = exposure.replicated and self.is_deferring
+        is_saved_by_replica = exposure.replicated and self.is_recording
         if not self.is_deferring:
             snapshot_s += search_s
         best = best_interval(step_s, snapshot_s, rate * returning if is_saved_by_replica else rate)

@@ -93,18 +93,18 @@ class ScriptRetention:
     def report_update(self, step: int, deferred: DeferredSnapshot | None, *, precedes_snapshot: bool) -> None:
         """Report a step that gets no snapshot."""
         snapshots = self._snapshots
-        is_deferring = snapshots.schedule.is_deferring
+        is_recording = snapshots.schedule.is_recording
         # The replies carry the interval and the due checkpoint, and free a buffer for a just-in-time snapshot.
         report = self._report(step - 1) if snapshots.schedule.keeps_last_step else None
         # The coordinator must notice replicas that differ before they save shares of their states.
-        sample = deferred.sample if deferred is not None and len(deferred.peers) > 1 else None
+        sample = deferred.sample if is_recording and deferred is not None and len(deferred.peers) > 1 else None
         if sample is not None and self._reporter.verifies and snapshots.just_in_time.watches_replicas():
             sample = None
         with self._decisions:  # A withheld report must not overtake the fingerprint.
             if report is not None and self._session.managed:
                 report = self._quiet.filter(report, self.decision, snapshots.submitted)
-            self._reporter.updated(step, report, sample, compares=precedes_snapshot and not is_deferring)
-        self._reporter.next_step(may_resume_here=is_deferring)
+            self._reporter.updated(step, report, sample, compares=precedes_snapshot and not is_recording)
+        self._reporter.next_step(may_resume_here=is_recording)
 
     def forget_withheld(self) -> None:
         """Drop the withheld report, because a newer one follows."""
@@ -126,6 +126,7 @@ class ScriptRetention:
             stalled=bool(now.stalled),
             every=now.every,
             count_only=self.proposes_count_only,
+            no_records=self._snapshots.schedule.deferring_loses_time,
         )
 
     def apply(self, decision: RetentionDecision) -> None:

@@ -164,7 +164,7 @@ class Snapshotter:
             self.commit(step)
             return
         self._retention.report_update(step, deferred if schedule.auto else None, precedes_snapshot=precedes_snapshot)
-        if deferred is not None:
+        if deferred is not None and schedule.is_recording:
             schedule.charge_deferral(time.perf_counter() - began_s)
         elif not schedule.is_deferring and self._retention.has_nothing_to_report:
             self._quiet_until = schedule.next_look(step, commit.stride, snapshots.durability)
@@ -192,7 +192,9 @@ class Snapshotter:
             deferred = self._deferrer.take(step, step_s=self._schedule.step_s, complete=action in COPIES)
         if deferred is None:
             self._state.gradients.probes = 0
-        self._snapshots.defer(step, deferred, self._retention.decision, recorded=self._schedule.auto)
+        decision = self._retention.decision
+        self._schedule.no_records = decision.no_records
+        self._snapshots.defer(step, deferred, decision, recorded=self._schedule.auto and not decision.no_records)
         return deferred
 
     def _capture(self, step: int) -> LiveState:
@@ -271,7 +273,7 @@ class Snapshotter:
         self._snapshots.redundancy.interrupt()
         if not self._session.fenced:
             return
-        can_save_replica = self._schedule.auto and len(self._state.replicas()) > 1 and self._schedule.is_deferring
+        can_save_replica = self._schedule.auto and len(self._state.replicas()) > 1 and self._schedule.is_recording
         if can_save_replica or self._snapshots.is_ending:
             self._snapshots.save_just_in_time(wait=False)
         else:  # Without the lost rank's shard, this one's would only delay the restart.

@@ -41,8 +41,9 @@ def test_steps_are_held_if_a_planned_end_may_get_no_further_commit(obstacle):
 @pytest.mark.parametrize("agrees", [False, True])
 def test_one_rank_that_holds_its_steps_makes_all_hold_them(agrees):
     retention = Retention(1, 2, 0)
-    retention.record(0, SnapshotReport(1, 70, frozenset({64}), count_only=agrees))
-    assert retention.record(1, SnapshotReport(1, 70, frozenset({64}), count_only=True)).count_only is agrees
+    retention.record(0, SnapshotReport(1, 70, frozenset({64}), count_only=agrees, no_records=not agrees))
+    decision = retention.record(1, SnapshotReport(1, 70, frozenset({64}), count_only=True, no_records=True))
+    assert (decision.count_only, decision.no_records) == (agrees, not agrees)
 
 
 def test_the_decision_and_its_forecast_do_not_wait_for_a_distant_snapshot():
