@@ -27,6 +27,8 @@ from .coordinator_client import ControlClient, client_of
 KIND: Final = "control"
 ANSWER_S: Final = 5.0
 LOOK_S: Final = 1.0
+YOUNG_S: Final = 60.0
+"""After this time, a job looks in every folder as seldom as in a bucket."""
 BUCKET_LOOK_S: Final = 4.0
 """Providers charge for each listing."""
 LOOKS: Final = 10
@@ -109,9 +111,10 @@ class Desk:
         self._closed.set()
 
     def _serve(self) -> None:
+        young_until_s = time.monotonic() + YOUNG_S
         while not self._closed.is_set():
             self.look(time.monotonic())
-            self._closed.wait(LOOK_S)
+            self._closed.wait(LOOK_S if time.monotonic() < young_until_s else BUCKET_LOOK_S)
 
     def look(self, now_s: float) -> None:
         """Answer what is waiting. A drain in the first listing is refused, because it may be for an earlier job."""

@@ -92,6 +92,9 @@ def is_running(stat: bytes) -> bool:
 
 def is_stopped(pid: int) -> bool:
     """Whether a signal has stopped the process. One that a debugger holds does not count."""
+    with contextlib.suppress(OSError):  # Asking about a child costs a tenth of reading /proc.
+        if os.waitid(os.P_PID, pid, os.WSTOPPED | os.WNOHANG | os.WNOWAIT) is None:
+            return False
     stat = read_stat(pid)
     return stat is not None and stat.state == "T"
 

@@ -93,6 +93,7 @@ class Encoder:
         self.duty: Duty | None = None
         """This host's work under the current placement."""
         self._ended = threading.Event()
+        self._is_current = False  # The newest step has its parity, so only a change can bring work.
         self._spared: tuple[int, float] = -1, 0.0
         self.counters = EncodeCounters()
         self.error = ""
@@ -113,6 +114,7 @@ class Encoder:
         """Protect successive steps until stop() is called."""
         while not self._ended.is_set():
             seen = self._changes.count
+            self._is_current = False
             try:
                 busy = self._turn()
             except LOST as error:
@@ -122,7 +124,7 @@ class Encoder:
                 busy = False
                 self._ended.wait(self._options.retry_s / 10)
             if not busy:
-                self._changes.wait(seen, self._options.retry_s)
+                self._changes.wait(seen, self._options.poll_s if self._is_current else self._options.retry_s)
 
     # ---- choosing a step--------------------------------------------------------------------------------
 
@@ -218,6 +220,7 @@ class Encoder:
             return False
         sealed = {slot: one for slot, (_, _, one) in records.items()}
         if self._store.matches(number, step, sealed):
+            self._is_current = True
             return False
         if self._store.open_step()[0] != step and self._spare(step, held):
             return False

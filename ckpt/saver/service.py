@@ -77,7 +77,7 @@ BEAT_S: Final = 0.5
 WATCH_S: Final = 0.2
 """How long a change of the shared page may go unnoticed."""
 QUIET_S: Final = 3.0
-"""After this long without a new snapshot, the saver asks for changes only every `rest_s`."""
+"""After this long without a new snapshot, a change of that page may go unnoticed for `rest_s`."""
 RECONNECT_S: Final = 5.0
 """The job is considered over after this long without a snapshot manager. The agent restarts one in milliseconds."""
 RETRY_S: Final = 0.1
@@ -124,7 +124,7 @@ class Options:
 class Saver:
     """The checkpoint saver of a single host. Uses a main thread and a heartbeat thread."""
 
-    rest_s = 1.0
+    rest_s = 3.0
     _leads = True
 
     def __init__(
@@ -195,12 +195,12 @@ class Saver:
             since, changed_s = 0, time.monotonic()
             while not self._stopping.is_set() and self._page.trainer <= self._options.trainer:
                 quiet = time.monotonic() - changed_s > QUIET_S
-                if quiet and self._stopping.wait(self.rest_s):
-                    break
                 try:
                     self._need_client()
                     self._watcher = self._watcher or self._connect()
-                    version, buffers = self._watcher.watch(since, 0.0 if quiet else WATCH_S)
+                    if self._stopping.is_set():  # stop() may have come before this connection.
+                        break
+                    version, buffers = self._watcher.watch(since, self.rest_s if quiet else WATCH_S)
                 except PeerLost:
                     if not self._reconnect():
                         return False

@@ -16,13 +16,20 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Final
 
 Call = Callable[[], Any]
+GRID_S: Final = 0.5
+"""Long waits end at multiples of this, so that all periodic work shares one wake-up."""
+
+
+def due_at(now_s: float, seconds: float) -> float:
+    """When a wait ends. One of GRID_S or longer ends early by less than that, at a multiple of it."""
+    return now_s + seconds if seconds < GRID_S else (now_s + seconds) // GRID_S * GRID_S
 
 
 class Loop:
-    """The event loop. Call `watch`, `unwatch`, `rest` and `later` only from callbacks or before `start`."""
+    """The event loop. Call `watch`, `unwatch`, `rest`, `later` and `repeat` only from callbacks or before `start`."""
 
     def __init__(self, on_crash: Callable[[BaseException], None]) -> None:
         self._on_crash = on_crash
@@ -70,11 +77,20 @@ class Loop:
 
     def rest(self, seconds: float) -> None:
         """Skip the ticks of the next `seconds`, unless a descriptor becomes readable or a call is posted."""
-        self._rest_until = time.monotonic() + seconds
+        self._rest_until = due_at(time.monotonic(), seconds)
 
     def later(self, seconds: float, call: Call) -> None:
         """Run `call` once, after `seconds`."""
         heapq.heappush(self._timers, (time.monotonic() + seconds, next(self._order), call))
+
+    def repeat(self, seconds: float, call: Call) -> None:
+        """Run `call` at about this interval, beside the tick."""
+
+        def run() -> None:
+            self.repeat(seconds, call)
+            call()
+
+        heapq.heappush(self._timers, (due_at(time.monotonic(), seconds), next(self._order), run))
 
     def watch(self, descriptor: int, call: Call) -> None:
         """Run `call` whenever the descriptor is readable."""

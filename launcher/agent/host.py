@@ -97,6 +97,7 @@ class HostServices:
         label += f"-{secrets.token_hex(3)}" if site.index < 0 else ""
         self._first_leader = bootstrap.coordinator if bootstrap is not None else ""
         self._cut_off = False
+        self._trained_s = time.monotonic()
         self.endings: set[Ending] = set()
         """How the script has ended on other hosts, according to their farewell messages."""
         daemons = HostDaemons(
@@ -326,7 +327,7 @@ class HostServices:
         supervisor.held = daemons.manager.held
         supervisor.spawner.on_started = daemons.manager.rank_started
         daemons.manager.ranks = supervisor.pids
-        daemons.coordinator.is_heard = lambda address: self.session.hears(address)
+        daemons.coordinator.hears = lambda address: self.session.hears(address)
         daemons.coordinator.on_moved = self._on_own_coordinator_restarted
 
     def _start_standbys(self, supervisor: Supervisor) -> None:
@@ -376,9 +377,9 @@ class HostServices:
         self.session.start(self._first_leader)
         parts.desk = Desk(self._desk_folders, self._reply)
         parts.desk.start()
-        parts.loop.later(1.0, self._restore_directory)
+        parts.loop.repeat(1.0, self._restore_directory)
         if self.site.several:
-            parts.loop.later(DUTY_S, partial(self._pass_save_duty, time.monotonic()))
+            parts.loop.repeat(DUTY_S, self._pass_save_duty)
         parts.loop.start()
 
     # ---- requests from other machines (the desk's thread) ---------------------------------------------
@@ -401,23 +402,22 @@ class HostServices:
     # ---- callbacks (loop thread) ----------------------------------------------------------------------
 
     def _restore_directory(self) -> None:
-        self._parts.daemons.restore_directory()
         if not self.shutdown.closed:
-            self._parts.loop.later(1.0, self._restore_directory)
+            self._parts.daemons.restore_directory()
 
-    def _pass_save_duty(self, since_s: float) -> None:
+    def _pass_save_duty(self) -> None:
         """Have the saver save a job that lacks hosts, once the ranks have snapshotted their last step."""
         duty = self.session.save_duty()
         saver = self._parts.daemons.saver
         if duty.trains:
-            since_s = time.monotonic()
+            self._trained_s = time.monotonic()
             duty = SaveDuty.STOPPING if self.shutdown.awaits_ranks else duty
         if self._parts.daemons.parity_service is None and not duty.trains:
             duty = SaveDuty.NONE  # Nothing can be decoded.
-        is_early = duty is SaveDuty.WAITING and self.supervisor.awaits_last_snapshot(time.monotonic() - since_s)
+        waited_s = time.monotonic() - self._trained_s
+        is_early = duty is SaveDuty.WAITING and self.supervisor.awaits_last_snapshot(waited_s)
         if saver is not None and not is_early:
             saver.set_duty(duty)
-        self._parts.loop.later(DUTY_S, partial(self._pass_save_duty, since_s))
 
     def _on_probe(self, message: str) -> None:
         for ending in ("finished", "failed"):

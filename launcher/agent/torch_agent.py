@@ -204,6 +204,8 @@ class HoldfastAgent(LocalElasticAgent):
                 if host.site.several and not self._left_rendezvous:
                     self._left_rendezvous = True
                     self._leave_rendezvous()
+                elif self._local_run.local and not host.site.several:  # No other host could need its heartbeats.
+                    self._handler.detach()
                 return RunResult(state=WorkerState.HEALTHY)
             if view.managed:
                 self._remaining_restarts = 0  # replacements have taken the place of torch's restarts

@@ -278,6 +278,8 @@ class StandbyPool:
         self._control: socket.socket | None = None
         self._starts = 0
         self._is_postponed = False
+        self._stopped: set[int] = set()  # at the last check
+        self.loop.repeat(STOPPED_S, self._kill_stopped)
         self._warm = False
         self._pending: list[Standby] = []
         self._ready: deque[Standby] = deque()
@@ -338,7 +340,6 @@ class StandbyPool:
         self._starts += 1
         self._control = self._fork_server.control
         self.loop.watch(self._control.fileno(), self._on_fork_server)
-        self.loop.later(STOPPED_S, partial(self._kill_stopped, self._control, set()))
         self.refill(at_least=len(self._ready) + 1)  # even if the pool is full: only a fork shows that it is warm
 
     def postpone(self) -> None:
@@ -352,10 +353,14 @@ class StandbyPool:
             self._is_postponed = False
             self._restart()
 
+    def missing(self, at_least: int) -> int:
+        """How many standbys refill() would request."""
+        there = [standby for standby in (*self._ready, *self._pending) if standby.lessons == self._lessons]
+        return max(0, max(self.target, at_least) - len(there))
+
     def refill(self, at_least: int = 0) -> None:
         """Request enough standbys to reach the target, or `at_least` if that is higher."""
-        there = [standby for standby in (*self._ready, *self._pending) if standby.lessons == self._lessons]
-        for _ in range(max(self.target, at_least) - len(there)):
+        for _ in range(self.missing(at_least)):
             if self._control is None:
                 return
             ours, theirs = socket.socketpair()
@@ -450,16 +455,14 @@ class StandbyPool:
         self._serve_claim()
         self.on_change()
 
-    def _kill_stopped(self, control: socket.socket, before: set[int]) -> None:
+    def _kill_stopped(self) -> None:
         """Kill a stopped fork server or standby, so that it is replaced before a recovery waits for it."""
-        if control is not self._control:
-            return
-        stopped = set(filter(is_stopped, self.pids))
-        for pid in stopped & before:
+        stopped = set(filter(is_stopped, self.pids if self._control is not None else ()))
+        for pid in stopped & self._stopped:
             job_log.warning(f"the fork server or one of its standbys is stopped (process {pid}); killing it")
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
-        self.loop.later(STOPPED_S, partial(self._kill_stopped, control, stopped))
+        self._stopped = stopped
 
     def _on_fork_server(self) -> None:
         assert self._control is not None

@@ -22,6 +22,8 @@ from holdfast.proto.slow_storage import paused_s
 from ...processes import ProcStat, children, read_stat
 
 LOOK_NS: Final = 1_000_000_000
+WORKING_LOOK_NS: Final = 4_000_000_000
+"""The longest interval between the checks of a process that keeps working, as in an evaluation."""
 BUSY: Final = 0.05
 """The fraction of a core that counts as busy. Threads that only contend for the GIL use 1 or 2 %."""
 WRITTEN_BYTES: Final = 32 << 10
@@ -119,7 +121,8 @@ class Signs:
     def look(self, clock_ns: int, thread: int, *, gil_is_held: bool) -> None:
         """Check again, unless the last check was too recent. `thread` is the id of the training thread."""
         passed_ns = clock_ns - self._looked_ns
-        if passed_ns < LOOK_NS:
+        is_working = self._worked_ns == self._looked_ns and not gil_is_held
+        if passed_ns < max(LOOK_NS, min(WORKING_LOOK_NS, (self._looked_ns - self.since_ns) // 4) * is_working):
             return
         family = _family(self.pid)
         ticks = sum(stat.ticks for stat in family.values())

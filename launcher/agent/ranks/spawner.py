@@ -347,7 +347,9 @@ class Spawner:
 
     def refill(self) -> None:
         """Refill the standby pool, unless refills are postponed."""
-        if self._replaced is None and self.pool is not None and self.pool.warm and has_descriptors():
+        if self._replaced is not None or self.pool is None or not self.pool.warm:
+            return
+        if self.pool.missing(self.at_once()) and has_descriptors():
             self.pool.refill(at_least=self.at_once())
 
     def close(self) -> None:

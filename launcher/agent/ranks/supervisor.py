@@ -114,7 +114,7 @@ class Supervisor:
         """Open the agent socket before the loop starts. `daemon_pids` returns children that must not be reaped."""
         self._processes.daemon_pids = daemon_pids
         self._link.listen(name)
-        self._loop.later(HOUSEKEEPING_S, self._housekeep)
+        self._loop.repeat(HOUSEKEEPING_S, self._housekeep)
 
     def several_hosts(self, fence_s: float) -> None:
         """Declare a multi-host job: the coordinator ends it, and the ranks are killed after `fence_s` without one."""
@@ -416,7 +416,6 @@ class Supervisor:
                 self.status.changing.set()
 
     def _housekeep(self) -> None:
-        self._loop.later(HOUSEKEEPING_S, self._housekeep)
         self._processes.reap()
         if not self._frozen:
             self.spawner.refill()

@@ -35,7 +35,8 @@ class AgentRendezvous:
 
     def detach(self) -> None:
         """Stop contacting the store, both for heartbeats and when torchrun exits."""
-        stop_heartbeats(self._handler)
+        if not self._is_detached:
+            stop_heartbeats(self._handler)
         self._is_detached = True
 
     def shutdown(self) -> bool:

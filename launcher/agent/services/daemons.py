@@ -76,7 +76,7 @@ class Coordinator(Service):
         self.address = ""
         self.on_moved: Callable[[str], None] = lambda address: None
         """Called with the address of a restarted coordinator."""
-        self.is_heard: Callable[[str], bool] = lambda address: False
+        self.hears: Callable[[str], bool] = lambda address: False
         """Whether the agent receives heartbeats from that address."""
         self._client: ControlClient | None = None  # kept open, because a TLS handshake costs more than the request
         self._bind = bind
@@ -97,10 +97,12 @@ class Coordinator(Service):
             self._bind = self._bind.rpartition(":")[0] + ":0"
         return False
 
+    def is_heard(self) -> bool:
+        """Whether it sends heartbeats as the leader."""
+        return self.hears(self.address)
+
     def answers(self) -> bool:
-        """Whether it sends heartbeats as the leader, or else answers a status request."""
-        if self.is_heard(self.address):
-            return True
+        """Whether it answers a status request."""
         self._client = self._client or ControlClient(self.address, self.here.token)
         try:
             self._client.status(1.0)

@@ -86,9 +86,13 @@ class Service:
         """Called when it has exited. Return True if that was expected, to restart it at once and silently."""
         return False
 
+    def is_heard(self) -> bool:
+        """Whether a process that is not stopped is known to be healthy without a request (a dedicated thread)."""
+        return False
+
     def answers(self) -> bool:
-        """Run a health check: by default, that the process is not stopped. Called from a dedicated thread."""
-        return not is_stopped(self.child.pid)
+        """Run a health check, in the same thread. By default it suffices that the process is not stopped."""
+        return True
 
     def close(self) -> None:
         """Stop the daemon at the end of the job (any thread, after the loop has stopped)."""
@@ -307,8 +311,9 @@ class Child:
             asked_s = time.monotonic()
             stopped = is_stopped(watched)
             patience_s = self._service.patience_s if self._is_up or stopped else START_DEADLINE_S
+            is_heard = not stopped and self._service.is_heard()
             # Without a free descriptor the check cannot run, so its failure would mean nothing.
-            if not has_descriptors() or (not stopped and self._service.answers()) or self.pid != watched:
+            if is_heard or not has_descriptors() or (not stopped and self._service.answers()) or self.pid != watched:
                 answered_s, watched = time.monotonic(), self.pid
                 continue
             if asked_s - answered_s < patience_s or not watched or self._ending.is_set():

@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Final
 
 from holdfast.proto import env
-from holdfast.proto.lease import COMMIT, PAGE_BYTES, RING, SCALAR, VALUES, LeasePage, Word
+from holdfast.proto.lease import COMMIT, PAGE_BYTES, RING, SCALAR, SCALAR_RING, VALUES, LeasePage, Word
 from holdfast.proto.log import job_log, without_secrets
 from holdfast.proto.slow_storage import StorageQueue, paused_s
 
@@ -39,10 +39,10 @@ from ..ranks.watcher import Slot, SlotState
 STEPS_S: Final = 0.1
 """The shortest interval at which the ring is emptied: enough for 2,500 steps a second."""
 STATE_S: Final = 0.5
-FAST_STEPS_S: Final = 1.0
-"""The longest interval for steps that are shorter than this."""
-SLOW_STEPS_S: Final = 3.0
-"""The longest interval. Steps that are longer than FAST_STEPS_S are recorded one at a time."""
+YOUNG_S: Final = 60.0
+YOUNG_PAUSE_S: Final = 1.0
+"""The longest interval in a job's first YOUNG_S, unless its steps are longer."""
+LONGEST_PAUSE_S: Final = 3.0
 USUAL_ENTRIES: Final = RING // 8
 """How far the ring may fill in an interval. The rest is for steps that become faster."""
 STATES_PER_S: Final = 32
@@ -54,10 +54,11 @@ SLOW_S: Final = 5.0
 """A pause of the storage is reported after this long."""
 
 
-def next_pause_s(pause_s: float, *, commits: int, step_s: float) -> float:
+def next_pause_s(pause_s: float, *, commits: int, step_s: float, age_s: float) -> float:
     """Return the interval after one of `pause_s` in which the ring got that many commits. The last took `step_s`."""
-    by_rate = min(FAST_STEPS_S, pause_s * min(2.0, USUAL_ENTRIES / commits)) if commits and step_s else 0.0
-    return min(SLOW_STEPS_S, max(STEPS_S, step_s, by_rate))
+    most_s = YOUNG_PAUSE_S if age_s < YOUNG_S else LONGEST_PAUSE_S
+    by_rate = pause_s * min(2.0, USUAL_ENTRIES / commits) if commits else pause_s
+    return min(LONGEST_PAUSE_S, max(STEPS_S, step_s, min(most_s, by_rate) if step_s else 0.0))
 
 
 @dataclass(slots=True)
@@ -120,6 +121,7 @@ class Recorder:
         self._new: deque[_Followed] = deque()
         self._ranks: dict[int, _Followed] = {}
         self._state_due = 0.0
+        self._began_s = time.monotonic()
         self._pause_s = STEPS_S
         self._outcome = ""
         self._stop_time: float | None = None
@@ -185,7 +187,10 @@ class Recorder:
         if not any(one.is_recorded for one in self._ranks.values()):  # This host has no ring to empty.
             step_s = max(step_s, STATE_S)
         commits = sum(len(taken.commits) for taken in entries) // COMMIT.size
-        self._pause_s = next_pause_s(self._pause_s, commits=commits, step_s=step_s)
+        scalars = sum(len(taken.scalars) for taken in entries) // SCALAR.size
+        commits = max(commits, scalars * RING // SCALAR_RING)  # whichever ring fills faster
+        age_s = time.monotonic() - self._began_s
+        self._pause_s = next_pause_s(self._pause_s, commits=commits, step_s=step_s, age_s=age_s)
 
     def _warn(self, error: OSError | str) -> None:
         if not self._warned:

@@ -20,7 +20,7 @@ from holdfast.proto.recovery.save_duty import SaveDuty
     ],
 )
 def test_the_saver_looks_for_silent_hosts_before_the_ranks_of_a_stopped_host_have_exited(stopped, of_job, expected):
-    host = MagicMock()
+    host = MagicMock(_trained_s=0.0)
     parts = host._parts
     parts.daemons.saving.grace_s = 20.0
     parts.daemons.stop_s.return_value = 20.0
@@ -28,5 +28,5 @@ def test_the_saver_looks_for_silent_hosts_before_the_ranks_of_a_stopped_host_hav
     host.session.save_duty.return_value = of_job
     host.shutdown = HostShutdown("job", MagicMock(end_time=math.inf), MagicMock(), parts)
     host.shutdown.settle(signal.SIGTERM, stopped=stopped)
-    HostServices._pass_save_duty(host, 0.0)
+    HostServices._pass_save_duty(host)
     parts.daemons.saver.set_duty.assert_called_once_with(expected)

@@ -262,7 +262,9 @@ def test_a_postponed_fork_server_starts_once_with_the_ranks_modules(fork_server,
     started = []
     timers = []
     monkeypatch.setattr(standby, "ForkServer", lambda *given: started.append(given[3]) or fork_server)
-    loop = SimpleNamespace(later=lambda delay_s, call: timers.append(call), watch=lambda *_: None)
+    loop = SimpleNamespace(
+        later=lambda delay_s, call: timers.append(call), watch=lambda *_: None, repeat=lambda *_: None
+    )
     spawner = Spawner()
     spawner.pool = StandbyPool(loop, target=1, preload=(), environment={}, on_ready=id, on_change=tuple)
     spawner.programs[0] = Program(

@@ -198,7 +198,7 @@ def test_the_pool_is_refilled_for_the_next_recovery_once_this_one_has_caught_up(
     idle: Any = SimpleNamespace()
     supervisor, asked = Supervisor(idle, idle, options, "here"), list[int]()
     supervisor.replacer.policy, spawner = policy, supervisor.spawner
-    spawner.pool = SimpleNamespace(warm=True, refill=lambda at_least: asked.append(at_least))
+    spawner.pool = SimpleNamespace(warm=True, missing=int, refill=lambda at_least: asked.append(at_least))
     lease = LeasePage(memoryview(bytearray(PAGE_BYTES)))
     slot: Any = SimpleNamespace(state=SlotState.RUNNING, page=SimpleNamespace(lease=lease))
     supervisor.watcher.slots = dict.fromkeys(range(3), slot)

@@ -185,6 +185,23 @@ def test_a_process_in_an_untimed_wait_is_idle(started: Callable[..., subprocess.
     assert (signs.rest_ns, signs.halted, signs.debugged) == (2 * S, False, False)
 
 
+def test_only_a_process_that_keeps_working_is_checked_less_often(monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = [0]
+    looks = []
+
+    def family(pid: int) -> dict[int, Any]:
+        looks.append(clock[0])
+        return {pid: SimpleNamespace(ticks=1000 * min(clock[0], 30), state="S")}
+
+    monkeypatch.setattr("holdfast.launcher.agent.ranks.activity._family", family)
+    signs = Signs(os.getpid(), 0)
+    monkeypatch.setattr("holdfast.launcher.agent.ranks.activity._written_bytes", lambda pid: 0)
+    for clock[0] in range(1, 40):
+        signs.look(clock[0] * S, os.getpid(), gil_is_held=False)
+    assert looks == [1, 2, 3, 4, 5, 7, 9, 12, 15, 19, 23, 27, 31, 35, 36, 37, 38, 39]
+    assert signs.unworked_ns == 8 * S
+
+
 def test_no_process_is_idle_while_its_agent_waits_for_storage(started: Callable[..., subprocess.Popen[bytes]]) -> None:
     answer = threading.Event()
     StorageQueue().submit(answer.wait)

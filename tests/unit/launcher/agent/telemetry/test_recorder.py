@@ -84,16 +84,19 @@ def test_a_live_reader_waits_for_a_loss_that_another_host_records_later(tmp_path
 
 
 @pytest.mark.parametrize(
-    ("step_s", "expected_s"), [(0.001, 0.1), (0.01, 0.32), (0.1, 1.0), (2.0, 2.0), (60.0, 3.0)], ids=str
+    ("step_s", "age_s", "expected_s"),
+    [(0.001, 99, 0.1), (0.01, 99, 0.32), (0.1, 9, 1.0), (0.1, 99, 3.0), (2.0, 9, 2.0), (60.0, 99, 3.0)],
+    ids=str,
 )
-def test_the_recorder_wakes_as_seldom_as_the_ring_allows(step_s: float, expected_s: float) -> None:
+def test_the_recorder_wakes_as_seldom_as_the_ring_allows(step_s: float, age_s: float, expected_s: float) -> None:
     pause_s = 0.1
     for _ in range(20):
         commits = round(pause_s / step_s)
         assert commits < RING
-        pause_s = next_pause_s(pause_s, commits=commits, step_s=step_s)
+        pause_s = next_pause_s(pause_s, commits=commits, step_s=step_s, age_s=age_s)
     assert pause_s == pytest.approx(expected_s, rel=0.05)
-    assert next_pause_s(pause_s, commits=1, step_s=0.0) == 0.1, "the steps after a recovery may have any length"
+    assert next_pause_s(pause_s, commits=0, step_s=step_s, age_s=age_s) == pause_s, "in an evaluation"
+    assert next_pause_s(pause_s, commits=1, step_s=0.0, age_s=age_s) == 0.1, "new steps may have any length"
 
 
 def test_the_monitor_thread_wakes_twice_a_second_once_short_steps_are_steady() -> None:

@@ -618,6 +618,9 @@ def test_the_first_step_does_not_wait_for_large_buffers_and_still_gets_its_snaps
     snapshotter.resumed(0, partition=0, suspect_step=0)
     manager = snapshots.arenas.connect()
     wait_for(lambda: len(manager.list()) == 2 * has_spare_core, 60, "the buffers")
+    with monkeypatch.context() as patch:
+        patch.setattr(snapshots.schedule, "auto", True)
+        assert snapshots.first_step > writer.TRIAL_STEPS, "after a failure until then, the job may start again"
     script.train(1)
     snapshotter.commit(1)
     snapshotter.wait_before_update()
