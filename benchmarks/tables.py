@@ -11,7 +11,7 @@ from holdfast.launcher.cli.bench import command_of
 
 PAGE = "docs/performance.md"
 NAMES = {
-    **{"ddp": "DDP", "fsdp2": "FSDP2", "dcp": "asynchronous DCP", "holdfast": "Holdfast"},
+    **{"ddp": "DDP", "fsdp2": "FSDP2", "dcp": "DCP", "holdfast": "Holdfast"},
     **{"protect": "`protect()`", "lightning": "Lightning", "trainer": "`Trainer`"},
 }
 Table = list[Sequence[object]]
@@ -21,7 +21,7 @@ Table = list[Sequence[object]]
 def costs(run: Sequence[Line]) -> Table:
     columns = ("checkpoint", "first", "restart", "snapshot", "step", "control")
     rows = [[_job(line, "system"), *(line.get(name, "") for name in columns)] for line in run if "costs" in line]
-    return [["job", "checkpoint", "the first", "restart", "snapshot", "CPU per step", "no save"], *rows]
+    return [["job", "checkpoint", "first", "restart", "snapshot", "step", "control"], *rows]
 
 
 def lost_time(run: Sequence[Line]) -> Table:

@@ -75,7 +75,7 @@ class Setup:
     model: str
     layout: str = "ddp"
     allocator: str = "retained"
-    saves: int = 3
+    saves: int = 2
     """The recurring ones of each kind."""
     mtbf: str = ""
     after: int = 0
@@ -234,8 +234,8 @@ def measure_holdfast(setup: Setup, agent_ms: float) -> tuple[Protected, Line, se
 def lost_time(layout: str, own: Protected, baselines: Mapping[str, Baseline]) -> Iterator[Line]:
     """The table's rows: the best baseline's lost time, and Holdfast's with its ratio to that."""
     best = {name: min(baseline.lost(mtbf_s) for baseline in baselines.values()) for name, mtbf_s in RATES.items()}
-    yield {"layout": layout, "side": "the best baseline", **{name: _percent(lost) for name, lost in best.items()}}
-    for side, loses_host in (("Holdfast, killed ranks", False), ("Holdfast, a lost only host", True)):
+    yield {"layout": layout, "side": "torchrun", **{name: _percent(lost) for name, lost in best.items()}}
+    for side, loses_host in (("killed ranks", False), ("lost host", True)):
         lost = {name: own.lost(mtbf_s, loses_host=loses_host) for name, mtbf_s in RATES.items()}
         cells = {name: f"{_percent(lost[name])} ({lost[name] / best[name]:.2f})" for name in RATES}
         yield {"layout": layout, "side": side, **cells}
@@ -257,7 +257,7 @@ def _cost_line(layout: str, system: str, costs: Baseline | Protected, raw: Line)
 
 @row(
     option("--only", nargs="+", choices=BASELINES, default=list(BASELINES)),
-    option("--saves", type=int, choices=range(1, 100), metavar="N", default=3, help="after the first (default 3)"),
+    option("--saves", type=int, choices=range(1, 100), metavar="N", default=2, help="after the first (default 2)"),
     option("--mtbf", default="", metavar="DURATION", help="for the launch in which Holdfast's steps are measured"),
     option("--after", type=int, default=0, metavar="N", help="the fewest steps that the same launch takes before that"),
     option("--allocator", choices=ALLOCATORS, default="retained", help="on all sides (default %(default)s)"),
