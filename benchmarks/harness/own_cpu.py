@@ -201,11 +201,12 @@ def request(folder: Path, first: int, last: int) -> None:
 
 
 def read(folder: Path, ranks: int) -> dict[str, Any]:
-    """The milliseconds of a step, as means over the ranks, which share the daemons. Empty until all have reported."""
+    """The milliseconds of a step, as means over the ranks, which share the daemons. Empty except once, at the end."""
     reports = [json.loads(path.read_text()) for path in folder.glob("cpu-*.json")]
     if len(reports) < ranks:
         return {}
-    (folder / REQUEST).unlink(missing_ok=True)  # A later process may repeat those steps.
+    for path in (folder / REQUEST, *folder.glob("cpu-*.json")):  # A later process may repeat those steps.
+        path.unlink()
     steps = len(reports[0]["totals_s"]) - 1
     pids = {str(report["pid"]) for report in reports}
 

@@ -1,6 +1,6 @@
 """Measure what protection, saves and failures cost a fine-tune, and compute the time that a long job loses.
 
-    holdfast bench lost_time job       about ten minutes on an idle machine, 14 GB of memory and 10 GB in TMPDIR
+    holdfast bench lost_time job       about 13 minutes on an idle machine, 14 GB of memory and 10 GB in TMPDIR
 
 An unmodified transformers script fine-tunes SmolLM2-135M on two ranks, with DDP and with FSDP2. The jobs run one after
 another, and each cost is what some steps take beyond the quiet ones beside them:
@@ -8,7 +8,8 @@ another, and each cost is what some steps take beyond the quiet ones beside them
     dcp            torchrun with asynchronous DCP: a save that does not happen, as a control; saves; a killed rank
     transformers   torchrun with transformers' blocking saves, for DDP: saves; a killed rank
     holdfast       snapshots and checkpoints at short, fixed intervals; then the loss of all processes, and the README's
-                   command: its CPU time in steps without a snapshot (harness/own_cpu.py); a killed rank
+                   command: the CPU time (harness/own_cpu.py) of steps that a replica could save; a killed rank; the
+                   CPU time of steps that are only counted
 
 Each process's first save counts once for each failure, and only the later ones count for each interval. The run shows
 whether a replica saves the last step. job_times.py computes the lost time for a job so long that its start does not
@@ -65,7 +66,10 @@ WINDOWS = {"dcp": 5, "transformers": 2, "checkpoint": 5, "snapshot": 2}
 QUIET_STEPS = 2
 CHECKED_STEPS = 14
 """Holdfast's start-up checks are over after this many steps of a process."""
-CPU_STEPS = 6
+TRIAL_STEPS = 64
+"""A process defers this many steps, so that a replica can save them. With rare failures, it then only counts steps."""
+DEFERRED_STEPS = 6
+COUNTED_STEPS = 8
 SHORTEST_AUTO = 16
 """The automatic interval is taken to be a multiple of this, so that the steps in between have no snapshot."""
 
@@ -77,8 +81,7 @@ class Setup:
     allocator: str = "retained"
     saves: int = 2
     """The recurring ones of each kind."""
-    mtbf: str = ""
-    after: int = 0
+    is_short: bool = False
 
     def command(self, launcher: Sequence[object], *arguments: object) -> list[str]:
         sharded = ["--fsdp2"] if self.layout == "fsdp2" else []
@@ -195,21 +198,29 @@ def _measure_saves(run: Run, count: int) -> tuple[Line, int]:
     return costs, max(writes)
 
 
+def _measure_steps(run: Run, count: int) -> tuple[int, Line]:
+    """Measure the next steps that no snapshot is near, nor a kill after them. Returns the step before them too."""
+    first = run.steps()[-1]["step"] + 2 + own_cpu.LEAD_STEPS
+    while not 2 <= first % SHORTEST_AUTO <= SHORTEST_AUTO - count - 4:
+        first += 1
+    own_cpu.request(run.folder, first, first + count)
+    return first, run.wait(lambda: own_cpu.read(run.folder, RANKS))
+
+
 def measure_holdfast(setup: Setup, agent_ms: float) -> tuple[Protected, Line, set[tuple[int, float]]]:
     """Like measure_baseline(). `agent_ms` is the CPU time that torchrun takes from a step."""
     with Run(setup) as run:
         saves, resumed = _measure_saves(run, setup.saves)
-        expected = ("--mtbf", setup.mtbf) if setup.mtbf else ()
-        run.launch((*HOLDFAST_RUN, *RECOMMENDED, *expected))
-        run.reach(resumed + max(CHECKED_STEPS, setup.after))
+        run.launch((*HOLDFAST_RUN, *RECOMMENDED, "--mtbf", max(RATES.values())))
+        run.reach(resumed + CHECKED_STEPS)
         run.wait(lambda: run.events("snapshot_interval") and has_standby(run))  # Both may be postponed.
-        first = run.steps()[-1]["step"] + 2 + own_cpu.LEAD_STEPS
-        while not 2 <= first % SHORTEST_AUTO <= SHORTEST_AUTO - CPU_STEPS - 4:  # The kill follows these steps.
-            first += 1
-        own_cpu.request(run.folder, first, first + CPU_STEPS)
-        cpu = run.wait(lambda: own_cpu.read(run.folder, RANKS))
+        first, cpu = _measure_steps(run, DEFERRED_STEPS)
         killed_s = run.kill_rank()
         _, steps, restarted = run.logs()
+        counted = cpu
+        if not setup.is_short:
+            run.reach(restarted[0].number + TRIAL_STEPS + 2)
+            _, counted = _measure_steps(run, COUNTED_STEPS)
         step_s = typical_s(steps)
         seconds = durations(steps)
         profiled_s = sum(seconds[first - earlier] - step_s for earlier in range(own_cpu.LEAD_STEPS))
@@ -218,17 +229,15 @@ def measure_holdfast(setup: Setup, agent_ms: float) -> tuple[Protected, Line, se
         costs = Protected(
             **saves,
             cpu_s=round(max(0.0, cpu["total_ms"] - agent_ms) / 1e3, 6),
+            counted_cpu_s=round(max(0.0, counted["total_ms"] - agent_ms) / 1e3, 6),
             restart_s=round(restart_s(restarted[:RESTART_STEPS], killed_s, step_s) + max(0.0, checks_s), 3),
             relaunch_s=round(restart_s(steps, run.launched_s, step_s) - profiled_s, 3),
             is_saved_by_replica=repeated <= 1,
             repeated=repeated if repeated <= 1 else 0,
             updating=round(fmean(step.update_s for step in steps[RESTART_STEPS:]) / step_s, 3),
         )
-        return (
-            costs,
-            {"cpu": cpu, "every": [event["every"] for event in run.events("snapshot_interval")]},
-            run.weights(),
-        )
+        every = [event["every"] for event in run.events("snapshot_interval")]
+        return costs, {"cpu": cpu, "counted": counted, "every": every}, run.weights()
 
 
 def lost_time(layout: str, own: Protected, baselines: Mapping[str, Baseline]) -> Iterator[Line]:
@@ -249,7 +258,10 @@ def _cost_line(layout: str, system: str, costs: Baseline | Protected, raw: Line)
     line = {"layout": layout, "system": system, "checkpoint": f"{costs.save_s:.1f} s"}
     line |= {"first": f"{costs.saves_s[0]:.1f} s", "restart": f"{costs.restart_s:.1f} s"}
     if isinstance(costs, Protected):
-        line |= {"snapshot": f"{recurring_s(costs.snapshots_s):.2f} s", "step": f"{costs.cpu_s * 1e3:.1f} ms"}
+        line |= {
+            "snapshot": f"{recurring_s(costs.snapshots_s):.2f} s",
+            "step": f"{costs.counted_cpu_s * 1e3:.1f}; {costs.cpu_s * 1e3:.1f} ms",
+        }
     else:
         line["control"] = f"{raw['control_s']:.2f} s"
     return line | {"costs": vars(costs), "raw": raw}
@@ -258,14 +270,13 @@ def _cost_line(layout: str, system: str, costs: Baseline | Protected, raw: Line)
 @row(
     option("--only", nargs="+", choices=BASELINES, default=list(BASELINES)),
     option("--saves", type=int, choices=range(1, 100), metavar="N", default=2, help="after the first (default 2)"),
-    option("--mtbf", default="", metavar="DURATION", help="for the launch in which Holdfast's steps are measured"),
-    option("--after", type=int, default=0, metavar="N", help="the fewest steps that the same launch takes before that"),
+    option("--short", action="store_true", help="save three minutes, and charge every step as a deferred one"),
     option("--allocator", choices=ALLOCATORS, default="retained", help="on all sides (default %(default)s)"),
     option("--model", default=MODEL, help="a name or a folder (default %(default)s)"),
 )
 def main(arguments: argparse.Namespace) -> Iterator[Line]:
     require("transformers", "this benchmark")
-    options = {name: getattr(arguments, name) for name in ("allocator", "saves", "mtbf", "after")}
+    options = {"allocator": arguments.allocator, "saves": arguments.saves, "is_short": arguments.short}
     for layout in arguments.only:
         setup = Setup(model=model_folder(arguments.model), layout=layout, **options)
         measured = {system: measure_baseline(setup, system) for system in BASELINES[layout]}

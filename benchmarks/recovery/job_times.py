@@ -107,7 +107,8 @@ class Protected:
 
     step_s: float
     cpu_s: float
-    """Its share of a step without a snapshot, beyond that of torchrun's agent."""
+    counted_cpu_s: float
+    """Its share of a deferred step and of one that is only counted, beyond that of torchrun's agent."""
     snapshots_s: Sequence[float]
     saves_s: Sequence[float]
     """Of the checkpoints, each with its snapshot."""
@@ -126,28 +127,34 @@ class Protected:
         """Whatever the noise, a checkpoint costs at least its snapshot."""
         return max(recurring_s(self.saves_s), recurring_s(self.snapshots_s))
 
-    def returning(self) -> float:
+    def choice(self, rate: float) -> tuple[float, float]:
+        """The CPU time of a step, and the fraction of the failures that return to a snapshot."""
         replicated = self.is_saved_by_replica
-        return interval.fallback_fraction(replicated=replicated, several_hosts=False, updating=self.updating)
-
-    def intervals_s(self, seen: interval.Tally) -> tuple[float, float]:
-        """The training between two snapshots, and between two checkpoints."""
-        rate = interval.failure_rate(interval.MTBF_S, seen.failures, seen.running_s)
-        every = interval.best_interval(self.step_s, recurring_s(self.snapshots_s), rate * self.returning())
-        losses = interval.loss_rate(interval.MTBF_S, seen, has_parity=False)
-        pause_s = interval.checkpoint_interval(self.save_s, self.write_s, losses)
-        return every * self.step_s, pause_s + self.write_s
+        returning = interval.fallback_fraction(replicated=replicated, several_hosts=False, updating=self.updating)
+        defers = interval.deferring_gains_time(
+            step_s=self.step_s,
+            record_s=self.cpu_s - self.counted_cpu_s,
+            snapshot_s=recurring_s(self.snapshots_s),
+            rate=rate,
+            returning=returning,
+        )
+        return (self.cpu_s, returning) if defers and replicated else (self.counted_cpu_s, 1.0)
 
     def lost(self, mtbf_s: float, *, loses_host: bool) -> float:
         """The share of the time, if each failure kills a rank or if each takes the only host."""
         count = round(EXPERIENCE_S / mtbf_s)
         seen = interval.Tally(running_s=count * mtbf_s, **{"losses" if loses_host else "failures": count})
-        snapshot_every_s, checkpoint_every_s = self.intervals_s(seen)
+        rate = interval.failure_rate(interval.MTBF_S, seen.failures, seen.running_s)
+        losses = interval.loss_rate(interval.MTBF_S, seen, has_parity=False)
+        cpu_s, returning = self.choice(rate)
+        snapshot_s = recurring_s(self.snapshots_s)
+        snapshot_every_s = self.step_s * interval.best_interval(self.step_s, snapshot_s, rate * returning)
+        checkpoint_every_s = self.write_s + interval.checkpoint_interval(self.save_s, self.write_s, losses)
         failure_s = one_time_s(self.snapshots_s)
         if loses_host:
             failure_s += self.relaunch_s + one_time_s(self.saves_s) + self.write_s
         else:
-            failure_s += self.restart_s + (1 - self.returning()) * (self.repeated + 0.5) * self.step_s
-        kept = _kept(snapshot_every_s, recurring_s(self.snapshots_s), 0 if loses_host else self.returning() / mtbf_s)
+            failure_s += self.restart_s + (1 - returning) * (self.repeated + 0.5) * self.step_s
+        kept = _kept(snapshot_every_s, snapshot_s, 0 if loses_host else returning / mtbf_s)
         kept *= _kept(checkpoint_every_s, self.save_s, 1 / mtbf_s if loses_host else 0)
-        return 1 - kept * math.exp(-failure_s / mtbf_s) / (1 + self.cpu_s / self.step_s)
+        return 1 - kept * math.exp(-failure_s / mtbf_s) / (1 + cpu_s / self.step_s)

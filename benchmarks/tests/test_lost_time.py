@@ -45,7 +45,8 @@ def test_the_first_save_is_not_a_recurring_cost() -> None:
 DCP = job_times.Baseline(step_s=1.0, saves_s=[7.0, 1.5], write_s=2.0, restart_s=12.5)
 OWN = job_times.Protected(
     step_s=1.0,
-    cpu_s=1e-4,
+    cpu_s=3e-4,
+    counted_cpu_s=1e-4,
     snapshots_s=[0.4, 0.4],
     saves_s=[0.5, 0.5],
     write_s=2.0,
@@ -68,9 +69,10 @@ def test_rare_failures_cost_youngs_loss_and_the_restart() -> None:
     assert OWN.lost(DAY_S, loses_host=True) == pytest.approx(lost, rel=0.02)
 
 
-def test_a_replica_that_saves_the_step_helps_after_a_kill() -> None:
+def test_a_replica_that_saves_the_step_helps_only_where_deferring_pays() -> None:
     replicated = replace(OWN, is_saved_by_replica=True)
     assert replicated.lost(DAY_S, loses_host=False) < 0.6 * OWN.lost(DAY_S, loses_host=False)
+    assert replace(replicated, cpu_s=0.01).lost(DAY_S, loses_host=False) == OWN.lost(DAY_S, loses_host=False)
 
 
 def test_the_page_gets_the_newest_run_against_its_best_baseline(tmp_path: Path) -> None:
