@@ -68,6 +68,8 @@ CHECKED_STEPS = 14
 """Holdfast's start-up checks are over after this many steps of a process."""
 TRIAL_STEPS = 64
 """A process defers this many steps, so that a replica can save them. With rare failures, it then only counts steps."""
+PREPARED_S = 60.0
+"""That decision also needs a measured snapshot, whose memory is prepared within this time."""
 DEFERRED_STEPS = 6
 COUNTED_STEPS = 8
 SHORTEST_AUTO = 16
@@ -219,7 +221,8 @@ def measure_holdfast(setup: Setup, agent_ms: float) -> tuple[Protected, Line, se
         _, steps, restarted = run.logs()
         counted = cpu
         if not setup.is_short:
-            run.reach(restarted[0].number + TRIAL_STEPS + 2)
+            run.wait(lambda: time.monotonic() > killed_s + PREPARED_S)
+            run.reach(max(restarted[0].number + TRIAL_STEPS + 2, run.steps()[-1]["step"] + RESTART_STEPS))
             _, counted = _measure_steps(run, COUNTED_STEPS)
         step_s = typical_s(steps)
         seconds = durations(steps)
