@@ -41,6 +41,7 @@ def test_a_rank_that_stops_late_is_replaced_and_a_change_between_two_snapshots_c
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
     assert ended.out == jobs.execute(tmp_path, [*torchrun, str(script), "plain"]).out != ""
     assert str(load(committed_steps(tmp_path / "run")[400])["weight"].tolist()) in ended.out
+    assert "step 400 is saved with what the next has done" in ended.err
 
 
 @pytest.mark.long

@@ -25,16 +25,6 @@ def own_frames(*, installed: bool) -> dict[str, FrameType]:
     return found
 
 
-def may_leave_loop() -> bool:
-    """Whether the caller's loop, or a generator that wraps it, can end before its iterator does."""
-    for frame in script_frames():
-        if liveness.has_exit(frame.f_code, frame.f_lasti):
-            break
-        if not frame.f_code.co_flags & inspect.CO_GENERATOR:
-            return False
-    return True
-
-
 def other_modules(frames: Iterable[FrameType]) -> dict[str, ModuleType]:
     """The program's modules whose own code none of these frames runs."""
     running = {frame.f_globals.get("__name__") for frame in frames if not _is_function(frame)}

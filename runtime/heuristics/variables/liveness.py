@@ -5,10 +5,9 @@ import functools
 import itertools
 from collections.abc import Iterable, Iterator
 from types import CodeType, FrameType
-from typing import Any, Final
+from typing import Final
 
 _ENDS: Final = ("RETURN_VALUE", "RAISE_VARARGS", "RERAISE", "JUMP_FORWARD", "JUMP_BACKWARD")
-_EXITS: Final = ("exit", "quit", "SystemExit")
 _KINDS: Final = ("FAST", "NAME", "GLOBAL", "DEREF")
 
 
@@ -80,34 +79,6 @@ def _loops(code: CodeType) -> list[tuple[range, int | None]]:
     return [
         (range(start, end), instructions[start].line_number) for start, end in sorted(ends.items()) if start is not None
     ]
-
-
-@functools.lru_cache(64)
-def has_exit(code: CodeType, offset: int) -> bool:
-    """Whether the `for` loop that is fetching at `offset` has a `break`, `return` or exit(). True for other code."""
-    bytecode: Any = dis.Bytecode(code)
-    instructions = {one.offset: one for one in dis.get_instructions(code)}
-    following = dict(itertools.pairwise(instructions))
-    header = max(place for place in instructions if place <= offset)
-
-    def handlers(place: int) -> set[int]:
-        return {entry.target for entry in bytecode.exception_entries if entry.start <= place < entry.end}
-
-    if instructions[header].opname != "FOR_ITER":
-        return instructions[header].opname != "SEND"  # That is `yield from`.
-    seen = {header, None, *handlers(header)}
-    waiting = [following[header]]
-    while waiting:
-        if (place := waiting.pop()) in seen:
-            continue
-        seen.add(place)
-        instruction = instructions[place]
-        if instruction.opname == "RETURN_VALUE" or instruction.argval in _EXITS:
-            return True
-        waiting += [instruction.jump_target, *handlers(place)]
-        if not instruction.opname.startswith(_ENDS):
-            waiting.append(following[place])
-    return False
 
 
 def is_loop_header(code: CodeType, line: int) -> bool:

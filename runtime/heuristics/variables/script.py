@@ -35,8 +35,9 @@ from ..search.coverage import Coverage
 from ..search.iterators import reads_loader
 from . import liveness
 from .baseline import Baseline, Node
+from .exits import may_leave_loop
 from .flags import OwnHooks, VariableFlags
-from .frames import may_leave_loop, other_modules, own_frames, set_by_signals, variables_of
+from .frames import other_modules, own_frames, set_by_signals, variables_of
 from .kinds import Kind, classify
 from .records import Losses, Recorder, Restorer
 from .trees import Context, Rebuilder, Tree

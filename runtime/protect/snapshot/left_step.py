@@ -1,7 +1,7 @@
 """Between two snapshots, saves the step in which a script has left its loop after the update, as with `break`.
 
 The update has overwritten the last committed step. If that step was only counted, the same is done before the update:
-the loop has no visible exit then, but a function that it calls may end the script.
+the loop has no visible exit then, but a library may end the script.
 
 Invariant: the step is snapshotted only when the script has ended successfully. A recovery from it would continue the
 loop.
@@ -23,7 +23,7 @@ from ..state.script_state import ScriptState
 from .deferral import ScriptDeferrer
 
 SAVED: Final = "step {} was not committed, and is saved as the loop has left it: call run.commit() before `break`"
-LEFT: Final = "the loop has ended early, and step {} is saved as the loop has left it"
+LEFT: Final = "step {} is saved with what the next has done so far, so a resume is not exact: leave with `break`"
 
 
 class LeftStep:
@@ -38,6 +38,7 @@ class LeftStep:
         self._notify = notify
         self._runner: tuple[int, int] | None = None  # The garbage collector may close a loop anywhere.
         self._began = 0
+        self._line = SAVED
         self._deferred: DeferredSnapshot | None = None
         self._snapshots.on_exit = self._save
 
@@ -60,7 +61,11 @@ class LeftStep:
         is_updated = state.gradients.has_uncommitted_update
         if is_own and is_behind and (is_updated or not self._snapshots.schedule.is_deferring):
             step = state.step
-            state.step += is_updated or (step == self._began and state.others[OWN_NAME].batches is not None)
+            progress = state.others[OWN_NAME]
+            self._line = SAVED if is_updated else LEFT
+            if not is_updated and step == self._began:  # A batch may have been read, or computed in part.
+                progress.inexact_since = progress.inexact_since or step + 1
+            state.step += is_updated
             try:
                 with suppress(RuntimeError, ConfigError):  # An exception also leaves the loop, in any state.
                     self._deferred = self._deferrer.take_uncommitted()
@@ -72,6 +77,8 @@ class LeftStep:
         self._deferred = self._runner = None
 
     def _save(self) -> None:
+        if not self._snapshots.schedule.is_deferring:  # A variable may have kept the loop's iterator open.
+            self.defer()
         deferred = self._deferred
         if (
             deferred is not None
@@ -79,4 +86,4 @@ class LeftStep:
             and setup.has_succeeded()
             and self._snapshots.save(deferred)
         ):
-            self._notify((SAVED if deferred.step > self._state.step else LEFT).format(deferred.step))
+            self._notify(self._line.format(deferred.step))

@@ -1,8 +1,9 @@
 """A DDP loop of short steps whose variable `late` first changes in step 151. `plain` runs it without Holdfast.
 
-It ends in a function that it calls, so nothing shows that the loop may be left.
+It ends inside a library, so nothing shows that the loop may be left.
 """
 
+import argparse
 import sys
 
 import torch
@@ -12,7 +13,9 @@ def end_after(step):
     if step == 400:
         if not torch.distributed.get_rank():
             print(late, model.module.weight.tolist())
-        sys.exit()
+        parser = argparse.ArgumentParser(add_help=False, usage=argparse.SUPPRESS)
+        parser.add_argument("--end", action="help", help=argparse.SUPPRESS)
+        parser.parse_args(["--end"])
 
 
 torch.distributed.init_process_group("gloo")
