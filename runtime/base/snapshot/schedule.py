@@ -270,6 +270,11 @@ class Schedule:
         overdue = max(durability.sealed, 0) < durability.due <= earlier
         return periodic or overdue or previous < durability.due <= step
 
+    def needs_cost(self, step: int) -> bool:
+        """Whether a new process should measure a snapshot now, so that it need not defer for an entire interval."""
+        is_unknown = self.auto and not self._costs and self._readiness is not Readiness.PREPARING
+        return is_unknown and step // TRIAL_STEPS > self._commits[1] // TRIAL_STEPS
+
     def next_look(self, step: int, stride: int, durability: Durability) -> int:
         """The next commit that must look for news or prepare a snapshot, or 0. Updates are `stride` steps apart."""
         fitting = [steps for steps in LOOK_STEPS if steps * self.typical_step_s <= LOOK_S] or LOOK_STEPS[:1]

@@ -66,9 +66,8 @@ class _Flow:
         header = self._instructions[max(place for place in self._instructions if place <= offset)]
         if header.opname != "FOR_ITER":
             return header.opname != "SEND"  # That is `yield from`.
-        if any(
-            one.argval in _SHORTENING and one.line_number == header.line_number for one in self._instructions.values()
-        ):
+        line = [one for one in self._instructions.values() if one.line_number == header.line_number]
+        if any(one.argval in _SHORTENING for one in line):
             return True
         body = min(place for place in self._instructions if place > header.offset)
         return self._can_end([body], {header.offset, *self._handlers(header.offset)})

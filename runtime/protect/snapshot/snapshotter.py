@@ -106,7 +106,7 @@ class Snapshotter:
         commit = Commit(
             can_snapshot=snapshots.enabled,
             keeps_last_step=self._schedule.keeps_last_step,
-            is_scheduled=snapshots.is_scheduled(step),
+            is_scheduled=snapshots.is_scheduled(step) or self._schedule.needs_cost(step),
             is_required=must,
             is_stopping=is_stopping,
             needs_nan_check=snapshots.needs_nan_check,

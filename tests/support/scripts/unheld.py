@@ -1,8 +1,7 @@
 """A DDP loop that is stopped when rank 1 has committed step 621 and rank 0 has not. `plain` ends after step 622.
 
-The replacement of a killed rank announces its protection at least 64 steps after it has measured a snapshot. That
-snapshot may be as late as step 256, so the stop comes well after it. With `all`, every process gets the signal, and
-rank 0 has a handler that exits at once.
+The stop comes well after the replacement of a killed rank has announced its protection. With `all`, every
+process gets the signal, and rank 0 has a handler that exits at once.
 """
 
 import os
@@ -33,7 +32,7 @@ model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 8))
 optimizer = torch.optim.AdamW(model.parameters())
 run = None
 if sys.argv[1] == "all" and not rank:
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+    signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
 if sys.argv[1] != "plain":
     import holdfast
 

@@ -46,6 +46,19 @@ def test_one_rank_that_holds_its_steps_makes_all_hold_them(agrees):
     assert (decision.count_only, decision.no_records) == (agrees, not agrees)
 
 
+def test_a_new_process_measures_a_snapshot_before_the_interval_that_it_has_learned():
+    schedule = Schedule("auto")
+    exposure = Exposure(mtbf_s=1e7, failures=1, age_s=0, replicated=True, several_hosts=False)
+    schedule.resumed(4096)
+    schedule.agree(4096)
+    copied = []
+    for step in range(4097, 4400):
+        copied += [step] * schedule.needs_cost(step)
+        schedule.committed(step, step / 10, max(copied, default=4096), lambda: exposure, snapshot=step in copied)
+        schedule.charge_deferral(0.004)
+    assert (copied, schedule.deferring_loses_time) == ([4160], True)
+
+
 def test_the_decision_and_its_forecast_do_not_wait_for_a_distant_snapshot():
     schedule = Schedule("auto")
     exposure = Exposure(mtbf_s=1e7, failures=0, age_s=0, replicated=True, several_hosts=False)
