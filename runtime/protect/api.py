@@ -165,7 +165,7 @@ class Protected:
         """Declare that training is over. The last committed step is snapshotted, and later code is not timed.
 
         The iterators do this when they are exhausted. At a snapshot interval above 1, the weights of an update that has
-        not been committed are not snapshotted here. They are saved when the script exits successfully.
+        not been committed are not snapshotted here. They are saved at the next protect(), or at a successful exit.
         """
         self._implementation.end()
 

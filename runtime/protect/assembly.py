@@ -292,7 +292,7 @@ class _Assembly:
         snapshots.arenas.reserve()
         self.left = LeftStep(state, snapshots, deferrer, self.notify)
         self.release.callback(deferrer.detach)
-        self.release.callback(self.left.forget)
+        self.release.callback(self.left.save)
 
     def add_recovery(self, updates: UpdateCount, *, skip: bool) -> None:
         session = self.session

@@ -3,8 +3,8 @@
 The update has overwritten the last committed step. If that step was only counted, the same is done before the update:
 the loop has no visible exit then, but a library may end the script.
 
-Invariant: the step is snapshotted only when the script has ended successfully. A recovery from it would continue the
-loop.
+Invariant: the step is snapshotted only when the script has ended successfully, or has begun its next training. A
+recovery from it would continue the loop.
 """
 
 import os
@@ -40,7 +40,7 @@ class LeftStep:
         self._began = 0
         self._line = SAVED
         self._deferred: DeferredSnapshot | None = None
-        self._snapshots.on_exit = self._save
+        self._snapshots.on_exit = self._at_exit
 
     def __enter__(self) -> None:
         self._runner = os.getpid(), threading.get_ident()
@@ -73,17 +73,18 @@ class LeftStep:
                 state.step = step
 
     def forget(self) -> None:
-        """Call when the loop continues, or a later one begins."""
+        """Call when the loop continues."""
         self._deferred = self._runner = None
 
-    def _save(self) -> None:
+    def _at_exit(self) -> None:
         if not self._snapshots.schedule.is_deferring:  # A variable may have kept the loop's iterator open.
             self.defer()
+        if setup.has_succeeded():
+            self.save()
+
+    def save(self) -> None:
+        """Call when the loop cannot continue any more."""
         deferred = self._deferred
-        if (
-            deferred is not None
-            and deferred.step >= self._state.step
-            and setup.has_succeeded()
-            and self._snapshots.save(deferred)
-        ):
+        self.forget()
+        if deferred is not None and deferred.step >= self._state.step and self._snapshots.save(deferred):
             self._notify(self._line.format(deferred.step))
