@@ -45,6 +45,15 @@ def test_a_rank_that_stops_late_is_replaced_and_a_change_between_two_snapshots_c
 
 
 @pytest.mark.long
+def test_a_loop_that_is_left_after_its_update_is_saved_when_the_next_training_begins(tmp_path):
+    options = ("--snapshot-every", "1000", "--checkpoint-dir", "run")
+    ended = jobs.job(tmp_path, 1, SCRIPTS / "left_folds.py", options=options)
+    assert ended.code == 0, ended.err
+    folders = [tmp_path / "run", tmp_path / "run/trainer-2"]
+    assert [str(load(committed_steps(folder)[5])["weight"].tolist()) for folder in folders] == ended.out.splitlines()
+
+
+@pytest.mark.long
 def test_a_loop_with_a_break_keeps_each_step_ready_and_continues_exactly(tmp_path):
     script = SCRIPTS / "breaks_early.py"
 
