@@ -104,6 +104,7 @@ class Simulator(Engine):
         grid = {"swap": True, "stages": STAGES, "split": SPLIT} if swapped else {}
         config = TrainerConfig(**arguments, **grid, neighbours=options or NeighbourOptions())
         super().__init__(config, session.identity, session.lease, session.injector)
+        self.lossy.mode = "neighbours"  # Only then does a step record the layers' norms.
         if len(self.layers) != LAYERS:
             raise ConfigError(f"{settings.pretrained} has {len(self.layers) - 2} blocks, but {STAGES} are needed")
         self._layers = [[key for key in self.state.parameters if key[0] == layer] for layer in range(LAYERS)]

@@ -197,10 +197,7 @@ class Engine:
         self.prefetcher.follow(self.plan, self.rank)
         self.prefetcher.source.names = parameters_of(self.state.modules.get(0)) if self.model is None else None
         self.worked = self.state.keys(self.plan.worked(self.rank))
-        self._replicas: tuple[int, ...] = (self.rank,)
-        if not self.config.zero and self.rank < self.plan.world_size:
-            mine = self.plan.hosted(self.rank)
-            self._replicas = tuple(rank for rank in range(self.plan.world_size) if self.plan.hosted(rank) == mine)
+        self._replicas = self._find_replicas()
         self.shadows = Shadows(self.plan, self.rank, self.state)
         if self.validation is not None:
             names = self.prefetcher.source.names
@@ -291,6 +288,12 @@ class Engine:
     def replicas(self) -> tuple[int, ...]:
         """See StateOwner."""
         return self._replicas
+
+    def _find_replicas(self) -> tuple[int, ...]:
+        if self.config.zero or self.rank >= self.plan.world_size:
+            return (self.rank,)
+        mine = self.plan.hosted(self.rank)
+        return tuple(rank for rank in range(self.plan.world_size) if self.plan.hosted(rank) == mine)
 
     def replicates(self) -> bool:
         """Whether ranks with the same layers have the same state.

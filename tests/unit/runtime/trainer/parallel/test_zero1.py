@@ -456,6 +456,8 @@ def test_a_rank_with_shards_cannot_be_restored_from_a_peer() -> None:
         rank: Any = SimpleNamespace(config=replace(config(), zero=holders - 1), state=state, plan=plan, rank=0)
         rank.replicas_differ = False
         rank.rescales = lambda layer: False
+        rank.passes_change_state = lambda rank=rank: Engine.passes_change_state(rank)
+        rank._replicas = Engine._find_replicas(rank)
         rank.replicates = lambda rank=rank: Engine.replicates(rank)
         rank.replicas = lambda rank=rank: Engine.replicas(rank)
         assert Engine.peers(rank) == Engine.replicas(rank) == peers
