@@ -367,7 +367,8 @@ class _Run:
             self.targets = self.count_targets(x._model.ignore_indices)
         if self.train:
             self.outcome.divisor = self.predict_count(x._model.weighting.counted_by if x._model is not None else None)
-        actions, launches = self.schedule.actions, self.schedule.launches
+        actions = self.schedule.actions
+        launches = self.schedule.launches
         last_launch = max((index for index, some in enumerate(launches) if some), default=0)
         for index, action in enumerate(actions):
             self.start_transfers(index)

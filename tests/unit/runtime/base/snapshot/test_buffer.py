@@ -414,7 +414,8 @@ def test_an_unwritten_buffer_can_be_mapped_in_advance():
 
 def test_a_copy_does_not_wait_for_the_page_locking_which_covers_the_buffer_in_parts(monkeypatch):
     monkeypatch.setattr(backend, "LOCK_BYTES", 1 << 20)
-    may_lock, locked = threading.Event(), []
+    may_lock = threading.Event()
+    locked = []
     device = CpuDevice()
     device.lock = lambda part: (may_lock.wait(60), locked.append(part.nbytes))
     buffer = SnapshotBuffer(memfd.MappedBuffer(memfd.create(5 << 20), "job", slot=0, index=0), device)
