@@ -397,10 +397,10 @@ class Engine:
         return self.state.region(name, state)
 
     def defer(self, deferrer: Deferrer, step: int, recorded: bool) -> DeferredSnapshot | None:
-        """See Deferrer.take(). Only the samples of a state that is `recorded` for the replicas cover all tensors."""
+        """See Deferrer.take(). The replicas compare samples of all tensors only if the state is `recorded`."""
         lists = self.state.lists()
         listing = Listing.of(self.entries()) if lists is None else lists.listing
-        return deferrer.take(step, listing, self.metadata(lists), thorough=recorded, compare_all=recorded)
+        return deferrer.take(step, listing, self.metadata(lists), compare_all=recorded)
 
     def metadata(self, lists: Lists | None = None) -> SnapshotMetadata:
         """Return all state other than the model's and the optimizer's tensors. With `lists`, it has encoded parts.
