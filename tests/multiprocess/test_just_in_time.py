@@ -112,12 +112,13 @@ def test_a_trainer_ends_with_the_same_bits(tmp_path, case, layout, just_in_time)
         assert job.code == 0, job.err
         return job
 
-    broken = ended("broken", *RARE, "--snapshot-every", "auto", faults=["rank=1,step=22,at=commit"])
+    periodic = () if just_in_time else ("--checkpoint-dir", "run", "--checkpoint-every", "16")
+    broken = ended("broken", *RARE, "--snapshot-every", "auto", *periodic, faults=["rank=1,step=22,at=commit"])
     unbroken = ended("unbroken")
     expected, found = unbroken.state_by_rank(), broken.state_by_rank()
     assert [name for name in expected if not torch.equal(expected[name], found[name])] == []
     assert broken.told() == unbroken.told()
     (recovery,) = (event for event in broken.events if event["event"] == "recovery")
-    assert recovery["resume_step"] == (21 if just_in_time else 0), broken.err
+    assert recovery["resume_step"] == (21 if just_in_time else 16), broken.err
     assert (recovery["exact"], recovery.get("equal")) == (True, None if just_in_time else {"loss": 2})
     assert "told in main()" in recovery["lost"]  # The script's own log is in no snapshot.
