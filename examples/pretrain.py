@@ -6,7 +6,7 @@
 
 Each source is a folder in --corpus with train-*.jsonl and validation.jsonl, whose rows have a "text". The script has no
 code for checkpoints or recovery. To change the rate, the data or the length of a run, stop it and launch it with other
-arguments: see docs/guides/long-runs.md.
+arguments: see docs/guides/checkpoints.md#steer-a-long-run.
 """
 
 import argparse

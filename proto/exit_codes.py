@@ -1,6 +1,6 @@
 """Exit codes of every `holdfast` command: a contract with schedulers and scripts.
 
-`holdfast ckpt` adds 3 to 7 for kinds of failure (ckpt/universal/errors.py). docs/guides/clusters.md shows this table.
+`holdfast ckpt` adds 3 to 7 for kinds of failure (ckpt/universal/errors.py). docs/guides/multi-host.md shows this table.
 """
 
 from typing import Final

@@ -42,7 +42,7 @@ examples:
   Run this on each of 8 hosts, of which any 2 may fail at once:
   holdfast run --nnodes 8 --nproc-per-node 4 --rdzv-endpoint host0:29400 --redundancy rs:6+2 train.py
 
-  Run this on 8 or more hosts; the extra hosts become spares (docs/guides/clusters.md):
+  Run this on 8 or more hosts; the extra hosts become spares (docs/guides/multi-host.md):
   holdfast run --nnodes 8 --rdzv-file /shared/a/rendezvous --metrics 9400 train.py
 """
 

@@ -4,5 +4,5 @@
     table      CSV as spreadsheets write it               records   Holdfast's own files, which may be damaged
     limits     the size and nesting limits                terminal  printing users' text; closed pipes
 
-Every refusal is an InputError. docs/reference/inputs.md states the rules for users.
+Every refusal is an InputError. docs/reference/cli.md#values states the rules for users.
 """

@@ -1,4 +1,4 @@
-"""Runs the recipes of docs/guides/clusters.md on the real schedulers, only on request: make test-cluster."""
+"""Runs the recipes of docs/guides/multi-host.md on the real schedulers, only on request: make test-cluster."""
 
 import os
 from collections.abc import Iterator

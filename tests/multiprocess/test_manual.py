@@ -1,6 +1,5 @@
 """The scripts and sessions of the README and the manual work in an empty folder and print what they show."""
 
-import importlib.util
 import os
 import re
 import shlex
@@ -83,8 +82,6 @@ def test_a_page_prints_what_it_shows(page: str, folder: Path) -> None:
     for (command, shown), (following, answer) in pairwise([*manual.session(page), ("", "")]):
         if command == SHOW_EXIT_CODE:
             continue
-        if command.endswith(" sft.py") and not ("HOLDFAST_LONG" in os.environ and importlib.util.find_spec("trl")):
-            continue  # TRL is not among the development dependencies
         if re.search(LONG_COMMAND, command) and "HOLDFAST_LONG" not in os.environ:
             continue
         printed = run(command, folder, exit_code=int(answer) if following == SHOW_EXIT_CODE else 0)

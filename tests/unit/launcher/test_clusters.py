@@ -83,7 +83,7 @@ def test_host_lists_and_numbers_are_read_as_slurm_writes_them() -> None:
 
 
 def test_help_and_guide_show_all_exit_codes_and_metrics() -> None:
-    guide = (Path(__file__).parents[3] / "docs/guides/clusters.md").read_text()
+    guide = (Path(__file__).parents[3] / "docs/guides/multi-host.md").read_text()
     assert exits.HELP in usage()
     assert exits.HELP in build_parser().format_help()
     assert all(f"| {code} | {meaning} |" in guide for code, meaning in exits.MEANINGS.items())

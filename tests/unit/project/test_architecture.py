@@ -1,4 +1,4 @@
-"""The architecture page shows the import rules that import-linter enforces."""
+"""CONTRIBUTING.md shows the import rules that import-linter enforces."""
 
 import ast
 import re
@@ -15,7 +15,7 @@ def test_the_diagram_of_the_source_tree_matches_the_contracts():
         for one in contracts
         if one["type"] == "layers"
     }
-    page = re.sub(r"\n +▶", " ▶", (ROOT / "docs/design/architecture.md").read_text())
+    page = re.sub(r"\n +▶", " ▶", (ROOT / "CONTRIBUTING.md").read_text())
     shown = {name: order.split(" ▶ ") for name, order in re.findall(r"^([\w.]+): +(.* ▶ .*)$", page, re.MULTILINE)}
     assert shown == enforced
 

@@ -19,7 +19,7 @@ PAGES = [
     *("benchmarks/README.md", "benchmarks/results/README.md", "tests/faults.md"),
     *sorted(str(page.relative_to(ROOT)) for page in ROOT.glob("docs/**/*.md")),
 ]
-MANUAL_WORDS = 38_000
+MANUAL_WORDS = 31_000
 GENERATED = ["docs/reference/api.md", "docs/reference/cli.md"]
 FOLDERS = "|".join([*PACKAGES, "benchmarks", "docs", "examples", "tests", r"\.ci"])
 CODE_BLOCK = re.compile(r"^ *```.*?^ *```", re.MULTILINE | re.DOTALL)
@@ -40,8 +40,8 @@ def prose(page: str) -> str:
 
 def test_every_environment_variable_is_documented():
     used = {name for text in sources() for name in re.findall(r"\bHOLDFAST_[A-Z_]+", text)}
-    first_cells = re.findall(r"^\|[^|]*", prose("docs/reference/environment.md"), re.MULTILINE)
-    documented = set(re.findall(r"`(HOLDFAST_\w+)`", "".join(first_cells)))
+    internal = prose("CONTRIBUTING.md").partition("\n### Internal variables\n")[2].partition("\n#")[0]
+    documented = set(re.findall(r"`(HOLDFAST_\w+)`", prose("docs/reference/environment.md") + internal))
     assert "HOLDFAST_TOKEN" in used
     assert used - documented == set()
 
