@@ -336,7 +336,7 @@ GROUPS: Final = {
         Option(
             "--host-lease",
             "TIME",
-            "declare a host lost after it has been silent this long, even if it may only be unreachable",
+            "timeout after which a silent host is declared lost, even if it may only be unreachable",
             DEFAULT.host_lease_s,
         ),
         Option(
@@ -405,13 +405,13 @@ GROUPS: Final = {
         Option(
             "--lease-min",
             "TIME",
-            "kill a rank that provably cannot continue after this time; a rank that is merely slow is not affected",
+            "kill a rank that provably cannot continue after this timeout; a merely slow rank is not affected",
             DEFAULT.limits.lease_min_ns / 1e9,
         ),
         Option(
             "--lease-user",
             "TIME",
-            "kill a rank that makes no progress after this time if it is idle, and after 10 times as long if it is "
+            "kill a rank that makes no progress after this timeout if it is idle, and after 10 times as long if it is "
             "busy; recover ranks that all wait for each other after a twentieth of it. Only the default grows with "
             "slow phases and with the timeouts of the script's process groups",
             DEFAULT.limits.user_ns / 1e9,

@@ -26,7 +26,7 @@ COMMANDS: Final = {
     "status": ("holdfast.launcher.cli.status", "show the current state of a running job"),
     "top": ("holdfast.launcher.cli.top", "watch a job live: ranks, loss, throughput, recoveries"),
     "report": ("holdfast.launcher.cli.report", "write an HTML report of a run, or compare two runs"),
-    "export": ("holdfast.launcher.cli.export", "export a run as TensorBoard scalars, a Perfetto trace, or CSV"),
+    "export": ("holdfast.launcher.cli.export", "write a run's records for TensorBoard or Perfetto, or as CSV"),
     "save": ("holdfast.launcher.cli.save", "make a running job write a checkpoint that is retained"),
     "drain": ("holdfast.launcher.cli.drain", "remove a rank or a host from a running job without stopping it"),
     "plan": ("holdfast.launcher.cli.plan", "estimate which layouts fit in memory, or preview the loss of ranks"),

@@ -69,7 +69,7 @@ def _scalars(run: RunRecords, steps: range, folder: Path, *, follow: bool) -> No
 
 def main(argv: Sequence[str]) -> int:
     """Entry point of `holdfast export`; returns the exit code."""
-    about = "Export a run's steps and recoveries for use in other tools."
+    about = "Write a run's steps and recoveries for use in other tools."
     parser = OneLineParser("holdfast export", about, EXAMPLES)
     parser.add_argument("run", nargs="?", metavar="RUN", help=RUN_HELP)
     parser.add_argument(
@@ -88,7 +88,7 @@ def main(argv: Sequence[str]) -> int:
         "--csv", type=path_argument, metavar="FILE", help="write a CSV file with one row per committed step"
     )
     parser.add_argument(
-        "--steps", default=":", metavar="FIRST:LAST[:EVERY]", help="export only these steps (default: all)"
+        "--steps", default=":", metavar="FIRST:LAST[:EVERY]", help="write only these steps (default: all)"
     )
     parser.add_argument("--follow", action="store_true", help="keep writing --tensorboard until the job ends")
     arguments = parser.parse_args(list(argv))

@@ -185,7 +185,7 @@ def protect(
 
     Call this on every rank, after wrapping the model. If the job has already made progress, the objects are
     overwritten with the restored state. The global random generators of Python, numpy, torch and the device are
-    protected automatically. Once the loop has ended, a script may call it again for another training.
+    protected automatically. Once the loop has ended, a script may call it again to train once more.
 
     Start the script with `holdfast run`. Under `torchrun --max-restarts` it survives only the death of a process.
 

@@ -82,7 +82,7 @@ class StepResult:
     snapshot_step: int
     """Latest step of which every rank had a complete snapshot, or -1 if there is none."""
     ledger: int = 0
-    """Running hash of all batches consumed so far, in order. Two runs with equal values trained on the same samples.
+    """The data hash of all batches consumed so far, in order. Two runs with equal values trained on the same samples.
     The event log records the value of the last step."""
     metrics: dict[str, float] = field(default_factory=dict, hash=False)
     """The values returned by `Trainer(metrics=...)`, averaged over the global batch like the loss."""
