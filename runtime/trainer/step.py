@@ -423,6 +423,10 @@ class StepRunner:
         gathers = state.shards is not None and not self.engine.lossy.allowed
         return gathers or bool(state.owners.roots) or (hooked > 0 and self.engine.config.divides)
 
+    def _has_stages(self) -> bool:
+        """Whether other ranks have layers that this one lacks."""
+        return len(self.engine.state.modules) < len(self.engine.layers)
+
     def _update(self, step: int, gradients: Gradients, gathered: BarrierResult) -> None:
         engine = self.engine
         state = engine.state
@@ -433,8 +437,9 @@ class StepRunner:
         if self._is_collective(hooked):
             engine.forget()  # the weights mix two steps until the other ranks' parts arrive
             running = InPass(engine.group, self._lease, engine.injector, step)
-        is_partial = engine.config.divides or bool(state.elsewhere)
-        step_all = partial(step_with_hooks, state, running, hooked) if hooked and is_partial else None
+        step_all = None
+        if hooked and (engine.config.divides or self._has_stages()):
+            step_all = partial(step_with_hooks, state, running, hooked, has_stages=self._has_stages())
         try:
             with rng.seeded(engine.device.device, rng.key(engine.config.seed, _UPDATE, step)):
                 state.apply_gradients(gradients, running, step_all)

@@ -14,8 +14,6 @@ A view that the script took before the step is not gathered, and only hooks on t
 returns run here. A hook that combines parameters of several stages is detected only with `model=`.
 """
 
-import functools
-import logging
 import sys
 import weakref
 import zlib
@@ -42,8 +40,8 @@ from .parallel.collectives import InPass
 from .parallel.owners import Hop, complete_shape
 from .parameters.optimizer_views import script_hooks, with_parameters, without_script_hooks
 from .parameters.placeholders import is_absent, stand_in, with_data
+from .stage_norms import GradientSources
 
-log = logging.getLogger(__name__)
 KEPT_BYTES: Final = 1 << 30
 """Gathered weights and gradients stay up to this size. Optimizer state always stays until the hooks return."""
 _WEIGHT: Final = 0
@@ -55,28 +53,25 @@ _WITHOUT_VALUES: Final = frozenset(
 )
 
 
-@functools.cache
-def _warn_once(text: str) -> None:
-    log.warning(text)
-
-
 def count_hooked(state: ModelState) -> int:
     """Return the number of this rank's optimizers if the script has a step hook on any, and otherwise 0."""
     members = members_of(state.optimizer)
     return len(members) if any(any(script_hooks(member)) for member in members) else 0
 
 
-def step_with_hooks(state: ModelState, running: InPass | None, hooked: int) -> None:
+def step_with_hooks(state: ModelState, running: InPass | None, hooked: int, *, has_stages: bool) -> None:
     """Step the optimizers. Collective, unless `running` is None because the job divides no weights.
 
     `hooked` is the largest count_hooked() of any rank. Raises Fenced or PeerLost.
     """
     members = members_of(state.optimizer)
     scratch: dict[object, torch.Tensor] = {}
+    trains_elsewhere = not state.elsewhere or any(weight.requires_grad for weight in state.elsewhere)
+    sources = GradientSources(state) if has_stages and trains_elsewhere else None
     for optimizer in members[:hooked]:
         before, after = script_hooks(optimizer)
         arguments: Any = (optimizer,), {}
-        with _CompleteParameters(state, running, scratch).shown():
+        with _CompleteParameters(state, running, scratch, sources).shown():
             for hook in before:
                 arguments = hook(optimizer, *arguments) or arguments
         with without_script_hooks(optimizer):
@@ -107,7 +102,13 @@ def _refuse_mixed_stages(state: ModelState) -> None:
 class _CompleteParameters(TorchFunctionMode):
     """Gathers tensors at their first use, for the hooks before or after one optimizer's step."""
 
-    def __init__(self, state: ModelState, running: InPass | None, scratch: dict[object, torch.Tensor]) -> None:
+    def __init__(
+        self,
+        state: ModelState,
+        running: InPass | None,
+        scratch: dict[object, torch.Tensor],
+        sources: GradientSources | None = None,
+    ) -> None:
         """`scratch` collects the placeholders for the tensors of other stages."""
         super().__init__()
         self._state = state
@@ -129,8 +130,9 @@ class _CompleteParameters(TorchFunctionMode):
         self._with_hooks: set[int] = set()
         self._elsewhere = {weight for weight in state.elsewhere if is_absent(weight)}
         self._scratch = scratch
-        prepare = _CompleteParameters._prepare  # A bound method would keep the gathered tensors alive in a cycle.
-        self._uncompiled = torch.compiler.disable(prepare) if "torch._dynamo" in sys.modules else prepare
+        self._sources = sources
+        run = _CompleteParameters._run  # A bound method would keep the gathered tensors alive in a cycle.
+        self._uncompiled = torch.compiler.disable(run) if "torch._dynamo" in sys.modules else run
 
     @contextmanager
     def shown(self) -> Iterator[None]:
@@ -166,10 +168,9 @@ class _CompleteParameters(TorchFunctionMode):
         return stand_in(complete_shape(self._state.divisions[key]), part.dtype, part.device)
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        self._uncompiled(self, func, args, kwargs)
-        return func(*args, **(kwargs or {}))
+        return self._uncompiled(self, func, args, kwargs or {})
 
-    def _prepare(self, func: Any, args: Any, kwargs: Any) -> None:
+    def _run(self, func: Any, args: Any, kwargs: Any) -> Any:
         name = getattr(func, "__name__", "")
         if is_attribute := name in ("__get__", "__set__", "__delete__"):
             name = getattr(func.__self__, "__name__", "")
@@ -192,6 +193,10 @@ class _CompleteParameters(TorchFunctionMode):
                 self._make_writable(weight)
                 if _GRADIENT in kinds and weight.requires_grad:
                     self._give_zero_gradient(weight)
+        result = func(*args, **kwargs)
+        if self._sources is not None:
+            self._sources.note(name, [*args, *kwargs.values()], result)
+        return result
 
     def _make_writable(self, weight: nn.Parameter) -> None:
         """Another stage runs the hook on this weight. Here it reads as NaN, and changes to it are dropped."""
@@ -203,10 +208,6 @@ class _CompleteParameters(TorchFunctionMode):
 
     def _give_zero_gradient(self, weight: nn.Parameter) -> None:
         """With NaNs, a hook that drops non-finite gradients would drop every update."""
-        _warn_once(
-            "a step hook reads gradients of another pipeline stage, which are zero here: a norm over the model covers "
-            "only this stage, so clip with clip_norm="
-        )
         kind = _GRADIENT, weight.shape, weight.dtype
         if kind not in self._scratch:
             self._scratch[kind] = torch.empty_like(weight.data)

@@ -294,7 +294,7 @@ def test_a_hook_may_read_weights_on_one_rank_only():
     assert differences(seen, alone("Muon").engines[0].model.module.state_dict()) == []
 
 
-def test_hooks_that_watch_gradients_change_no_bit_in_a_pipeline_and_get_a_warning(caplog):
+def test_hooks_that_watch_gradients_change_no_bit_in_a_pipeline(caplog):
     def drop_nonfinite(model, optimizer, *_):
         if not all(p.grad.isfinite().all() for p in model.parameters() if p.grad is not None):
             optimizer.zero_grad()
@@ -304,7 +304,6 @@ def test_hooks_that_watch_gradients_change_no_bit_in_a_pipeline_and_get_a_warnin
         return SCRIPTS["Adafactor"]["optimizer"](parameters)
 
     seen = []
-    step_hooks._warn_once.cache_clear()
     job = job_of("Adafactor", *LAYOUTS["PP2"], optimizer=watched)
     for engine in job.engines:
         engine.state.optimizer.register_step_pre_hook(partial(drop_nonfinite, engine.model.module))
@@ -312,7 +311,53 @@ def test_hooks_that_watch_gradients_change_no_bit_in_a_pipeline_and_get_a_warnin
     assert_bits_of_one_rank(job, "Adafactor")
     assert seen
     assert "has a gradient hook" in caplog.text
-    assert "gradients of another pipeline stage" in caplog.text
+
+
+def own_parameters(model, optimizer):
+    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+
+
+def clip_by_hand(parameters, limit):
+    gradients = [parameter.grad for parameter in parameters if parameter.grad is not None]
+    total = sum(gradient.norm().item() ** 2 for gradient in gradients) ** 0.5
+    for gradient in gradients:
+        gradient.data *= min(1.0, limit / total)
+
+
+def clip_each(parameters, limit):
+    parameters = list(parameters)
+    nn.utils.get_total_norm([parameter.grad for parameter in parameters if parameter.grad is not None]).item()
+    nn.utils.clip_grad_value_(parameters, limit, foreach=True)
+    for parameter in parameters:
+        nn.utils.clip_grad_norm_(parameter, limit)
+
+
+def clipping_job(ranks, layout, clip, parameters):
+    job = job_of("Adafactor", ranks, layout)
+    for engine in job.engines:
+        model = engine.model.module
+        engine.state.optimizer.register_step_pre_hook(
+            lambda optimizer, *_, model=model: clip(parameters(model, optimizer), 1e-3) and None
+        )
+    return job
+
+
+@pytest.mark.parametrize("parameters", [own_parameters, lambda model, _: model.parameters()])
+@pytest.mark.parametrize(
+    "clip", [nn.utils.clip_grad_norm_, partial(nn.utils.clip_grad_norm_, foreach=True), clip_by_hand]
+)
+def test_a_hook_that_clips_by_the_norm_of_its_stage_is_refused(clip, parameters):
+    with pytest.raises(ConfigError, match="clip with clip_norm="):
+        clipping_job(*LAYOUTS["PP2"], clip, parameters).train(1)
+
+
+def test_a_hook_may_log_the_norm_and_clip_each_parameter_in_a_pipeline():
+    jobs = [
+        clipping_job(*layout, clip_each, lambda model, _: model.parameters()) for layout in ((1, {}), LAYOUTS["PP2"])
+    ]
+    for job in jobs:
+        job.train(STEPS)
+    assert differences(*map(state_of, jobs)) == []
 
 
 def test_a_hook_that_combines_stages_is_refused():
