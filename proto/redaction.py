@@ -30,6 +30,10 @@ _HEADER: Final = re.compile(
 )
 _ISSUED: Final = re.compile(r"\b(?:hf_|gh[opsu]_)[A-Za-z0-9]{30,}|\b(?:github_pat_|glpat-|wandb_v1_)[\w-]{20,}")
 _USER: Final = re.compile(r"://(?:[^\s/]*|[^\s/:\[]*:(?!\d+/)[^\s@]*)@")
+_CHOSEN: Final = r"(?:password|passwd|passphrase|secret)"
+_PASSWORD: Final = re.compile(
+    rf"""({_CHOSEN}["']?\s*[:=]\s*)(?:"[^"]*"|'[^']*'|\S+)|(://[^\s/:]*:)[^\s/]*(?=@)""", re.IGNORECASE
+)
 _QUERY: Final = re.compile(r"(://[^\s?]*\?)\S+")
 
 
@@ -71,6 +75,16 @@ def _is_value(before: object, word: object) -> bool:
 def _without_credentials(text: str, mask: str) -> str:
     text = _USER.sub(f"://{mask}@", _ISSUED.sub(mask, text))
     return _HEADER.sub(rf"\1{mask}", _QUOTED.sub(rf"\1{mask}", text))
+
+
+def without_passwords(text: str, name: str = "") -> str:
+    """What a public digest may cover of a file, or of the value of the option `name`.
+
+    A password can be guessed from a digest. An issued token cannot, and `placeholder_token` is a setting.
+    """
+    if re.search(f"{_CHOSEN}$", name, re.IGNORECASE):
+        return MASK
+    return _PASSWORD.sub(rf"\1\2{MASK}", text)
 
 
 def redacted_word(word: str, mask: str) -> str:

@@ -10,7 +10,10 @@ import json
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import Final
+
+from holdfast.proto.redaction import without_passwords
 
 UNNAMED: Final = "none"  # torchrun's default --rdzv-id
 _NAME_IT: Final = "if this host belongs to that job, pass the same --rdzv-id on all its hosts"
@@ -39,12 +42,13 @@ class JobIdentity:
 def identity_of(arguments: argparse.Namespace, environment: Mapping[str, str]) -> JobIdentity:
     """The identity of a parsed `holdfast run` command."""
     chosen = "--rdzv-id" in arguments.given or "PET_RDZV_ID" in environment
+    words = [without_passwords(word, before) for before, word in pairwise(["", *arguments.training_script_args])]
     return JobIdentity(
         run_id=arguments.rdzv_id or UNNAMED,
         binding=chosen or not arguments.rdzv_file,
         job_id=arguments.job_id,
         script=os.path.basename(arguments.training_script),
-        arguments=hashlib.sha256(json.dumps(arguments.training_script_args).encode()).hexdigest()[:8],
+        arguments=hashlib.sha256(json.dumps(words).encode()).hexdigest()[:8],
     )
 
 

@@ -1,7 +1,7 @@
 """What a training was started with, and how two such records differ. No I/O.
 
-Invariants: the value of an argument is stored only as a digest, because it may be a secret. A setting that only one
-record has is no difference.
+Invariants: the value of an argument is stored only as a digest, because it may be a secret, and no digest covers a
+password. A setting that only one record has is no difference.
 """
 
 import hashlib
@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from typing import Any, Final
 
-from holdfast.proto.redaction import MASK
+from holdfast.proto.redaction import MASK, without_passwords
 
 Value = float | int | str
 POSITIONAL: Final = "the positional arguments"
@@ -77,7 +77,8 @@ def parsed(words: Sequence[str]) -> dict[str, list[str]]:
 
 def argument_digests(words: Sequence[str]) -> dict[str, str]:
     """The `arguments` of a Fingerprint."""
-    return {name: digest(ascii([name, *values]).encode()) for name, values in parsed(words).items()}
+    public = {name: [without_passwords(value, name) for value in values] for name, values in parsed(words).items()}
+    return {name: digest(ascii([name, *values]).encode()) for name, values in public.items()}
 
 
 def digest(content: bytes) -> str:

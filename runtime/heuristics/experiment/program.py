@@ -12,6 +12,8 @@ from pathlib import Path
 from types import CodeType, FrameType
 from typing import Any, Final
 
+from holdfast.proto.redaction import without_passwords
+
 from ...base.compat.own_code import is_own
 from ...base.repeat import code
 from ...base.state.inspection import all_items, script_frames
@@ -32,7 +34,8 @@ def configuration_digests() -> dict[str, str]:
     for option, values in parsed(arguments()).items():
         with contextlib.suppress(OSError):
             if paths := list(filter(_is_configuration, values)):
-                found[option] = digest(b"".join(Path(path).read_bytes() for path in paths))
+                text = b"".join(Path(path).read_bytes() for path in paths).decode("latin-1")
+                found[option] = digest(without_passwords(text).encode("latin-1"))
     return found
 
 

@@ -70,6 +70,7 @@ OTHERS = {
     "--depth": commands("--depth 3", ""),
     "--output_dir": commands("--output_dir a", "--output_dir b"),
     "--widths": commands("--widths 1 2 --x", "--widths 1 3 --x"),
+    "--data": commands("--data pg://me:word@db/a", "--data pg://me:word@db/b"),
     "--mix": commands("--mix code=3 docs=1", "--mix code=3 docs=2"),
     "the positional arguments": commands("0.5 a", "0.5 b"),
     "loss.kind": commands("--multirun 1 loss.kind=l1", "--multirun 1 loss.kind=mse"),
@@ -100,6 +101,15 @@ def test_a_recovery_stops_the_job_if_its_configuration_file_has_changed(start):
     assert not start(saved, "--config a.toml", config="a = 1", recovers=True).refusal
     with pytest.raises(JobFailed, match="the file in --config has changed during the job"):
         start(saved, "--config a.toml", config="a = 2", recovers=True)
+
+
+def test_a_checkpoint_has_nothing_that_depends_on_a_password(start):
+    def fingerprint(password, token="<cat>"):
+        command = f"--db-password {password} mail.passwd={password} --data pg://me:{password}@db/a --config a.toml"
+        start(command=command, config=f'password = "{password} 1"\nplaceholder_token = "{token}"')
+        return launch.training()
+
+    assert fingerprint("hunter2") == fingerprint("letmein") != fingerprint("hunter2", "<dog>")
 
 
 def test_the_spelling_of_options_and_a_rate_that_follows_the_ranks_are_no_difference(start):
