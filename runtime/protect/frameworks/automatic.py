@@ -2,8 +2,8 @@
 
     the script imports a framework ──▶ its Trainer.train() or fit() is wrapped ──▶ the call imports the integration
 
-Nothing here imports a framework. Training that no integration covers is reported at its first optimizer step, also in
-a child process.
+Nothing here imports a framework. Training that no integration covers is reported at its first optimizer steps, also in
+a child process. --experiment refuses it if the script can protect nothing, because its folder would stay empty.
 """
 
 import atexit
@@ -31,7 +31,7 @@ from ...base.rank.session import Session
 from ..refusal import refuse
 from .import_check import check_imports
 from .lightning import hooks as lightning_hooks
-from .own_loops import after_failure, lines_to_add
+from .own_loops import after_failure, lines_to_add, names_protection
 from .torchtitan import hooks as torchtitan_hooks
 from .transformers import hooks as transformers_hooks
 
@@ -39,6 +39,10 @@ FRAMEWORKS: Final = "transformers, Lightning or torchtitan (0.4 or later)"
 WAY_OUT: Final = "For a loop of your own, call holdfast.protect(), or holdfast.accelerate.protect() with Accelerate"
 SETUP_UPDATES: Final = 20
 """Under --experiment, a script may protect its own loop, after a setup that makes a few updates."""
+NO_TRAINER: Final = (
+    f"--experiment would save nothing, because this script trains outside the Trainer of {FRAMEWORKS}. To run it "
+    "unprotected, pass --no-protect. To protect its loop, write (docs/guides/protect.md):"
+)
 AFTER_EXCEPTION: Final = (
     "train() or fit() cannot be protected after an earlier call has ended with an exception: let the exception end "
     "the script, or stop that call with control.should_training_stop or Lightning's trainer.should_stop"
@@ -53,6 +57,7 @@ class AutomaticProtection:
         self._interrupted: Session | None = None  # Of a wrapped call that has raised.
         self._patience_s = FENCE_S
         self._warned = False
+        self._has_trainer = False  # Whether the script has imported one.
         self._pid = os.getpid()
         self._option = "--experiment" if options_in(os.environ).experiment else "--protect"
         self._updates_left = SETUP_UPDATES if options_in(os.environ).experiment else 0
@@ -68,6 +73,8 @@ class AutomaticProtection:
         atexit.register(self._at_exit)
 
     def _wrapped(self, method: Callable[..., Any], integration: str) -> Callable[..., Any]:
+        self._has_trainer = True
+
         @functools.wraps(method)
         def protected(trainer: Any, *given: Any, **named: Any) -> Any:
             # If a lost rank caused the exception, this process is about to be replaced.
@@ -109,8 +116,11 @@ class AutomaticProtection:
                 f"(docs/guides/protect.md):{lines_to_add(callers)}"
             )
             self._updates_left -= 1
-            if self._updates_left < 0:
-                self._warn()
+            if self._updates_left >= 0:
+                return
+            if self._option == "--experiment" and not (Session.latest or self._has_trainer or names_protection()):
+                refuse(NO_TRAINER + lines_to_add(callers))
+            self._warn()
 
     def _at_exit(self) -> None:
         if Session.latest is None and not self._warned and not hasattr(sys, "last_value"):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from holdfast.runtime.protect.frameworks import automatic
+from holdfast.runtime.protect.frameworks import automatic, own_loops
 
 
 @pytest.mark.parametrize(
@@ -31,6 +31,7 @@ def test_an_experiment_reports_a_training_but_not_the_updates_of_a_setup(monkeyp
     monkeypatch.setenv("HOLDFAST_OPTIONS", '{"experiment": "runs/a"}')
     monkeypatch.setattr(automatic.Session, "latest", None)
     monkeypatch.delattr("sys.last_value", raising=False)
+    monkeypatch.setattr(automatic, "names_protection", lambda: True)
     protection = automatic.AutomaticProtection()
     for _ in range(updates):
         protection._before_update(None)
@@ -39,3 +40,25 @@ def test_an_experiment_reports_a_training_but_not_the_updates_of_a_setup(monkeyp
     monkeypatch.setattr(automatic.Session, "latest", object() if protects_later else None)
     protection._at_exit()
     assert capsys.readouterr().err.count("--experiment: ") == (not is_training and not protects_later)
+
+
+@pytest.mark.parametrize(
+    ("source", "is_refused"),
+    [
+        ("from transformers import AutoModel", True),
+        ("def main():\n    import holdfast", False),
+        ("def main():\n    from trl import SFTTrainer", False),
+        ("def main():\n    transformers.Trainer()", False),
+    ],
+)
+def test_an_experiment_refuses_a_script_that_can_protect_nothing(monkeypatch, tmp_path, source, is_refused):
+    (tmp_path / "train.py").write_text(source)
+    refusals = []
+    monkeypatch.setenv("HOLDFAST_OPTIONS", '{"experiment": "runs/a"}')
+    monkeypatch.setattr(automatic.Session, "latest", None)
+    monkeypatch.setattr(automatic, "refuse", refusals.append)
+    monkeypatch.setattr(own_loops.code, "own_paths", lambda: {"__main__": tmp_path / "train.py"})
+    protection = automatic.AutomaticProtection()
+    for _ in range(automatic.SETUP_UPDATES + 1):
+        protection._before_update(None)
+    assert ["pass --no-protect" in text and "holdfast.protect(" in text for text in refusals] == [True] * is_refused
