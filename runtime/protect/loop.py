@@ -231,14 +231,10 @@ class ProtectedLoop:
         self._session.lease.page.mark_step(Word.POSSIBLE_EPOCH_END, self._session.trainer, step)
 
     def _end_epoch(self, epoch: int) -> None:
-        if self._counter.is_first:
-            if epoch + 1 >= self._epoch_count:
-                self._check_idle()
-            self.notify(
-                f"epoch {epoch} has no batch left, so the code after its loop lacks any sums outside run.memory"
-            )
-        else:
+        if not self._counter.is_first:
             self._session.lease.page.mark_step(Word.EPOCH_END, self._session.trainer, self.step)
+        elif epoch + 1 >= self._epoch_count:
+            self._check_idle()
         if epoch + 1 < self._epoch_count:
             self._snapshotter.end_epoch()
         else:
