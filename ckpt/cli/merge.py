@@ -8,6 +8,7 @@ Optimizer state is dropped unless `--moments average` is given. The weighting sc
 import argparse
 import contextlib
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from typing import Any, Final
 
 from ..formats.registry import parse_target
@@ -20,7 +21,7 @@ from ..universal.errors import UsageError
 from ..universal.model import Checkpoint
 from ..universal.read import Reader
 from ..universal.tools import weights as kernels
-from ..universal.tools.adapters import lora_note
+from ..universal.tools.adapters import factor_conflicts
 from ..universal.tools.greedy import Members
 from ..universal.tools.merge import INT_POLICIES, MERGE_BYTES, Merged, same_identity
 from ..universal.tools.merge_base import base_of, differing_settings
@@ -177,10 +178,12 @@ def _write(readers: Sequence[Reader], arguments: argparse.Namespace, console: Co
     if others := {key for one in every for key in other_modules(one)} - other_modules(merged.checkpoint).keys():
         console.note(f"only the model is averaged, and these modules are left out: {', '.join(sorted(others))}")
     transfer.note_own_format(merged.checkpoint, arguments.to, console)
+    losses = [] if arguments.weights == "greedy" else factor_conflicts(readers, weights)  # Greedy scores its result.
+    wanted = Wanted(memory_extra=arguments.jobs * 6 * MERGE_BYTES, weights_only=arguments.moments == "drop")
     job = transfer.Transfer(
         target=place_of(arguments.out),
         spec=arguments.to,
-        wanted=Wanted(memory_extra=arguments.jobs * 6 * MERGE_BYTES, weights_only=arguments.moments == "drop"),
+        wanted=replace(wanted, losses=tuple(losses)),
         parents=tuple(checkpoint.id for checkpoint in every if checkpoint.id),
         bytes_read=sum(_read_bytes(merged, reader) for reader in readers),
         report=report,
@@ -223,8 +226,6 @@ def _notes(merged: Merged, weights: Sequence[float], arguments: argparse.Namespa
         yield ONE_RANK
     if merged.lone.constants:
         yield f"constant buffers that not all checkpoints store are left out: {some(sorted(merged.lone.constants))}"
-    if note := lora_note(merged.checkpoint):
-        yield note
     if arguments.moments == "average":
         yield "the averaged optimizer state is only a starting point: no real optimizer ever had this state"
     elif any(one.groups or any(map(is_optimizer, one.states.values())) for one in every):

@@ -1,4 +1,4 @@
-"""Checks whether PEFT adapters can be averaged. No I/O.
+"""Checks whether PEFT adapters can be averaged.
 
 An adapter's tensors are meaningful only together with its configuration. The same factors with a different `lora_alpha`
 or `use_rslora` are a different update, although all shapes agree.
@@ -7,13 +7,20 @@ The two factors are averaged separately, which approximates the average update o
 adapters need `merge_and_unload()` first.
 """
 
+import math
+import re
 from collections.abc import Sequence
 from typing import Any, Final
 
+import numpy as np
+
 from ..accounting import CONFIGS
+from ..dtype_conversion import FLOATS, convert
 from ..errors import MappingError
 from ..model import Checkpoint
+from ..read import Reader
 
+_Matrix = np.ndarray[Any, Any]
 _BOOKKEEPING: Final = frozenset({"peft_version", "inference_mode", "auto_mapping", "merge_weights", "runtime_config"})
 _DEFAULTS: Final = {
     "megatron_core": "megatron.core",
@@ -31,17 +38,47 @@ _SETS: Final = frozenset(
 )
 """PEFT saves these in arbitrary order."""
 
-FACTORS: Final = (
-    "LoRA factors are averaged separately: the update is (sum of w*B)(sum of w*A), and the average of A and of B does "
-    "not give the average of the products B*A. The difference is small only if the adapters are close, as within one "
-    "run; for the average of the products, merge each adapter into its base model first"
-)
+_FACTOR: Final = re.compile(r"(lora_(?:embedding_)?)A\b")
+FACTOR_ERROR_MAX: Final = 0.25
+"""Two independent adapters reach 0.7, and the checkpoints of one run mostly stay below 0.1."""
 
 
-def lora_note(checkpoint: Checkpoint) -> str:
-    """Return the warning about averaging low-rank factors, or "" if the checkpoint has none."""
-    names = [name.lower() for name, _ in checkpoint.states]
-    return FACTORS if any("lora_a" in name or "lora_embedding_a" in name for name in names) else ""
+def factor_conflicts(sources: Sequence[Reader], weights: Sequence[float]) -> list[str]:
+    """The loss of averaging LoRA's factors, if their product is far from the average of the sources' products."""
+    error = 0.0
+    size = 0.0
+    for name, state in sources[0].checkpoint.states:
+        keys = (name, state), (_FACTOR.sub(r"\1B", name), state)
+        if state != "weight" or keys[0] == keys[1] or not all(_has(source, keys) for source in sources):
+            continue
+        downs, ups = ([_matrix(source, key) for source in sources] for key in keys)
+        if len(downs[0]) != ups[0].shape[1]:
+            continue
+        up = np.hstack([weight * matrix for weight, matrix in zip(weights, ups, strict=True)])
+        mean = np.average(downs, axis=0, weights=weights)
+        size += _squared_product(up, np.vstack(downs))
+        error += _squared_product(up, np.vstack([down - mean for down in downs]))
+    if not error > FACTOR_ERROR_MAX**2 * size:
+        return []
+    return [
+        f"the average of these LoRA factors misses the average update by {math.sqrt(error / size):.0%}: merge each "
+        "adapter into its base model, and average those models"
+    ]
+
+
+def _has(source: Reader, keys: Sequence[tuple[str, str]]) -> bool:
+    tensors = [source.checkpoint.states.get(key) for key in keys]
+    return all(tensor is not None and tensor.dtype in FLOATS and len(tensor.shape) > 1 for tensor in tensors)
+
+
+def _matrix(source: Reader, key: tuple[str, str]) -> _Matrix:
+    tensor = source.checkpoint.tensor(*key)
+    return convert(source.read(*key), tensor.dtype, "F64").reshape(tensor.shape[0], -1)
+
+
+def _squared_product(up: _Matrix, down: _Matrix) -> float:
+    """The squared norm of up @ down, which is too large to compute."""
+    return float(np.sum((up.T @ up) * (down @ down.T)))
 
 
 def adapter_conflicts(every: Sequence[Checkpoint]) -> list[str]:

@@ -141,7 +141,7 @@ def test_lora_adapters_are_merged_by_their_evaluation_loss_and_peft_loads_the_re
     adapters = [load_file(source / "adapter_model.safetensors") for source in sources]
     assert_average(peft.get_peft_model_state_dict(model), adapters, weights)
     assert not torch.equal(model(TOKENS).logits, llama()(TOKENS).logits)
-    assert any("averaged separately" in note for note in result["notes"])
+    assert not result["losses"]
     assert sorted(os.listdir(tmp_path / "out")) == ["README.md", "adapter_config.json", "adapter_model.safetensors"]
 
 

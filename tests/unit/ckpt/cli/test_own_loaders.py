@@ -195,6 +195,10 @@ def test_an_adapter_of_an_earlier_release_merges_with_a_current_one(method):
     config = json.loads(Path("old/adapter_config.json").read_text())
     early = config.keys() & {"peft_type", "r", "lora_alpha", "target_modules", "feedforward_modules"}
     Path("old/adapter_config.json").write_text(json.dumps({key: config[key] for key in early}))
+    if method == "LoraConfig":  # The two are independent, so their factors have no meaningful average.
+        assert ckpt("merge old new --out mean --to peft") == 7
+        nearby = {name: 1.1 * tensor for name, tensor in load_file("new/adapter_model.safetensors").items()}
+        save_file(nearby, "old/adapter_model.safetensors", {"format": "pt"})
     assert ckpt("merge old new --out mean --to peft") == 0
     old, new, mean = (
         peft.PeftModel.from_pretrained(copy.deepcopy(base), at).state_dict() for at in ("old", "new", "mean")

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from holdfast.ckpt.universal.errors import CheckpointError, IncompleteError, LossyError, MappingError, UsageError
 from holdfast.ckpt.universal.read import Reader
 from holdfast.ckpt.universal.tools import weights
-from holdfast.ckpt.universal.tools.adapters import lora_note
+from holdfast.ckpt.universal.tools.adapters import factor_conflicts
 from holdfast.ckpt.universal.tools.merge import MERGE_BYTES, Merged
 from holdfast.ckpt.universal.write.writer import Details
 
@@ -227,7 +227,18 @@ def test_a_tie_in_some_of_the_checkpoints_only_is_refused(tmp_path: Path) -> Non
         Merged([*tied, *readers(tmp_path, tensors)], [0.5, 0.5])
 
 
-def test_averaging_low_rank_factors_produces_a_note(tmp_path: Path) -> None:
-    tensors = models.states("q.lora_A.weight", (2, 3)) | models.states("q.lora_B.weight", (3, 2))
-    assert "average of A and of B" in lora_note(readers(tmp_path, tensors)[0].checkpoint)
-    assert lora_note(readers(tmp_path, models.states("a", (2,)))[0].checkpoint) == ""
+@pytest.mark.parametrize("distance", [0.0, 0.2, 1.0, 5.0])
+def test_low_rank_factors_are_a_loss_if_their_average_is_far_from_the_average_update(
+    tmp_path: Path, distance: float
+) -> None:
+    random = np.random.default_rng(0)
+    shapes = {"q.lora_A.weight": (4, 32), "q.lora_B.weight": (24, 4)}
+    first = [random.standard_normal(shape, np.float32) for shape in shapes.values()]
+    second = [factor + distance * random.standard_normal(factor.shape, np.float32) for factor in first]
+    keys = [(name, "weight") for name in shapes]
+    sources = readers(tmp_path, *(dict(zip(keys, factors, strict=True)) for factors in (first, second)))
+    wanted = 0.25 * first[1] @ first[0] + 0.75 * second[1] @ second[0]
+    down, up = (0.25 * one + 0.75 * other for one, other in zip(first, second, strict=True))
+    error = np.linalg.norm(up @ down - wanted) / np.linalg.norm(wanted)
+    named = [f"by {error:.0%}:" in line for line in factor_conflicts(sources, [0.25, 0.75])]
+    assert named == [True] * (distance > 1)
