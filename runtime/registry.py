@@ -144,6 +144,15 @@ def program_state(
     return program_state(owners, protected, models, training, parts)
 
 
+def accumulators(kind: type) -> tuple[str, ...]:
+    """The attributes that a class of a Trainer's modules carries from one forward pass to the next."""
+    if not has_heuristics():
+        return ()
+    from .heuristics.attributes.accumulators import accumulators_of
+
+    return accumulators_of(kind)
+
+
 def script_variables(protection: Callable[[], Protection], *, by_script: bool, identity: Identity) -> Variables | None:
     """What restores a script's own variables."""
     if not has_heuristics():

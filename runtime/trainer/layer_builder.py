@@ -14,10 +14,10 @@ from ..base.state.inspection import living
 from ..base.state.owner import Entry, view_of
 from ..base.state.script import MODEL, ScriptSetup
 from .config import TrainerConfig
+from .layers.attributes import has_extra_state
 from .layers.optimizers import classes_of
 from .layers.state import LayerSpec, ModelState, build_layer, make_layer, name_for_script, resting
 from .layers.tied_weights import Tie, equalise, find_ties, reject_hidden_ties, reunite, separate
-from .model.layers import has_extra_state
 from .model.split import SplitModel
 from .parameters.placeholders import is_absent
 from .parameters.registered import tensors_of

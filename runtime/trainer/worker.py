@@ -17,6 +17,8 @@ from dataclasses import replace
 from functools import partial
 from typing import NoReturn
 
+import torch
+
 from holdfast.proto.errors import DeviceFault, Fenced, PeerLost
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase, StepValues
@@ -53,6 +55,7 @@ from .guard.skipping import failure_of, is_skippable, repeated_failure, watching
 from .guard.state_check import NOT_FINITE, StateCheck
 from .initial_weights import fill_divided, share_initial_weights
 from .layer_builder import setup_of
+from .layers.attributes import restored_attributes
 from .layers.optimizers import members_of
 from .model.split import Collected
 from .parallel.step_barrier import BarrierResult
@@ -235,6 +238,7 @@ class Worker:
         return Protection(
             entries=engine.entries(),
             objects=objects,
+            attributes=restored_attributes(thing for thing in objects if isinstance(thing, torch.nn.Module)),
             variables=self.session.managed,
             is_alone=self.session.managed,
             optimizers=optimizers,

@@ -1,5 +1,7 @@
 """Optimizer state that `optimizer.state[parameter]` lacks: that of wrapped optimizers, and numbers in attributes."""
 
+import copy
+from collections import deque
 from collections.abc import Iterator, Mapping, MutableMapping, Sequence
 from typing import Any, Final
 
@@ -10,6 +12,8 @@ from .inspection import declared, is_of
 
 WRAPPED: Final = "wrapped_"
 """Precedes the keys of an inner optimizer's state, once for each level. It is part of the checkpoint format."""
+_NUMBERS: Final = frozenset({int, float})
+_SEQUENCES: Final = (list, deque)
 
 
 def layers_of(optimizer: Any) -> list[Any]:
@@ -102,7 +106,7 @@ class _JoinedState(MutableMapping[str, Any]):
 
 
 class Counters:
-    """The numbers that optimizers keep in attributes, or in `state` under a name instead of a parameter.
+    """The numbers, and lists of them, that optimizers keep in attributes, or in `state` under a name.
 
     Only those that have changed are saved, so a resumed script can still pass other settings to a constructor.
     """
@@ -113,7 +117,7 @@ class Counters:
             earlier = sum(type(other) is type(layer) for other in self._layers.values())
             self._layers[f"{type(layer).__name__}.{earlier}"] = layer
         self._initial = {
-            place: {name: value for name, value in table.items() if value is None or type(value) in (int, float)}
+            place: {name: None for name, value in table.items() if value is None} | _counters_in(table)
             for place, table in self._tables().items()
         }
 
@@ -124,22 +128,39 @@ class Counters:
             tables[f"{name}.state"] = layer.state
         return tables
 
-    def changed(self) -> dict[str, dict[str, float]]:
-        """Return the numbers that differ from those at the start, by their place and name."""
-        found: dict[str, dict[str, float]] = {}
+    def changed(self) -> dict[str, dict[str, Any]]:
+        """Return the values that differ from those at the start, by their place and name."""
+        found: dict[str, dict[str, Any]] = {}
         for place, table in self._tables().items():
-            has_numbers = not {int, float}.isdisjoint(map(type, table.values()))  # `state` has every parameter.
-            for name, value in table.items() if has_numbers else ():
-                if type(value) in (int, float) and isinstance(name, str) and value != self._initial[place].get(name):
+            for name, value in _counters_in(table).items():
+                if value != self._initial[place].get(name):
                     found.setdefault(place, {})[name] = value
         return found
 
-    def load(self, saved: Mapping[str, Mapping[str, float]]) -> None:
+    def load(self, saved: Mapping[str, Mapping[str, Any]]) -> None:
         """Restore the result of changed()."""
         changed = self.changed()
         for place, table in self._tables().items():
-            for name in changed.get(place, ()):
+            initial = self._initial[place]
+            for name in changed.get(place, {}).keys() - initial.keys():
                 del table[name]
-                if name in self._initial[place]:
-                    table[name] = self._initial[place][name]
-            table.update(saved.get(place, {}))
+            reset = {name: initial[name] for name in changed.get(place, ()) if name in initial}
+            for name, value in {**reset, **saved.get(place, {})}.items():
+                if type(value) is list and type(table.get(name)) in _SEQUENCES:
+                    table[name].clear()
+                    table[name].extend(value)
+                else:
+                    table[name] = copy.copy(value)
+
+
+def _counters_in(table: Mapping[Any, Any]) -> dict[str, Any]:
+    """The numbers, and copies of the lists of numbers."""
+    if {*_NUMBERS, *_SEQUENCES}.isdisjoint(map(type, table.values())):  # `state` has every parameter.
+        return {}
+    found = {}
+    for name, value in table.items():
+        if isinstance(name, str) and type(value) in _NUMBERS:
+            found[name] = value
+        elif isinstance(name, str) and type(value) in _SEQUENCES and _NUMBERS.issuperset(map(type, value)):
+            found[name] = list(value)
+    return found

@@ -29,7 +29,6 @@ from ...base.compat.torch_table import TORCH
 from ...base.device import rng
 from ...base.requirements import torch_classes_in
 from ...base.snapshot.deferred import Listing
-from ...base.state.extra_state import extra_state_of, load_extra_state
 from ...base.state.inspection import attributes_of
 from ...base.state.optimizer import OptimizerState
 from ...base.state.optimizer_wrappers import Counters, state_of
@@ -48,6 +47,7 @@ from ..parameters.placeholders import is_absent, stand_in, with_data
 from ..parameters.registered import missing_from, persistent_buffers
 from ..parameters.slicing import slicing_of
 from . import masters
+from .attributes import extra_state_of, has_extra_state, load_extra_state
 from .optimizers import MakeOptimizer, Names, make_optimizer, make_scheduler, members_of, parameters_of
 
 LayerSpec = nn.Module | Callable[[], nn.Module]
@@ -157,9 +157,8 @@ class ModelState:
             f"{layer}.{path}": part
             for layer, module in self.modules.items()
             for path, part in module.named_modules()
-            if type(part).get_extra_state is not nn.Module.get_extra_state
+            if has_extra_state(part)
         }
-        """Modules that define get_extra_state()."""
         self._inventory: Inventory | None = None
         self._lists: Lists | None = None
         self._index_weights(gradient_dtype)
@@ -187,6 +186,7 @@ class ModelState:
         self._created: dict[nn.Parameter, dict[str, Any]] = {}
         """The parameters that have had optimizer state from the start, each with its values other than tensors."""
         self._counters = Counters(members_of(self.optimizer))
+        self._counter_histories = Histories()
         self.histories: defaultdict[str, Histories] = defaultdict(Histories)
         self.user = dict(user)
         for name, value in self.user.items():
@@ -464,7 +464,7 @@ class ModelState:
             meta["groups"] = self._kept.groups()
             meta["scalars"] = self._kept.scalars()
         if counters := self._counters.changed():
-            meta["counters"] = counters
+            meta["counters"] = self._counter_histories.condensed(counters)
         if self.scheduler is not None:
             meta["scheduler"] = self.scheduler.state_dict()
         if self.by_design:
@@ -472,7 +472,7 @@ class ModelState:
         return meta
 
     def extra(self) -> dict[str, Any]:
-        """Return get_extra_state() of each module that defines it, by name. A forward pass may change this state."""
+        """Return the extra state of each module that has any, by name. A forward pass may change this state."""
         return {name: extra_state_of(module) for name, module in self._own.items()}
 
     # ---- restore ------------------------------------------------------------------------------------
@@ -505,7 +505,7 @@ class ModelState:
         self.by_design = dict(metadata.get("nonfinite", {}))
         if self._kept is not None:
             self._kept.load_groups(metadata.get("groups", []))
-        self._counters.load(metadata.get("counters", {}))
+        self._counters.load(self._counter_histories.restored(metadata.get("counters", {})))
         if moments:
             self.load_moments(tensors, metadata)
         if self.scheduler is not None and "scheduler" in metadata:

@@ -11,7 +11,7 @@ from typing import Any
 
 from torch import nn
 
-from ...base.state.extra_state import extra_state_of, load_extra_state
+from ..layers.attributes import extra_state_of, has_extra_state, load_extra_state
 from .components import UnusedTensors
 from .traced_layout import ModelParts, Trace, join
 
@@ -26,7 +26,7 @@ class ModelLayer(nn.Module):
 
 
 class _ExtraState(ModelLayer):
-    """A shell of a module that has get_extra_state()."""
+    """A shell of a module that has extra state."""
 
     def __init__(self, block: str, real: nn.Module) -> None:
         super().__init__(block)
@@ -59,11 +59,6 @@ def make_layers(parts: ModelParts, trace: Trace) -> list[ModelLayer]:
         below[path] = own[path].union(*children, {-1} if aliased else ())
     blocks = ["", *trace.calls, ""]
     return [_view(parts, "", layer, block, users, own, below) for layer, block in enumerate(blocks)]
-
-
-def has_extra_state(module: nn.Module) -> bool:
-    """Whether the module defines get_extra_state()."""
-    return type(module).get_extra_state is not nn.Module.get_extra_state
 
 
 def _view(

@@ -15,9 +15,9 @@ from torch import nn
 from holdfast.ckpt.universal.model_names import unwrapped
 from holdfast.proto.errors import ConfigError, is_device_error
 
-from ...base.state.extra_state import load_extra_state
 from ...base.state.model_configs import configs_of, with_held_models
 from ..comm.activations import Tensors
+from ..layers.attributes import load_extra_state
 from ..layers.state import ModelState, is_out_of_memory, one_line
 from ..parallel.tensor_group import TensorGroup
 from ..parameters.registered import missing_from, tensors_of

@@ -4,6 +4,7 @@ import copy
 import functools
 import math
 import threading
+from collections import deque
 from collections.abc import Callable
 from typing import Any
 
@@ -468,8 +469,54 @@ def test_a_modules_extra_state_is_restored(lost: int) -> None:
     assert broken.losses == whole.losses
 
 
+class Centered(nn.Module):
+    """Keeps a count, a running mean and a flag in plain attributes."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.linear = nn.Linear(DIM, DIM)
+        self.calls = 0
+        self.mean = None
+        self.total = torch.zeros(())
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        mean = x.detach().mean((0, 1))
+        self.calls += 1
+        self.mean = mean if self.mean is None else 0.9 * self.mean + 0.1 * mean
+        self.total.add_(mean.sum())
+        return self.linear(x - self.mean + self.total / 100) * 0.99**self.calls
+
+
+class SlowingDown(torch.optim.SGD):
+    def __init__(self, parameters: Any) -> None:
+        super().__init__(parameters, lr=0.1)
+        self.rates = [0.1] * 1000
+        self.recent: deque[float] = deque(maxlen=2)
+
+    def step(self) -> None:
+        self.recent.append(self.rates[-1])
+        self.rates.append(sum(self.recent) / 3)
+        self.param_groups[0]["lr"] = self.rates[-1]
+        super().step()
+
+
+@pytest.mark.parametrize("lost", [0, 1])
+def test_what_layers_and_optimizers_accumulate_in_attributes_is_restored(
+    lost: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    layers = [nn.Embedding(WORDS, DIM), block(), Centered(), nn.Linear(DIM, WORDS)]
+    whole, broken = (threaded(layers, {"stages": 2}, keep_every=1, optimizer=SlowingDown) for _ in range(2))
+    whole.train(9)
+    broken.train(9, [f"rank={lost},step=6,at=backward"])
+    broken.recover()
+    broken.train(9)
+    assert broken.losses == whole.losses
+    assert not caplog.records
+    assert not any(restored.lost for restored in broken.restored.values())
+
+
 class Counting(nn.Module):
-    """Counts its calls in an attribute that no snapshot includes. Its other attributes must not be flagged."""
+    """Counts its calls where no snapshot looks. Its other attributes must not be flagged."""
 
     def __init__(self, where: str) -> None:
         super().__init__()
@@ -480,7 +527,7 @@ class Counting(nn.Module):
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         self.last, self.longest = x, max(self.longest, x.shape[1])
         if self.where == "attribute":
-            self.calls += 1
+            vars(self)["calls"] += 1
         elif self.where == "buffer":
             self.seen += 1
         else:
