@@ -294,6 +294,9 @@ def protoc(session: nox.Session, folder: str) -> None:
     options = ["-Iholdfast/proto/gen=proto", *(f"--{kind}_out={folder}" for kind in ("python", "pyi", "grpc_python"))]
     sources = [f"holdfast/proto/gen/{path.name}" for path in sorted(Path("proto").glob("*.proto"))]
     session.run(python(), "-m", "grpc_tools.protoc", *options, *sources, env={"PYTHONPATH": str(compiler)})
+    # The last class opens a channel of its own for each call, which nothing may do: every channel needs the job's TLS.
+    service = Path(folder, "holdfast/proto/gen/control_pb2_grpc.py")
+    service.write_text(service.read_text().partition("\n\n # This class is part of an EXPERIMENTAL API.")[0])
 
 
 @nox.session(python=False)
