@@ -13,8 +13,6 @@ faulting in 4 KiB pages takes longer than reading the file. torch is imported on
 and dtype conversion, use `holdfast.ckpt.universal.read.Reader`.
 """
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Collection, Mapping
 from pathlib import Path

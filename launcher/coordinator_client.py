@@ -7,6 +7,7 @@ from typing import Any
 import grpc
 from google.protobuf.message import Message
 
+from holdfast.proto.closing import Closing
 from holdfast.proto.errors import PeerLost
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.gen import control_pb2_grpc
@@ -15,7 +16,7 @@ from holdfast.proto.net.tls.channels import call_metadata, open_channel, refusal
 from .job_registry import JobEntry
 
 
-class ControlClient:
+class ControlClient(Closing):
     """A connection to one coordinator. Each call raises PeerLost, with the reason, if it fails or times out."""
 
     def __init__(self, address: str, token: str) -> None:
@@ -49,12 +50,6 @@ class ControlClient:
     def close(self) -> None:
         """Close the connection."""
         self._channel.close()
-
-    def __enter__(self) -> ControlClient:
-        return self
-
-    def __exit__(self, *error: object) -> None:
-        self.close()
 
 
 def client_of(job: JobEntry) -> ControlClient:

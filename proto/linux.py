@@ -22,6 +22,8 @@ import time
 from collections.abc import Iterator
 from typing import Final
 
+from .closing import Closing
+
 _MFD_CLOEXEC: Final = 1
 _MFD_ALLOW_SEALING: Final = 2
 _F_ADD_SEALS: Final = 1033
@@ -153,7 +155,7 @@ def is_dead(process: str) -> bool:
     return not fields or fields[0] in b"ZX" or bool(int(fields[6]) & _PF_EXITING)
 
 
-class ProcessHandle:
+class ProcessHandle(Closing):
     """Refers to one process, and never to a later one with the same pid. It does not reap the process.
 
     Raises:
@@ -224,12 +226,6 @@ class ProcessHandle:
         for fd in (self._exit_fd, self._stat_fd):
             if fd >= 0:
                 os.close(fd)
-
-    def __enter__(self) -> ProcessHandle:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
 
 def dirty_bytes() -> int:

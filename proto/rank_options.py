@@ -3,8 +3,6 @@
 A script may read a few options, such as --resume-step, so those have variables of their own (env.py).
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, fields

@@ -5,6 +5,7 @@ returns the exit code. Only the requested verb is imported. An unexpected except
 traceback.
 """
 
+import difflib
 import importlib
 import shlex
 import sys
@@ -100,8 +101,6 @@ def main(argv: Sequence[str]) -> int:
 
 def _run(verb: str, argv: list[str]) -> int:
     if verb not in VERBS:
-        import difflib
-
         near = difflib.get_close_matches(verb, VERBS, n=1)
         hint = f"did you mean {near[0]}?" if near else f"known: {' '.join(VERBS)}"
         raise UsageError(f"unknown verb {verb!r}; {hint}")

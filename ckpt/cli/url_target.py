@@ -8,6 +8,7 @@ object. A URL that already holds an object is refused.
 import contextlib
 import tempfile
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -24,7 +25,6 @@ from ..universal.retention import remove_objects
 from ..universal.view import blocks
 from ..universal.write.save import Part
 from ..universal.write.writer import Details
-from ..util.threads import threads
 from .console import Console
 
 CLEAN_UP_S: Final = 30.0
@@ -96,7 +96,7 @@ class _Upload:
     def run(self, groups: list[list[str]], console: Console, jobs: int) -> None:
         self._sent = {name: 0 for group in groups for name in group}
         total = sum((self._source / name).stat().st_size for name in self._sent)
-        pool = threads(jobs, "checkpoint-upload")
+        pool = ThreadPoolExecutor(jobs, "checkpoint-upload")
         try:
             with console.progress("upload", total, lambda: sum(self._sent.values())):
                 for group in groups:

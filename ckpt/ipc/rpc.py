@@ -29,9 +29,10 @@ import time
 from collections import deque
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
-from typing import Any, Final, Self
+from typing import Any, Final
 
 from holdfast.proto import errors
+from holdfast.proto.closing import Closing
 from holdfast.proto.errors import ConfigError, HoldfastError, PeerLost, ProtocolViolation
 from holdfast.proto.net.tls.credentials import shut_down, wrap
 
@@ -441,7 +442,7 @@ class Server:
             call.answer(values)
 
 
-class Client:
+class Client(Closing):
     """Blocking calls to a local process, from any thread, one at a time. It is closed after PeerLost."""
 
     def __init__(
@@ -487,12 +488,6 @@ class Client:
     def is_lost(self) -> bool:
         """Whether either side has closed the connection. Sends no request."""
         return self._closed or has_ended(self._channel.sock)
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
     def _call(
         self,

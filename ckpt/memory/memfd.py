@@ -19,6 +19,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from holdfast.proto.closing import Closing
 from holdfast.proto.errors import SnapshotCorrupt, SnapshotError
 from holdfast.proto.linux import if_supported, memory_file, seal_size
 
@@ -140,7 +141,7 @@ def read_only(fd: int) -> int:
     return os.open(f"/proc/self/fd/{fd}", os.O_RDONLY | os.O_CLOEXEC)
 
 
-class MappedBuffer:
+class MappedBuffer(Closing):
     """A mapped snapshot buffer: a descriptor, its mapping, and the `ArenaBuffer` in it.
 
     Args:
@@ -199,12 +200,6 @@ class MappedBuffer:
         if mapping is not None:
             with contextlib.suppress(BufferError):  # a live view keeps the mapping open
                 mapping.close()
-
-    def __enter__(self) -> MappedBuffer:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
 
 def _cgroups(root: str) -> list[str]:

@@ -14,6 +14,7 @@ import mmap
 import os
 from typing import Final
 
+from holdfast.proto.closing import Closing
 from holdfast.proto.errors import SnapshotCorrupt, SnapshotError
 from holdfast.proto.linux import memory_file, seal_size
 
@@ -25,7 +26,7 @@ _PROGRESS: Final = 3
 _OBSTACLE: Final = slice(64, 512)
 
 
-class ProtectedPage:
+class ProtectedPage(Closing):
     """A reader of the page. Takes ownership of `fd`, even if the constructor fails."""
 
     def __init__(self, fd: int) -> None:
@@ -59,12 +60,6 @@ class ProtectedPage:
         """Unmap the page."""
         self._words.release()
         self._map.close()
-
-    def __enter__(self) -> ProtectedPage:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
 
 class ProtectedPageWriter:

@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from holdfast.proto.closing import Closing
 from holdfast.proto.errors import PeerLost, SnapshotCorrupt, SnapshotIncomplete
 
 from ..ipc.rpc import WIDE
@@ -181,7 +182,7 @@ class _RemoteStream:
         self._channel.close()
 
 
-class StripeReader:
+class StripeReader(Closing):
     """Reads the blocks of one stripe in order.
 
     Args:
@@ -253,12 +254,6 @@ class StripeReader:
         while self._active:
             _, stream = self._active.popitem()
             stream.close()
-
-    def __enter__(self) -> StripeReader:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
     def _zeros(self, block: int) -> dict[int, memoryview | None]:
         """Return the data shards that end before this block."""

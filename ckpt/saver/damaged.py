@@ -9,6 +9,7 @@ error of the storage never counts as damage.
 
 import itertools
 from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 
@@ -22,7 +23,6 @@ from ..universal.model import Checkpoint, TensorState
 from ..universal.open import open_checkpoint
 from ..universal.own_files import is_taken
 from ..universal.retention import remove_objects
-from ..util.threads import threads
 
 VERIFIED_BYTES_MAX: Final = 8 << 30
 """The largest checkpoint that is verified completely before the ranks start."""
@@ -55,7 +55,7 @@ def _read_tensors(checkpoint: Checkpoint) -> None:
         for _ in reader.stream(tensor.name, tensor.state):
             pass
 
-    with Reader(checkpoint) as reader, threads(_THREADS, "checkpoint-verify") as pool:
+    with Reader(checkpoint) as reader, ThreadPoolExecutor(_THREADS, "checkpoint-verify") as pool:
         list(pool.map(read, checkpoint.states.values()))
 
 
@@ -98,7 +98,7 @@ def move_objects(source: Location, target: Location) -> None:
         target.write_bytes(source.read_bytes())
         source.unlink()
     sizes = source.files()
-    with threads(_THREADS, "checkpoint-copy") as pool:
+    with ThreadPoolExecutor(_THREADS, "checkpoint-copy") as pool:
         for names in commit_order(sizes):
             list(pool.map(copy, names, map(sizes.__getitem__, names)))
     remove_objects(source)

@@ -12,8 +12,6 @@ trainer, after a final checkpoint of the newest step that is complete on all ran
 * "latest" is updated and old checkpoints are pruned after a commit. Only a full disk is pruned earlier (disk_space.py).
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging

@@ -6,8 +6,6 @@ A description has the digest of every entry, which is used to compare tied param
 also has the bytes of scalar step counts and of tensor-valued hyperparameters, which become numbers in the manifest.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from itertools import chain

@@ -9,13 +9,13 @@ depend on the checkpoint format. Invariants:
 """
 
 import contextlib
+import ctypes
 import errno
-import functools
 import os
 import shutil
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Any, ClassVar, Final
+from typing import ClassVar, Final
 
 from holdfast.proto.inputs.limits import InputError
 from holdfast.proto.inputs.values import parse_path
@@ -27,6 +27,7 @@ from .errors import IncompleteError, ObjectStoreError, StorageError, UsageError
 WRITE_BACK_BYTES: Final = 256 << 10
 """Writeback starts immediately for writes of at least this size. Smaller writes wait for the fsync."""
 _SYNC_FILE_RANGE_WRITE: Final = 2
+_LIBC: Final = ctypes.CDLL(None, use_errno=True)
 _FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
 
@@ -207,28 +208,13 @@ def write_back(fd: int, offset: int, nbytes: int) -> None:
 
     With only a final fsync, the disk is idle during the computation and the process is idle during the write. The
     kernel also throttles a writer that has many dirty pages, to a fifth of the disk's speed in one measurement. This
-    call is only a hint, and does nothing where `sync_file_range` is unavailable.
+    call is only a hint, so its errors are ignored.
     """
-    call = _sync_file_range()
-    if call is not None:
-        call(fd, offset, nbytes, _SYNC_FILE_RANGE_WRITE)
+    _LIBC.sync_file_range(fd, ctypes.c_int64(offset), ctypes.c_int64(nbytes), _SYNC_FILE_RANGE_WRITE)
 
 
 def _fallocate(fd: int, nbytes: int) -> None:
     """Unlike posix_fallocate(), this does not write every block where the file system lacks the call, as NFS 3 does."""
-    import ctypes
-
-    call = getattr(ctypes.CDLL(None, use_errno=True), "fallocate", None)
-    while call is not None and call(fd, 0, ctypes.c_int64(0), ctypes.c_int64(nbytes)):
+    while _LIBC.fallocate(fd, 0, ctypes.c_int64(0), ctypes.c_int64(nbytes)):
         if (number := ctypes.get_errno()) != errno.EINTR:
             raise OSError(number, os.strerror(number))
-
-
-@functools.cache
-def _sync_file_range() -> Callable[[int, int, int, int], Any] | None:
-    import ctypes
-
-    call = getattr(ctypes.CDLL(None), "sync_file_range", None)
-    if call is not None:
-        call.argtypes = [ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint]
-    return call

@@ -5,8 +5,6 @@
 A plain read never converts: it returns the bytes as stored. 8-bit floats cannot be converted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from typing import TYPE_CHECKING, Any, Final
 

@@ -11,19 +11,14 @@ function iterates over elements or deals with bytes or files. Invariants:
 * check_cover() accepts a set of slabs if and only if it contains each element of the tensor exactly once.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, pairwise
-from typing import TYPE_CHECKING
+from typing import TypeIs
 
 from .errors import CorruptError, IncompleteError, UsageError
 from .model import Box, Checkpoint, Flat, Region, Slab, TensorState
-
-if TYPE_CHECKING:
-    from typing import TypeIs
 
 
 def row_major(shape: Sequence[int]) -> tuple[int, ...]:

@@ -10,11 +10,11 @@ import shutil
 import tempfile
 import weakref
 from collections.abc import Iterable, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 
 from ..remote.location import Location
-from ..util.threads import threads
 from .disk import Unsynced, explained, free_bytes
 from .errors import StorageError
 from .objects import REQUEST_BYTES_MAX, REQUESTS_IN_FLIGHT, Objects
@@ -62,7 +62,7 @@ class LocalCopy:
             for name, nbytes in sizes.items()
             for start in range(0, nbytes, REQUEST_BYTES_MAX)
         ]
-        with threads(REQUESTS_IN_FLIGHT, "checkpoint-download") as pool:
+        with ThreadPoolExecutor(REQUESTS_IN_FLIGHT, "checkpoint-download") as pool:
             list(pool.map(lambda span: self._copy(*span), ranges))
         self.complete.update({self.url / name: self.folder / name for name in sizes})
 
@@ -75,7 +75,7 @@ class LocalCopy:
             if len(head) < stop <= min(self.sizes[name], 8 + HEADER_BYTES_MAX):
                 self._copy(name, len(head), stop)
 
-        with threads(REQUESTS_IN_FLIGHT, "checkpoint-download") as pool:
+        with ThreadPoolExecutor(REQUESTS_IN_FLIGHT, "checkpoint-download") as pool:
             list(pool.map(header, names))
 
     def _copy(self, name: str, start: int, stop: int) -> bytes:

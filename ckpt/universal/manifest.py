@@ -9,8 +9,6 @@ damage, not forgery. Decoding checks types and ranges by constructing the classe
 invalid values.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import re

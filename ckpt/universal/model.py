@@ -14,8 +14,6 @@ locally and geometry.validate() checks the rest. Neither opens a file. Invariant
 * if a slab has digests, they cover all stored bytes of the span, in order.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sized
 from dataclasses import dataclass, field

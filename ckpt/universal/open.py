@@ -13,6 +13,7 @@ import os
 import posixpath
 import stat
 from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
 from itertools import pairwise
@@ -21,7 +22,6 @@ from typing import Any, Final
 
 from ..remote.location import Location, Place
 from ..util.gc_pause import uncollected
-from ..util.threads import threads
 from .chunks import digest
 from .disk import explained, if_readable, is_below, place_of
 from .errors import CheckpointError, CorruptError, IncompleteError, ObjectStoreError
@@ -98,7 +98,7 @@ def _started(home: Place, reads: list[Callable[[], Any]]) -> list[Callable[[], A
     """Return a function for each read's result. In object storage, the reads run concurrently."""
     if not isinstance(home, Location):
         return reads
-    with threads(REQUESTS_IN_FLIGHT, "checkpoint-open") as pool:
+    with ThreadPoolExecutor(REQUESTS_IN_FLIGHT, "checkpoint-open") as pool:
         return [pool.submit(read).result for read in reads]
 
 

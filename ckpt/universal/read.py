@@ -13,14 +13,16 @@ neighbouring blocks share a request, and several requests run at once (objects.p
 
 import threading
 from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
 from functools import partial
-from typing import Any, Final, Self
+from typing import Any, Final
 
 import xxhash
 
+from holdfast.proto.closing import Closing
+
 from ..dtypes import ITEM_BYTES
 from ..util.madvise import enlarge
-from ..util.threads import threads
 from .chunks import Codec, digest, stored_offsets
 from .dtype_conversion import convert
 from .errors import CorruptError, IncompleteError, UsageError
@@ -83,7 +85,7 @@ def clip(copy: StridedCopy, low: int, high: int) -> Iterator[StridedCopy]:
         )
 
 
-class Reader:
+class Reader(Closing):
     """Reads tensors from one checkpoint. Thread-safe."""
 
     def __init__(self, checkpoint: Checkpoint, *, verify: bool = True, jobs: int = 1) -> None:
@@ -100,7 +102,7 @@ class Reader:
         if isinstance(self._files, Objects):
             self._gap, jobs = STRIDE_GAP_BYTES, max(jobs, REQUESTS_IN_FLIGHT)
         self._streams = StreamCursors()
-        self._pool = threads(jobs, "checkpoint-read") if jobs > 1 else None
+        self._pool = ThreadPoolExecutor(jobs, "checkpoint-read") if jobs > 1 else None
 
     @property
     def bytes_read(self) -> int:
@@ -244,9 +246,7 @@ class Reader:
         finally:  # no thread may write into `out` after this method returns
             for future in futures:
                 future.cancel()
-            for future in futures:
-                if not future.cancelled():
-                    future.exception()
+            wait(futures)
 
     # ---- one block ----------------------------------------------------------------------------------------
 
@@ -349,12 +349,6 @@ class Reader:
             self._pool.shutdown()
         self._streams.close()
         self._files.close()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
 
 def _stored_range(slab: Slab, low: int, high: int) -> Range:

@@ -4,8 +4,6 @@ Elements are copied as unsigned integers of the same size, so a NaN keeps its bi
 because contiguous reads do not need it and commands that only read tables start faster without it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 

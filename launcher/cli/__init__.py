@@ -6,6 +6,7 @@ work is done.
 
 import atexit
 import contextlib
+import difflib
 import importlib
 import os
 import sys
@@ -76,8 +77,6 @@ def _find(command: str) -> Callable[[Sequence[str]], int]:
     if command == "version":
         return version
     if command not in COMMANDS:
-        import difflib
-
         near = difflib.get_close_matches(command, COMMANDS, n=1)
         hint = f"; did you mean {near[0]}?" if near else ""
         raise ConfigError(f"unknown command {command!r}{hint} (see holdfast --help)")

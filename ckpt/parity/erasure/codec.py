@@ -9,11 +9,9 @@ allocate shards, verify digests or start threads. Invariants:
 - Shards that are known to be zero (in short stripes) cost no reads and no arithmetic.
 """
 
-from __future__ import annotations
-
 import itertools
-from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Final
+from collections.abc import Buffer, Mapping, Sequence
+from typing import Final
 
 import numpy as np
 
@@ -21,9 +19,6 @@ from holdfast.proto.errors import SnapshotError
 
 from .isal import Bytes, engine
 from .matrix import Code, recipe
-
-if TYPE_CHECKING:
-    from collections.abc import Buffer
 
 BLOCK_BYTES: Final = 1 << 20
 """A good shard length per call for block-wise callers. At 64 KiB the call overhead becomes noticeable."""

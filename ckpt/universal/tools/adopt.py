@@ -12,20 +12,18 @@ folder; a crash before it leaves only a hidden folder.
 The base is a relative path, so the manifest still applies if both folders are moved or uploaded side by side.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from ...remote.location import Place
-from ...util.threads import threads
 from ..accounting import damaged_files
 from ..chunks import chunk_bytes_for, digest
 from ..disk import explained, local_path, refuse_existing
+from ..duplicate_check import agree
 from ..errors import CorruptError
 from ..files import Files, probe
 from ..geometry import validate
@@ -33,10 +31,9 @@ from ..inventory import fates
 from ..jsonio import canonical
 from ..manifest import COMMIT, MANIFEST, commit_bytes, encode
 from ..model import Checkpoint, FileFacts, Slab
+from ..read import Reader
 from ..write.output import Folder
-
-if TYPE_CHECKING:
-    from .scan import Progress
+from .scan import Progress, counting, rest_digest, scan
 
 
 def default_home(path: Place) -> Place:
@@ -61,9 +58,6 @@ def adopt(
     for file, reason in damaged_files(checkpoint).items():
         raise CorruptError(f"a damaged file cannot be adopted: {reason}", file=file, next="restore or remove it")
     if checkpoint.copies:  # a manifest does not list copies, so they must be compared now
-        from ..duplicate_check import agree
-        from ..read import Reader
-
         with Reader(checkpoint) as reader:
             agree(reader)
     with contextlib.closing(Files(root, links=True)) as files:
@@ -112,7 +106,6 @@ def _facts(checkpoint: Checkpoint, files: Files) -> dict[str, FileFacts]:
 
 def _digested(checkpoint: Checkpoint, files: Files, jobs: int, progress: Progress | None) -> Checkpoint:
     """Return the checkpoint with digests that cover every byte of its files."""
-    from .scan import counting, rest_digest, scan  # a late import halves the time to adopt without digests
 
     held = checkpoint.by_file()
     advance = counting(progress, sum(slab.span.nbytes for members in held.values() for _, slab in members))
@@ -132,7 +125,7 @@ def _digested(checkpoint: Checkpoint, files: Files, jobs: int, progress: Progres
             fresh[old] = replace(slab, digests=tuple(values))
         return replace(known, rest=rest)
 
-    with threads(jobs, "checkpoint-adopt") as pool:
+    with ThreadPoolExecutor(jobs, "checkpoint-adopt") as pool:
         facts = {path: scanned(path, known) for path, known in checkpoint.files.items()}
     states = {key: replace(t, slabs=tuple(fresh[slab] for slab in t.slabs)) for key, t in checkpoint.states.items()}
     return replace(checkpoint, states=states, files=facts)

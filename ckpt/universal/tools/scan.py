@@ -8,23 +8,19 @@ run in `jobs` threads, each with memory for one run. Every byte is read once, ex
 only in other frameworks' files, are each read separately.
 """
 
-from __future__ import annotations
-
 import bisect
 import itertools
 import threading
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import xxhash
 
 from ..chunks import digest, stored_offsets
 from ..files import AnyFiles, scratch
 from ..model import Slab
-
-if TYPE_CHECKING:
-    from concurrent.futures import ThreadPoolExecutor
 
 RUN_BYTES: Final = 2 << 20
 """Small enough to stay in a core's cache between reading and digesting."""
@@ -126,8 +122,6 @@ def scan(
 
     futures = [pool.submit(work) for _ in range(jobs)]
     try:
-        from concurrent.futures import wait
-
         wait(futures)
     finally:  # stop the workers on an interrupt, because the caller will close the files
         over.set()

@@ -7,18 +7,16 @@ For a checkpoint without digests (in another format, or adopted without them) on
 digested() reports. Otherwise, an empty result in full mode means that every byte of every listed file is as written.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os
 import threading
 from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, Literal
+from typing import Final, Literal
 
 from ...remote.location import Location, Place
-from ...util.threads import threads
 from ..accounting import damaged_files
 from ..disk import place_of
 from ..duplicate_check import differing
@@ -34,9 +32,6 @@ from ..read import Reader
 from ..safetensors_header import read_header
 from ..write.journal import FILE_NAME as JOURNAL
 from .scan import Progress, counting, gaps, rest_digest, scan
-
-if TYPE_CHECKING:
-    from concurrent.futures import ThreadPoolExecutor
 
 QUICK_REST_BYTES_MAX: Final = 64 << 20
 """Quick mode digests at most this much outside the slabs. Headers are smaller; other formats' gaps may not be."""
@@ -164,7 +159,7 @@ class _Pass:
 
     def run(self) -> list[FileFault]:
         checkpoint = self._checkpoint
-        with threads(self._jobs, "checkpoint-verify") as pool:
+        with ThreadPoolExecutor(self._jobs, "checkpoint-verify") as pool:
             self._folder(checkpoint.root, checkpoint.files, pool)
             if checkpoint.home is not None:
                 self._folder(checkpoint.home, checkpoint.own_files, pool)

@@ -77,8 +77,7 @@ def is_on_block_device(path: Path) -> bool:
 
 
 def _open(path: Path) -> int:
-    flag = getattr(os, "O_DIRECT", 0)
     try:
-        return os.open(path, os.O_WRONLY | os.O_CLOEXEC | os.O_NOFOLLOW | flag) if flag else -1
+        return os.open(path, os.O_WRONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_DIRECT)
     except OSError:  # tmpfs and some network file systems lack O_DIRECT; use the page cache
         return -1
