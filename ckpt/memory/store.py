@@ -51,10 +51,8 @@ class _Held:
 @dataclass(slots=True)
 class Counters:
     created: int = 0
-    refused: int = 0
     adopted: int = 0
     copied: int = 0
-    sealed: int = 0
     corrupt: int = 0
     digested_bytes: int = 0
     verified: int = 0
@@ -128,13 +126,9 @@ class ArenaStore:
             with self._creating.setdefault((slot, buffer), threading.Lock()):
                 return self._create(slot, buffer, nbytes, node)
         except OSError as error:
-            self.counters.refused += 1
             raise SnapshotError(
                 "cannot allocate memory for a snapshot", needed_bytes=nbytes, reason=str(error)
             ) from error
-        except SnapshotError:
-            self.counters.refused += 1
-            raise
 
     def _existing(self, slot: int, buffer: int, nbytes: int) -> int:
         with self.changed:
@@ -323,7 +317,6 @@ class ArenaStore:
                 raise SnapshotIncomplete("the snapshot buffer was replaced", slot=slot, index=index)
             if buffer.holds(fill) and buffer.state is BufferState.COPIED:
                 buffer.seal(fill, digest)
-                self.counters.sealed += 1
                 self._change()
             return buffer.holds(fill) and buffer.state is BufferState.SEALED and buffer.sealed_digest() == digest
 
@@ -387,7 +380,6 @@ class ArenaStore:
                     self.counters.corrupt += 1
                     buffer.condemn(fill)
                 else:
-                    self.counters.sealed += not buffer.judged(fill, BufferState.SEALED)
                     self.counters.digested_bytes += held.mapped.nbytes
                     buffer.seal(fill, found)
                 self._change()

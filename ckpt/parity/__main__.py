@@ -5,7 +5,7 @@
 
 Once it is listening, the process reports {"address": "host:port"} to the agent. Exit codes:
 
-- 0: the agent sent "bye", SIGTERM arrived, or the snapshot manager exited.
+- 0: SIGTERM arrived, or the snapshot manager exited.
 - 2: invalid arguments.
 - 3: another parity service owns the control socket.
 - 75: the snapshot manager does not respond.

@@ -1,13 +1,11 @@
 """The client of a host's parity service: blocking calls with deadlines, for agents, ranks and tests.
 
-    agents:     topology(), reserve(), bye()
+    agents:     topology(), reserve()
     all roles:  rebuild(), resumed(), status(), hosts(), keep(), page()
 
 A connection carries one request at a time, so rebuilding two slots concurrently takes two clients. The client neither
 retries nor reconnects, and it is closed after PeerLost. A received descriptor is owned by the returned ProtectedPage.
 """
-
-from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
@@ -99,10 +97,6 @@ class ParityServiceClient(Client):
             reply["index"], reply["nbytes"], reply["source"], tuple(reply["shards"]), float(reply["seconds"])
         )
 
-    def bye(self) -> None:
-        """Notify the service that the job has ended (agents and admins only)."""
-        self._call("bye")
-
     # ---- all roles --------------------------------------------------------------------------------------
 
     def resumed(self, slot: int) -> None:
@@ -110,7 +104,7 @@ class ParityServiceClient(Client):
         self._call("resumed", self._timeout_s + _WINDOW_S, slot=slot)
 
     def status(self) -> dict[str, Any]:
-        """{"host", "topology", "placement", "protected", "tolerance", "stripes": [...], "counters", "lag", ...}."""
+        """Return the steps that the service has protected, what its stripes tolerate, and its errors."""
         status = self._call("status")["status"]
         assert isinstance(status, dict)
         return status

@@ -40,15 +40,6 @@ Found = tuple[int, int, Sealed]
 """The host, fill token and record of a slot."""
 
 
-@dataclass(slots=True)
-class EncodeCounters:
-    encoded_steps: int = 0
-    encoded_bytes: int = 0
-    abandoned: int = 0
-    pushed_bytes: int = 0
-    fetched_rows: int = 0
-
-
 @dataclass(frozen=True, slots=True)
 class Duty:
     """The part of a placement that concerns one host."""
@@ -95,7 +86,7 @@ class Encoder:
         self._ended = threading.Event()
         self._is_current = False  # The newest step has its parity, so only a change can bring work.
         self._spared: tuple[int, float] = -1, 0.0
-        self.counters = EncodeCounters()
+        self.encoded_bytes = 0
         self.error = ""
         store.gather = self.gather
         store.everywhere = self.everywhere
@@ -119,7 +110,6 @@ class Encoder:
                 busy = self._turn()
             except LOST as error:
                 self.error = str(error) or type(error).__name__
-                self.counters.abandoned += 1
                 log.info("not protected yet: %s", self.error)
                 busy = False
                 self._ended.wait(self._options.retry_s / 10)
@@ -244,9 +234,7 @@ class Encoder:
                 later.append((number, index))
         for number, index in later:
             if self._wait_for(step, number, index):
-                self.counters.fetched_rows += 1
                 _StripeEncoder(self, placement, placement.stripes[number], step, records).run(index)
-        self.counters.encoded_steps += 1
         self.error = ""
 
     def _wait_for(self, step: int, stripe: int, index: int) -> bool:
@@ -333,7 +321,7 @@ class _StripeEncoder:
                     self._confirm()
                     for row in rows:
                         self._hand_out(row, block * BLOCK_BYTES, mirrored or room[row][:size], pushers.get(row))
-                    self._encoder.counters.encoded_bytes += size * len(self._shards)
+                    self._encoder.encoded_bytes += size * len(self._shards)
             return {row for row, pusher in pushers.items() if not pusher.flush()}
         finally:
             for pusher in pushers.values():
@@ -346,7 +334,6 @@ class _StripeEncoder:
     def _hand_out(self, row: int, offset: int, data: memoryview, pusher: _Pusher | None) -> None:
         if pusher is not None:
             pusher.push(offset, data)
-            self._encoder.counters.pushed_bytes += len(data)
         else:
             self._store.put(*self._chunk(row), offset, data)
 

@@ -30,7 +30,7 @@ PEERS: Final = ("peer",)
 
 
 class PeerService:
-    """The request handlers, with counters of the bytes transferred."""
+    """The request handlers."""
 
     def __init__(
         self, local: Local, parity: ParityStore, *, suspect: Callable[[LocalBuffer], None], changes: ChangeCounter
@@ -39,8 +39,6 @@ class PeerService:
         self._parity = parity
         self._suspect = suspect
         self._changes = changes
-        self.read_bytes = 0
-        self.written_bytes = 0
         self.operations: Final[Operations] = {
             "inventory": (PEERS, self._inventory),
             "behind": (PEERS, lambda call: {"behind": local.is_behind(call.integer("step"))}),
@@ -81,7 +79,6 @@ class PeerService:
             raise SnapshotIncomplete("the snapshot is not on this host, or was overwritten", slot=slot, step=step)
         call.answer({}, held.view(offset, offset + length))
         call.channel.send_raw(b"\x01" if held.current() else b"\x00")
-        self.read_bytes += length
 
     def _range(self, call: Call) -> None:
         slot, step, start = call.integer("slot"), call.integer("step"), call.integer("offset")
@@ -95,13 +92,11 @@ class PeerService:
             self._suspect(held)
             raise SnapshotCorrupt("a block does not match its seal record", slot=slot, step=step, offset=start)
         call.answer({"digest": digest.hex()}, data)
-        self.read_bytes += stop - start
 
     def _write(self, call: Call) -> dict[str, Any]:
         if digest_of_block(call.payload).hex() != call.header.get("digest"):
             raise SnapshotError("a parity block was corrupted in transit")
         self._parity.accept(*_chunk(call), call.integer("offset"), call.payload)
-        self.written_bytes += len(call.payload)
         return {}
 
     def _written(self, call: Call) -> dict[str, Any]:

@@ -36,7 +36,6 @@ from .windows import Window, fetch_all
 
 @dataclass(slots=True)
 class RebuildCounters:
-    rebuilt: int = 0
     rebuilt_bytes: int = 0
 
 
@@ -101,7 +100,6 @@ class SlotRebuild:
         before_seal()
         self.check_deadline()
         self._seal(target)
-        self.counters.rebuilt += 1
         self.counters.rebuilt_bytes += target.sealed.record.data_bytes
         return Rebuilt(target.index, target.sealed.record.data_bytes, source, tuple(self._used), seconds)
 

@@ -6,13 +6,12 @@
     control  serves the agent and ranks (likewise)              relay    sends the ranks' records
 
 Each thread is owned by one class. Threads share Local, Peers and ParityStore, which have locks, and wake each other
-through ChangeCounter. The process exits when its snapshot manager does or when the agent sends "bye". It also exits
-when a thread fails unexpectedly, because a service that protects nothing must not appear healthy.
+through ChangeCounter. The process exits when its snapshot manager does. It also exits when a thread fails unexpectedly,
+because a service that protects nothing must not appear healthy.
 """
 
 import contextlib
 import logging
-import os
 import socket
 import threading
 import time
@@ -201,7 +200,6 @@ class ParityService:
             "keep": (ROLES, self._keep),
             "page": (ROLES, lambda call: call.answer({}, fd=self._page.descriptor())),
             **self._relay.for_ranks,
-            "bye": (AGENTS, self._bye),
         }
 
     def _topology(self, call: Call) -> dict[str, Any]:
@@ -295,56 +293,37 @@ class ParityService:
         self._changes.bump()
         return {}
 
-    def _bye(self, call: Call) -> None:
-        call.answer({})
-        self.stop("bye")
-
     def _status(self, call: Call) -> dict[str, Any]:
         with self._lock:
-            placement, number, me = self._placement, self._number, self._me
+            placement = self._placement
         duty = self._encoder.duty
         protected = self._store.protected() if duty is not None and duty.stripes else NO_DUTY
         newest = max(self._encoder.steps(duty), default=-1) if duty is not None else -1
-        stripes = self._stripes(duty, protected) if duty is not None and duty.stripes else []
         errors = (self._encoder.error, self._local.error)
         status = {
-            "host": me,
-            "topology": number,
-            "placement": placement.number if placement is not None else -1,
             "protected": protected,
             "newest": newest,
             "lag": max(0, newest - protected) if newest >= 0 else 0,
             "everywhere": self._encoder.everywhere(placement.number, protected) if placement is not None else False,
             "keep": self._store.keep,
-            "tolerance": min((row["tolerance"] for row in stripes), default=-1),
-            "stripes": stripes,
-            "counters": {
-                **asdict(self._encoder.counters),
-                **asdict(self._rebuilds),
-                "refused": self._remote.refused,
-                "read_bytes": self._peer_service.read_bytes,
-                "written_bytes": self._peer_service.written_bytes,
-            },
+            "tolerance": self._tolerance(duty, protected) if duty is not None else -1,
+            "counters": {"encoded_bytes": self._encoder.encoded_bytes, **asdict(self._rebuilds)},
             "error": next((error for error in errors if error), ""),
             "errors": dict(zip(("encode", "digest"), errors, strict=True)),
-            "hosts": sorted(self._peers.inventories()),
-            "pid": os.getpid(),
         }
         return {"status": status}
 
-    def _stripes(self, duty: Duty, step: int) -> list[dict[str, int]]:
-        """For each stripe with parity on this host, count the shards that are known to exist at `step`."""
-        placement, rows = duty.placement, []
+    def _tolerance(self, duty: Duty, step: int) -> int:
+        """The fewest spare shards that are known to exist at `step`, of the stripes with parity on this host."""
+        placement = duty.placement
         known = self._peers.inventories()
         data = {slot for inventory in known.values() for slot, at in inventory.slots if at == step}
         data |= {held.slot for held in self._local.sealed() if held.step == step}
         parity = {host for host, inventory in known.items() if (placement.number, step) in inventory.parity}
         parity |= {self._me} if self._store.find(placement.number, step) is not None else set()
-        for stripe in {number: placement.stripes[number] for number, _ in duty.stripes}.values():
-            there = sum(c.slot in data for c in stripe.data) + sum(host in parity for host in stripe.parity)
-            row = {"stripe": stripe.number, "step": step, "shards": there, "tolerance": there - len(stripe.data)}
-            rows.append(row)
-        return rows
+        stripes = (placement.stripes[number] for number, _ in duty.stripes)
+        spare = (sum(host in parity for host in s.parity) - sum(c.slot not in data for c in s.data) for s in stripes)
+        return min(spare, default=-1)
 
 
 def _warm() -> None:

@@ -426,9 +426,9 @@ def test_the_page_is_reset_when_its_parity_service_exits() -> None:
         made.wait_protected(1)
         with made.hosts[0].client() as client, client.page() as page:
             assert page.read() == (1, 1)
-            client.bye()
             parity_service = made.hosts[0].parity_service
             assert parity_service is not None
+            parity_service.terminate()
             assert parity_service.wait(DEADLINE_S) == 0
             assert page.read() == (-1, -1)
         second = made.hosts[1]
@@ -633,7 +633,7 @@ def test_the_control_socket_requires_the_token_the_job_and_a_role(lone: Cluster)
     with lone.hosts[0].client("rank") as rank:
         rank.keep(3)
         with pytest.raises(PeerLost):
-            rank.bye()
+            rank.reserve(lone.place((1, 1)))
     with lone.hosts[0].client("rank") as rank, pytest.raises(PeerLost):
         rank.topology(9, 0, {}, None)
     for request in ({"slot": -1}, {"buffers": [2]}, {"deadline_s": 0}, {"step": "x"}, {"buffers": []}):

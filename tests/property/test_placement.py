@@ -5,13 +5,11 @@ import math
 from collections import Counter
 from dataclasses import dataclass
 
-import pytest
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
 from holdfast.ckpt.parity.placement.place import decodable, place, survivable
 from holdfast.ckpt.parity.placement.redundancy import HostInfo, Placement, Redundancy, SlotInfo, Stripe
-from holdfast.proto.errors import ConfigError
 
 from support.placements import lost_slots, tolerance
 
@@ -122,11 +120,8 @@ def test_no_domain_holds_more_than_m_shards_unless_unavoidable_and_reported(case
         names = {name for count in held for name, n in count.items() if n == worst}
         assert any(told[0].startswith(f"failure domain {name} holds {worst} shards") for name in names)
         assert f"the loss of {m}:" in told[0]
-        with pytest.raises(ConfigError, match="failure domain"):
-            place(case.slots, case.hosts, case.redundancy, 3, strict=True)
     else:
         assert told == []
-        assert place(case.slots, case.hosts, case.redundancy, 3, strict=True) == placement
 
 
 @exactly

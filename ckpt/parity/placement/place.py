@@ -54,13 +54,10 @@ def place(
     redundancy: Redundancy,
     number: int,
     *,
-    align: int = ALIGN_BYTES,
-    strict: bool = False,
     stages: Mapping[int, int] | None = None,
 ) -> Placement:
     """Compute the parity placement for these slots.
 
-    With `strict`, a domain that holds more than m shards of a stripe is an error instead of a warning.
 
     `stages` maps slots to pipeline stages. Hosts of adjacent stages then share no stripe, provided that this costs no
     memory and no domain spread. A lost stage can be recovered by its neighbours, but two adjacent stages that are lost
@@ -69,16 +66,14 @@ def place(
     ordered = tuple(sorted(slots, key=lambda slot: slot.slot))
     machines = tuple(sorted(hosts, key=lambda host: host.host))
     _check(ordered, machines, number)
-    if align < 1:
-        raise ConfigError(f"placement align must be at least 1 byte, got {align}")
     k, m = redundancy.k, redundancy.m
     if redundancy == NONE or not ordered:
-        return Placement(number, k, m, align, (), ordered, machines, ())
+        return Placement(number, k, m, ALIGN_BYTES, (), ordered, machines, ())
     beside = stages_beside(ordered, stages or {})
     longest = max(slot.nbytes for slot in ordered)
-    groups, chunk = _grouped(ordered, machines, redundancy, beside, longest, align)
+    groups, chunk = _grouped(ordered, machines, redundancy, beside, longest)
     if any(beside.values()) and k > 1:  # a mirror costs the same on any host
-        plain, coarse = _grouped(ordered, machines, redundancy, {}, longest, align)
+        plain, coarse = _grouped(ordered, machines, redundancy, {}, longest)
         if _parity_bytes(groups, chunk) > _parity_bytes(plain, coarse):
             groups, chunk = plain, coarse
     load: Counter[int] = Counter()
@@ -86,10 +81,8 @@ def place(
     rows = [row for g in groups for row in fill(g.hosts, g.slots, redundancy, chunk, g.shape(chunk), load, duties)]
     stripes = tuple([make_stripe(i, row.data, row.parity, chunk) for i, row in enumerate(rows)])
     weak = _weakest(rows, machines, redundancy)
-    if strict and weak:
-        raise ConfigError(weak[0])
     # Images smaller than k pages can never fill a stripe, and their cost is negligible.
-    narrow = _narrow(rows, machines, redundancy) if chunk > align else []
+    narrow = _narrow(rows, machines, redundancy) if chunk > ALIGN_BYTES else []
     close = _close(rows, beside) if redundancy.k == 1 else []
     return Placement(number, k, m, chunk, stripes, ordered, machines, (*weak, *narrow, *close))
 
@@ -100,11 +93,10 @@ def _grouped(
     redundancy: Redundancy,
     beside: Beside,
     longest: int,
-    align: int,
 ) -> tuple[list[HostGroup], int]:
     """Return the groups, and the chunk size that wastes about the least memory across them."""
     groups = [group for part in parts(slots, hosts, redundancy, beside) for group in part]
-    return groups, _chunk_bytes(groups, longest, align)
+    return groups, _chunk_bytes(groups, longest)
 
 
 def _parity_bytes(groups: Sequence[HostGroup], chunk: int) -> int:
@@ -112,12 +104,12 @@ def _parity_bytes(groups: Sequence[HostGroup], chunk: int) -> int:
     return groups[0].m * chunk * sum(group.shape(chunk)[0] for group in groups)
 
 
-def _chunk_bytes(groups: Sequence[HostGroup], longest: int, align: int) -> int:
+def _chunk_bytes(groups: Sequence[HostGroup], longest: int) -> int:
     """Return the largest chunk size within 1 % of the least waste. Small chunks fit better but round up more."""
     k = groups[0].k
     costs = {}
     for q in range(1, max(4, -(-_CUTS_LEAST // k)) + 1):
-        chunk = max(align, -(-longest // (k * q * align)) * align)
+        chunk = max(ALIGN_BYTES, -(-longest // (k * q * ALIGN_BYTES)) * ALIGN_BYTES)
         costs[chunk] = _parity_bytes(groups, chunk)
     least = min(costs.values())
     return max(chunk for chunk, cost in costs.items() if cost <= 1.01 * least)

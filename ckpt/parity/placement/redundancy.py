@@ -170,10 +170,6 @@ class Placement:
     warnings: tuple[str, ...]
     """One-line warnings that the operator should see before the first failure."""
 
-    def encoder(self, stripe: int) -> int:
-        """Return the host that stores the first parity chunk of a stripe."""
-        return self.stripes[stripe].parity[0]
-
     def parity_on(self, host: int) -> tuple[tuple[int, int], ...]:
         """Return (stripe, index) of each parity chunk that `host` stores."""
         return tuple(

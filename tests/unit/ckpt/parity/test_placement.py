@@ -157,7 +157,7 @@ def test_the_loss_of_any_rack_is_tolerated(hosts: int, rack: int, k: int, m: int
         assert lost_slots(placement, range(first, first + rack)) == ()
 
 
-def test_a_domain_that_must_hold_more_than_m_is_named_and_strict_refuses_it() -> None:
+def test_a_domain_that_must_hold_more_than_m_is_named() -> None:
     line = (
         "failure domain rack-0 holds 4 shards of a stripe and rs:6+2 survives the loss of 2: losing rack-0 loses "
         "state; rs:2+2 would hold over these 2 domains"
@@ -165,10 +165,7 @@ def test_a_domain_that_must_hold_more_than_m_is_named_and_strict_refuses_it() ->
     placement = layout(8, 6, 2, rack=4)
     assert placement.warnings == (line,)
     assert lost_slots(placement, range(4)) == (0, 1, 2, 3)
-    with pytest.raises(ConfigError) as error:
-        place(ranks(8), machines(8, 4), Redundancy(6, 2), 1, strict=True)
-    assert str(error.value) == line
-    assert place(ranks(8), machines(8, 4), Redundancy(2, 2), 1, strict=True).warnings == ()
+    assert place(ranks(8), machines(8, 4), Redundancy(2, 2), 1).warnings == ()
     one_rack = place(ranks(4), machines(4, 4), Redundancy(3, 1), 1)
     assert one_rack.warnings[0].endswith("more domains would help")
 
@@ -176,7 +173,8 @@ def test_a_domain_that_must_hold_more_than_m_is_named_and_strict_refuses_it() ->
 def test_groups_are_merged_where_only_that_keeps_a_domain_at_m() -> None:
     racks = "aaaaaaa" + "bbb" + "ccc" + "ddd"
     hosts = [HostInfo(i, rack) for i, rack in enumerate(racks)]
-    placement = place(ranks(16), hosts, Redundancy(6, 2), 1, strict=True)
+    placement = place(ranks(16), hosts, Redundancy(6, 2), 1)
+    assert not any(line.startswith("failure domain") for line in placement.warnings)
     for rack in "abcd":
         assert lost_slots(placement, [host.host for host in hosts if host.domain == rack]) == ()
 
@@ -205,7 +203,8 @@ def test_replicas_keep_their_own_parity_where_they_are_enough_hosts() -> None:
 def test_the_domain_rule_comes_before_a_replica_sets_own_parity() -> None:
     # Each set fills one rack: it survives the rack's loss only if mixed with other sets.
     slots = [SlotInfo(i, i, 64 * MB, replicas=i // 4) for i in range(8)]
-    placement = place(slots, machines(8, 4), Redundancy(2, 2), 1, strict=True)
+    placement = place(slots, machines(8, 4), Redundancy(2, 2), 1)
+    assert not any(line.startswith("failure domain") for line in placement.warnings)
     assert tolerance(placement) == 2
 
 
