@@ -31,7 +31,6 @@ class Counters:
     """How often each scheduler has stepped."""
     others: Mapping[str, int] = field(default_factory=dict)
     """Numbers whose keys do not show what they count."""
-    has_loss_scale: bool = False
 
     def __str__(self) -> str:
         found = [f"{key}={count}" for key, count in {**self.steps, **self.epochs, **self.others}.items()]

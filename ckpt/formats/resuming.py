@@ -58,8 +58,7 @@ def _counters(checkpoint: Checkpoint) -> Counters:
                 if place in ("", key_of(checkpoint, "model")) and type(value) is int and name not in {*steps, *epochs}:
                     others[str(name)] = value
     positions = {key: position_of(state) or 0 for key, state in schedulers_of(checkpoint).items()}
-    has_loss_scale = any("growth_factor" in values for values in dictionaries.values())
-    return Counters(steps, epochs, updates, positions, others, has_loss_scale)
+    return Counters(steps, epochs, updates, positions, others)
 
 
 def samples_of(checkpoint: Checkpoint) -> int | None:

@@ -315,10 +315,6 @@ class ArenaBuffer:
                     "the tensors in the snapshot's metadata do not match their digest", **self._error_fields()
                 )
 
-    def table(self) -> Table:
-        """Equivalent to read() without arguments."""
-        return self.read()
-
     def data(self) -> memoryview:
         """Return the bytes that the data digest covers."""
         return self._span(HeaderWord.DATA_OFFSET, HeaderWord.DATA_BYTES)

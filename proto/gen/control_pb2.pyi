@@ -1114,7 +1114,7 @@ class RankStarted(_message.Message):
     def __init__(self, rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., pid: _Optional[int] = ..., source: _Optional[str] = ..., store: _Optional[str] = ...) -> None: ...
 
 class RankExited(_message.Message):
-    __slots__ = ("rank", "incarnation", "reason", "detected_ns", "last_progress_ns", "finished", "phase", "proof", "stack", "fired", "step", "in_loop", "raised", "from_outside")
+    __slots__ = ("rank", "incarnation", "reason", "detected_ns", "last_progress_ns", "finished", "phase", "proof", "stack", "fired", "step", "in_loop", "raised")
     RANK_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
@@ -1128,7 +1128,6 @@ class RankExited(_message.Message):
     STEP_FIELD_NUMBER: _ClassVar[int]
     IN_LOOP_FIELD_NUMBER: _ClassVar[int]
     RAISED_FIELD_NUMBER: _ClassVar[int]
-    FROM_OUTSIDE_FIELD_NUMBER: _ClassVar[int]
     rank: int
     incarnation: int
     reason: str
@@ -1142,8 +1141,7 @@ class RankExited(_message.Message):
     step: int
     in_loop: bool
     raised: str
-    from_outside: bool
-    def __init__(self, rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., reason: _Optional[str] = ..., detected_ns: _Optional[int] = ..., last_progress_ns: _Optional[int] = ..., finished: bool = ..., phase: _Optional[str] = ..., proof: _Optional[str] = ..., stack: _Optional[str] = ..., fired: _Optional[int] = ..., step: _Optional[int] = ..., in_loop: bool = ..., raised: _Optional[str] = ..., from_outside: bool = ...) -> None: ...
+    def __init__(self, rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., reason: _Optional[str] = ..., detected_ns: _Optional[int] = ..., last_progress_ns: _Optional[int] = ..., finished: bool = ..., phase: _Optional[str] = ..., proof: _Optional[str] = ..., stack: _Optional[str] = ..., fired: _Optional[int] = ..., step: _Optional[int] = ..., in_loop: bool = ..., raised: _Optional[str] = ...) -> None: ...
 
 class RecordedCollective(_message.Message):
     __slots__ = ("group", "number", "name", "sizes", "done", "timeout_s", "running")

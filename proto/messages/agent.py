@@ -115,7 +115,6 @@ class RankExited:
     step: int = 0  # the last step that it committed
     in_loop: bool = False  # whether it had state, and had not reported the end of its training loop
     raised: str = ""  # its uncaught exception, with the line of the script
-    from_outside: bool = False  # whether anything but its own code, such as a signal, may have ended it
 
 
 @dataclass(frozen=True, slots=True)

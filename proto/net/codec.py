@@ -74,20 +74,12 @@ def _sent(kind: Any) -> list[tuple[str, Callable[[Any], Any], bool]]:
         name: get_args(hint)[0] if NoneType in get_args(hint) else hint for name, hint in get_type_hints(kind).items()
     }
     names = [one.name for one in fields(kind) if one.metadata.get("sent", True)]
-    return [(name, _reader(hints[name], inner=not _repeats(types[name])), types[name].has_presence) for name in names]
-
-
-@cache
-def _repeats(descriptor: Any) -> bool:
-    """protobuf 6 added `is_repeated`, and protobuf 7 removed `label`."""
-    if hasattr(descriptor, "is_repeated"):
-        return bool(descriptor.is_repeated)
-    return bool(descriptor.label == descriptor.LABEL_REPEATED)
+    return [(name, _reader(hints[name], inner=not types[name].is_repeated), types[name].has_presence) for name in names]
 
 
 def _field(descriptor: Any, item: Any) -> Any:
     """Encode a field. A collection in a field that is not repeated is wrapped, like a nested collection."""
-    return (_write if _repeats(descriptor) else _element)(descriptor.message_type, item)
+    return (_write if descriptor.is_repeated else _element)(descriptor.message_type, item)
 
 
 def _write(kind: Any, item: Any) -> Any:

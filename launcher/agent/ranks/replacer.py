@@ -37,7 +37,6 @@ from .device_blame import (
 from .devices import DeviceChecks, HostDevices
 from .exit_reason import OUT_OF_MEMORY, OomKills, Raised
 from .failure_detector import (
-    FROM_OUTSIDE,
     Death,
     Health,
     Milestone,
@@ -149,7 +148,7 @@ class Replacer:
             verdict = Verdict(Health.EXITED, EARLY_EXIT)
         in_setup = self.spawner.setup_failure(slot)
         is_free = bool(in_setup) and self._count_setup_failure(slot, verdict)
-        verdict = self._report_exit(slot, verdict, now_ns, is_free=is_free)
+        verdict = self._report_exit(slot, verdict, now_ns)
         slots = self.watcher.slots.values()
         self.best_step = max([self.best_step, *(other.live_step for other in slots if other.trainer == self._trainer)])
         if verdict.health is Health.FINISHED:
@@ -243,18 +242,12 @@ class Replacer:
         left = [slot for slot in self.watcher.slots.values() if slot.state is SlotState.FINISHED and not slot.done]
         return "".join(f"; before that, {left_early(slot.rank, max(0, slot.live_step))}" for slot in left[:1])
 
-    def _report_exit(self, slot: Slot, verdict: Verdict, now_ns: int, *, is_free: bool) -> Verdict:
+    def _report_exit(self, slot: Slot, verdict: Verdict, now_ns: int) -> Verdict:
         if verdict.reason == "SIGKILL" and not slot.injected and self._oom.one_more():
             verdict = Verdict(verdict.health, OUT_OF_MEMORY)
             job_log.warning(f"rank {slot.rank} was {OUT_OF_MEMORY}")
-        may_be_device = self._raised.blames_device(slot.rank) or verdict.reason in (DEVICE_GONE, GPU_HUNG)
-        may_be_device |= verdict.reason == "SIGABRT" and slot.gpu is not None
-        may_be_transient = slot.injected or verdict.reason in FROM_OUTSIDE or is_free
-        exited = replace(
-            exit_of(slot, verdict, now_ns),
-            raised=self._raised.describe(slot.rank) or self.spawner.setup_failure(slot),
-            from_outside=may_be_transient or may_be_device,
-        )
+        raised = self._raised.describe(slot.rank) or self.spawner.setup_failure(slot)
+        exited = replace(exit_of(slot, verdict, now_ns), raised=raised)
         if verdict.proof:
             job_log.warning(describe_end(verdict, exited))
         self.session.send(exited)
