@@ -8,7 +8,6 @@ message is lost between two streams.
 """
 
 import random
-import socket
 import threading
 import time
 from collections.abc import Callable, Iterable
@@ -22,13 +21,13 @@ from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.gen import control_pb2_grpc
 from holdfast.proto.messages.agent import Acknowledged, AgentWelcome, Beat, JobDone, Leaving, Promised
 from holdfast.proto.messages.rank import HeldBefore
-from holdfast.proto.net.address import split
 from holdfast.proto.net.channel import Outbox
 from holdfast.proto.net.codec import body_of, envelope
 from holdfast.proto.net.tls.channels import call_metadata, open_channel, replies
 from holdfast.proto.recovery.save_duty import SaveDuty
 
 from ...messages import BEAT_NS, LEASE_NS, LONE_BEAT_NS, AgentMessage, AgentOrder, ClusterState, Host
+from .liveness_port import accepts
 from .protocol import RETRY_NS, AgentProtocol, Deed, Departure, Dial, HangUp, Knock, Led, OwnWait, Pause, Ping, PingAll
 from .startup_deadlines import StartupDeadlines
 
@@ -38,15 +37,6 @@ _OPTIONS: Final = (
     ("grpc.keepalive_time_ms", 10_000),
     ("grpc.keepalive_timeout_ms", 5_000),
 )
-
-
-def answers(address: str, timeout_s: float = CONNECT_S) -> bool:
-    """Whether something accepts connections at `address`."""
-    try:
-        with socket.create_connection(split(address), timeout_s):
-            return True
-    except OSError, ValueError:
-        return False
 
 
 def ping(address: str, token: str, timeout_s: float) -> int | None:
@@ -203,7 +193,7 @@ class CoordinatorSession:
             return
         deadline = time.monotonic() + timeout_s
         for port in set(self.liveness_ports) - {self._protocol.me.liveness_port}:
-            while time.monotonic() < deadline and answers(port):
+            while time.monotonic() < deadline and accepts(port, CONNECT_S):
                 time.sleep(LEFT_POLL_S)
 
     def fenced(self, held: tuple[HeldBefore, ...] = ()) -> None:
@@ -241,7 +231,7 @@ class CoordinatorSession:
         walk = self._protocol.walk(time.monotonic_ns())
         step = next(walk)
         while True:
-            there = isinstance(step, Knock) and answers(step.address)
+            there = isinstance(step, Knock) and accepts(step.address, CONNECT_S)
             if isinstance(step, Dial):
                 self._stream(step.address)
             with self._changed:

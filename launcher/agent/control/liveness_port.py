@@ -42,7 +42,7 @@ def refuses(address: str, timeout_s: float, message: str = "") -> bool:
 
 def accepts(address: str, timeout_s: float) -> bool:
     """Whether the port accepts connections, which proves that its process exists."""
-    with contextlib.suppress(OSError), socket.create_connection(split(address), timeout_s):
+    with contextlib.suppress(OSError, ValueError), socket.create_connection(split(address), timeout_s):
         return True
     return False
 
