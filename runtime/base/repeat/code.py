@@ -106,6 +106,13 @@ def own_paths() -> dict[str, str]:
     return {name: path for name, path in paths.items() if name == SCRIPT or is_source(os.path.relpath(path, folder))}
 
 
+def mentions(pattern: bytes) -> bool:
+    """Whether one of the program's imported files has a match, or cannot be read."""
+    with contextlib.suppress(OSError):
+        return any(re.search(pattern, Path(path).read_bytes()) for path in own_paths().values())
+    return True
+
+
 def is_source(name: str) -> bool:
     """Whether a file, named as in files(), is the project's source. Two builds of the same source may differ."""
     return name == SCRIPT or (name.endswith(".py") and not any(map(_CACHE.fullmatch, name.split(os.sep)[:-1])))

@@ -1,5 +1,6 @@
 """Classifies the values that a script's variables lead to, and reads and writes their parts."""
 
+import dis
 import io
 import itertools
 import sys
@@ -15,16 +16,23 @@ from typing import Any, Final
 import numpy as np
 import torch
 from torch import nn
-from torch.utils.data import DataLoader, Dataset, Sampler
+from torch.utils.data import DataLoader, Dataset, IterableDataset, Sampler
 
+from ...base.compat.library import methods_of
 from ...base.objects.ownership import NAMESPACES, Program, is_editable
 from ...base.objects.parts import MODULE_INTERNALS, is_metric, is_plain, parts_of
+from ...base.objects.walk import reachable
+from ...base.repeat import code
 from ...base.state.inspection import all_items, attributes_of, is_of, set_attribute
 from ...base.state.plain_data import CONTAINERS, GENERATORS, is_generator
 from ...protect.state.values import defines_state
 from ..search.digests import BUFFERS, plain_tensor
 
 _TABLES: Final = ("_parameters", "_buffers", "_modules")
+_THREADS: Final = rb"[Tt]hread|Executor"
+"""In a program without these, a queue is only a container."""
+_STORES: Final = ("STORE_ATTR", "STORE_SUBSCR")
+_MUTATORS: Final = ("append", "add", "setdefault", "update", "pop", "popleft", "put")
 _PROGRAM: Final = Program()
 
 
@@ -71,6 +79,10 @@ def _of_type(kind: type) -> Kind:
     if issubclass(kind, CONTAINERS):
         runs_code = any(type(getattr(kind, name)) is FunctionType for name in ("__len__", "__iter__"))
         return Kind.OPAQUE if runs_code else Kind.CONTAINER
+    if issubclass(kind, Queue):
+        return Kind.OPAQUE if code.mentions(_THREADS) else Kind.OBJECT
+    if issubclass(kind, Dataset) and _PROGRAM.defines(kind) and not defines_state(kind) and _is_only_read(kind):
+        return Kind.OBJECT
     if issubclass(kind, (Dataset, Sampler, DataLoader, io.IOBase, Enum)) or kind.__module__.startswith("holdfast."):
         return Kind.OPAQUE
     is_own = _PROGRAM.defines(kind)
@@ -81,6 +93,16 @@ def _of_type(kind: type) -> Kind:
     if kind is itertools.count:
         return Kind.COUNT
     return Kind.ITERATOR if hasattr(kind, "__next__") else Kind.OPAQUE
+
+
+def _is_only_read(kind: type) -> bool:
+    """Whether reading a sample leaves such a dataset as it is, so that no cache or cursor passes for state."""
+    methods = list(methods_of(kind))
+    first = [method for method in methods if method.co_name in ("__getitem__", "__getitems__")]
+    reading = list(reachable(first, lambda caller: [one for one in methods if one.co_name in caller.co_names]))
+    steps = [step for method in reading for step in dis.get_instructions(method)]
+    writes = any(step.opname in _STORES or (step.opname == "LOAD_ATTR" and step.argval in _MUTATORS) for step in steps)
+    return not (writes or issubclass(kind, IterableDataset))
 
 
 def runs_thread(value: Any) -> bool:

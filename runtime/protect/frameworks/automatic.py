@@ -28,10 +28,11 @@ from ...base.compat.import_hooks import after_import
 from ...base.device import rng
 from ...base.rank.excepthook import FENCE_S
 from ...base.rank.session import Session
+from ...base.repeat import code
 from ..refusal import refuse
 from .import_check import check_imports
 from .lightning import hooks as lightning_hooks
-from .own_loops import after_failure, lines_to_add, names_protection
+from .own_loops import after_failure, lines_to_add
 from .torchtitan import hooks as torchtitan_hooks
 from .transformers import hooks as transformers_hooks
 
@@ -39,6 +40,8 @@ FRAMEWORKS: Final = "transformers, Lightning or torchtitan (0.4 or later)"
 WAY_OUT: Final = "For a loop of your own, call holdfast.protect(), or holdfast.accelerate.protect() with Accelerate"
 SETUP_UPDATES: Final = 20
 """Under --experiment, a script may protect its own loop, after a setup that makes a few updates."""
+_PROTECTION: Final = rb"import.*holdfast|from holdfast|(import.*|\.)\w*Trainer\b"
+"""A function may import these after the updates of a long setup."""
 NO_TRAINER: Final = (
     f"--experiment would save nothing, because this script trains outside the Trainer of {FRAMEWORKS}. To run it "
     "unprotected, pass --no-protect. To protect its loop, write (docs/guides/protect.md):"
@@ -118,7 +121,8 @@ class AutomaticProtection:
             self._updates_left -= 1
             if self._updates_left >= 0:
                 return
-            if self._option == "--experiment" and not (Session.latest or self._has_trainer or names_protection()):
+            may_protect = Session.latest is not None or self._has_trainer or code.mentions(_PROTECTION)
+            if self._option == "--experiment" and not may_protect:
                 refuse(NO_TRAINER + lines_to_add(callers))
             self._warn()
 

@@ -1,12 +1,7 @@
 """The warning for a training that --protect does not cover: what a failure does, and which lines would protect it."""
 
-import contextlib
-import re
 from collections.abc import Collection
-from pathlib import Path
 from typing import Final
-
-from ...base.repeat import code
 
 _LOOP: Final = ("for epoch in run.epochs(EPOCHS):", "    for step, batch in run.batches(loader):")
 _FABRIC: Final = ("import holdfast.fabric", "run = holdfast.fabric.protect(fabric, model, optimizer, scheduler)")
@@ -19,14 +14,6 @@ _CALLS: Final = {
 }
 """By the package that steps the optimizer. The first ones may wrap the others."""
 _PLAIN: Final = ("import holdfast", "run = holdfast.protect(model, optimizer, scheduler)  # and all other state")
-_PROTECTION: Final = rb"import.*holdfast|from holdfast|(import.*|\.)\w*Trainer\b"
-
-
-def names_protection() -> bool:
-    """Whether the program's own files import Holdfast or use a Trainer, possibly in a function that runs later."""
-    with contextlib.suppress(OSError):
-        return any(re.search(_PROTECTION, Path(path).read_bytes()) for path in code.own_paths().values())
-    return True
 
 
 def after_failure(restarts_left: int) -> str:

@@ -8,6 +8,7 @@ from array import array
 from collections import Counter, OrderedDict, defaultdict, deque
 from datetime import datetime, timedelta
 from pathlib import Path
+from queue import Queue
 from types import ModuleType
 
 import numpy as np
@@ -19,7 +20,7 @@ from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
 from holdfast.runtime.base.objects.protection import Protection
 from holdfast.runtime.base.repeat import launch
-from holdfast.runtime.heuristics.variables import frames, records
+from holdfast.runtime.heuristics.variables import frames, kinds, records
 from holdfast.runtime.heuristics.variables.script import ScriptVariables
 from holdfast.runtime.protect.state.variables import Variables
 
@@ -487,3 +488,38 @@ def test_a_submodule_that_a_step_imports_is_not_lost(monkeypatch):
         return package.calls
 
     assert_comes_back(script, 2)
+
+
+class Pool(torch.utils.data.Dataset):
+    def __init__(self):
+        self.samples = [0]
+
+    def __getitem__(self, index):
+        return self.load(index)
+
+    def load(self, index):
+        return self.samples[index]
+
+    def add(self, sample):
+        self.samples.append(sample)
+
+
+class CachingPool(Pool):
+    def load(self, index):
+        self.samples[index] = index
+
+
+@pytest.mark.parametrize("has_threads", [False, True])
+def test_a_dataset_that_the_loop_fills_comes_back_and_so_does_a_queue_without_threads(monkeypatch, has_threads):
+    def script(process):
+        pool = Pool()
+        recent = Queue()
+        for step in process.steps(5):
+            pool.add(step)
+            recent.put(step)
+        return pool.samples, list(recent.queue)
+
+    monkeypatch.setattr(kinds.code, "mentions", lambda pattern: has_threads)
+    monkeypatch.setattr(kinds, "_of_type", kinds._of_type.__wrapped__)
+    assert Process(killed(script, 3))(script) == ([0, 0, 1, 2, 3, 4], [3, 4] if has_threads else [0, 1, 2, 3, 4])
+    assert kinds.classify(CachingPool()) is kinds.Kind.OPAQUE

@@ -2,7 +2,7 @@
 
 import pytest
 
-from holdfast.runtime.protect.frameworks import automatic, own_loops
+from holdfast.runtime.protect.frameworks import automatic
 
 
 @pytest.mark.parametrize(
@@ -31,7 +31,7 @@ def test_an_experiment_reports_a_training_but_not_the_updates_of_a_setup(monkeyp
     monkeypatch.setenv("HOLDFAST_OPTIONS", '{"experiment": "runs/a"}')
     monkeypatch.setattr(automatic.Session, "latest", None)
     monkeypatch.delattr("sys.last_value", raising=False)
-    monkeypatch.setattr(automatic, "names_protection", lambda: True)
+    monkeypatch.setattr(automatic.code, "mentions", lambda pattern: True)
     protection = automatic.AutomaticProtection()
     for _ in range(updates):
         protection._before_update(None)
@@ -57,7 +57,7 @@ def test_an_experiment_refuses_a_script_that_can_protect_nothing(monkeypatch, tm
     monkeypatch.setenv("HOLDFAST_OPTIONS", '{"experiment": "runs/a"}')
     monkeypatch.setattr(automatic.Session, "latest", None)
     monkeypatch.setattr(automatic, "refuse", refusals.append)
-    monkeypatch.setattr(own_loops.code, "own_paths", lambda: {"__main__": tmp_path / "train.py"})
+    monkeypatch.setattr(automatic.code, "own_paths", lambda: {"__main__": tmp_path / "train.py"})
     protection = automatic.AutomaticProtection()
     for _ in range(automatic.SETUP_UPDATES + 1):
         protection._before_update(None)
