@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
+from operator import attrgetter
 from typing import Any, Final, Literal, Never
 
 import torch
@@ -318,6 +319,7 @@ class Trainer:
         """A step that was committed before this process joined, and that steps() yields again without training."""
         self._finished = False
         self._closed = False
+        self._versions: list[int] = []  # Those of the weights after the last step.
         """Whether the loop was left, by `break` or by an exception."""
         try:
             _check_libraries()
@@ -373,8 +375,8 @@ class Trainer:
             Each step in order. Call its `run()` before requesting the next one.
 
         Raises:
-            ConfigError: `steps()` has already been called, the loop body did not call `step.run()`, or it changed an
-                optimizer setting after `step.run()`.
+            ConfigError: `steps()` has already been called, the loop body did not call `step.run()`, or it changed a
+                weight in place, or an optimizer setting after `step.run()`.
         """
         if self._worker.until:
             self._session.refuse(
@@ -417,10 +419,11 @@ class Trainer:
             for observer in worker.observers:
                 observer.idle()
             self._session.explain_idle_launch(self.step, f"the loop ends at step {worker.last_step}")
-        if (self.step == worker.last_step and engine.report is not None) or engine.loop.has(self.step):
+        is_repeated = self.step in (worker.last_step, setup.recalled(self._left_key))
+        if (is_repeated and engine.report is not None) or engine.loop.has(self.step):
             self._over = self.step
             self._session.lease.renew(Phase.USER)
-            yield Step(self, self.step)
+            yield from self._body(self.step)
         while self.step < worker.last_step:
             number = self.step + 1
             for observer in worker.observers:
@@ -429,10 +432,26 @@ class Trainer:
             self._session.injector.at("user", number)
             for observer in worker.observers:
                 observer.resumed()
-            yield Step(self, number)
+            yield from self._body(number)
             if self.step < number:
                 self._session.refuse(ConfigError(f"step {number} was not run: call step.run() in the loop"))
             self._session.guarded(engine.adjustments.check_after_run)
+
+    @property
+    def _left_key(self) -> str:
+        return f"step in which loop {self._session.trainer} was left"
+
+    def _body(self, number: int) -> Iterator[Step]:
+        """If the body raises after run(), a replacement repeats it, so that no error is passed over."""
+        try:
+            yield Step(self, number)
+        except GeneratorExit:
+            if not sys.is_finalizing():
+                setup.remember(self._left_key, number, at_once=True)
+            raise
+
+    def _weight_versions(self) -> list[int]:
+        return list(map(attrgetter("_version"), self._worker.engine.state.weights.values()))
 
     def state_dict(self) -> dict[str, Any]:
         """Return a CPU copy of the complete model's `state_dict()` after the current step.
@@ -470,6 +489,7 @@ class Trainer:
     @contextmanager
     def _complete_model(self, caller: str) -> Iterator[nn.Module | None]:
         worker, model = self._worker, self._worker.engine.model
+        self._versions = []  # A recovery may load weights meanwhile.
         try:
             if model is None or worker.gatherer is None:
                 raise ConfigError(f"{caller}() needs Trainer(model=...); with layers use final_state() or a checkpoint")
@@ -498,6 +518,7 @@ class Trainer:
             a range for each dim, and the complete shape follows: "LAYER.NAME[0:8,16:32]of[8,32]".
         """
         worker, step = self._worker, self.step
+        self._versions = []  # See _complete_model().
 
         def settle() -> None:  # after a repartition, optimizer state may still be in transit
             worker.advance(step)
@@ -554,12 +575,20 @@ class Trainer:
                     "Trainers one after the other, not in turns"
                 )
             )
+        if self._versions and self._versions != self._weight_versions():
+            self._session.refuse(
+                ConfigError(
+                    "the loop has changed a weight in place, which a recovery would miss: do that in the optimizer's "
+                    "register_step_post_hook(), or change a copy from trainer.state_dict()"
+                )
+            )
         self._worker.early_end.requested(number)
         self._session.stopping.border()
         started = time.monotonic()
         self._session.guarded(lambda: self._worker.engine.adjustments.record_for(number))
         self._worker.engine.loop.capture(number)
         recovered = self._session.guarded(lambda: self._worker.survive(lambda: self._worker.advance(number)))
+        self._versions = self._weight_versions()
         return self._result(number, started, recovered)
 
     def _result(self, number: int, started: float, recovered: list[str]) -> StepResult:

@@ -42,9 +42,16 @@ def test_changes_to_the_model_after_a_break_do_not_reach_the_checkpoint(zero, ex
 
 
 def test_an_error_in_the_body_leaves_no_snapshot_of_its_changes(expected, tmp_path):
-    ended = jobs.job(tmp_path, 1, SCRIPT, "--error", "--zero", "0", options=("--snapshot-every", "2"))
+    ended = jobs.job(tmp_path, 1, SCRIPT, "--error=once", "--zero", "0", options=("--snapshot-every", "2"))
     assert ended.code == 0, ended.err
     torch.testing.assert_close(torch.load(tmp_path / "out" / "model.pt"), expected, rtol=0, atol=0)
+
+
+@pytest.mark.long
+def test_an_error_after_a_step_is_not_passed_over(tmp_path):
+    ended = jobs.job(tmp_path, 1, SCRIPT, "--error=always", "--zero", "0", options=("--snapshot-every", "1"))
+    assert ended.code == 1, ended.err
+    assert "raised the same error again after step 2" in ended.err
 
 
 @pytest.mark.long

@@ -18,7 +18,7 @@ parser.add_argument("--stored", action="store_true", help="the script keeps the 
 parser.add_argument("--stays", type=int, help="this rank does not leave")
 parser.add_argument("--abrupt", action="store_true", help="rank 0 ends with os._exit()")
 parser.add_argument("--prune", action="store_true", help="change the model after the loop, instead of saving it")
-parser.add_argument("--error", action="store_true", help="an evaluation with other weights fails once")
+parser.add_argument("--error", choices=("once", "always"), help="an evaluation with other weights fails once")
 parser.add_argument("--zero", type=int, default=3)
 parser.add_argument("--steps", type=int, default=20)
 parser.add_argument("--out", default="out")
@@ -56,10 +56,12 @@ trainer = Trainer(
 stored = trainer.steps(until=arguments.steps) if arguments.stored else None
 for step in stored or trainer.steps(until=arguments.steps):
     step.run()
-    if arguments.error and step.number == 3 and not Path("failed").exists():
+    if arguments.error == "once" and step.number == 3 and not Path("failed").exists():
         Path("failed").touch()
         nn.init.zeros_(model[0].weight)
         raise RuntimeError("the evaluation has failed")
+    if arguments.error == "always" and step.number == 2:
+        raise RuntimeError("the save has failed")
     if step.number == 5 < arguments.steps and arguments.stays != RANK:
         may_die("body")
         break

@@ -102,7 +102,7 @@ class Plain:
             for one, layers in zip(due, made, strict=True):
                 for layer, tensors in layers.items():
                     for parameter, (value, moments) in zip(self.modules[layer].parameters(), tensors, strict=True):
-                        parameter.copy_(value)
+                        parameter.data.copy_(value)  # The Trainer refuses a write that it notices.
                         self.optimizer.state.pop(parameter, None)
                         if moments:
                             self.optimizer.state[parameter] = copy.deepcopy(moments)

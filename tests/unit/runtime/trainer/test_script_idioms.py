@@ -277,6 +277,8 @@ OPTIMIZERS: list[torch.optim.Optimizer] = []
     ("change", "behind", "message"),
     [
         (lambda layer: OPTIMIZERS[-1].param_groups[0].update(lr=0.2), True, "the optimizer's lr was set after step"),
+        (lambda layer: nn.init.zeros_(layer.weight), True, "has changed a weight in place"),
+        (lambda layer: nn.init.zeros_(layer.weight), False, "has changed a weight in place"),
         (lambda layer: layer.requires_grad_(False), False, "requires_grad was changed after the Trainer was created"),
         (lambda layer: OPTIMIZERS[-1].add_param_group({"params": [nn.Parameter(torch.ones(1))]}), False, "changed"),
     ],
