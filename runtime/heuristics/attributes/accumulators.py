@@ -6,7 +6,7 @@ Invariant: the other attributes that such a method assigns count too, because on
 import dis
 from collections import defaultdict
 from functools import cache
-from itertools import pairwise
+from itertools import takewhile
 from types import CodeType, FunctionType
 
 from ...base.objects.ownership import Program, assigned_in
@@ -39,7 +39,10 @@ def _updated_in(line: list[dis.Instruction]) -> set[str]:
     read = {step.argval for step in line if step.opname == "LOAD_ATTR"}
     computes = any(step.opname == "BINARY_OP" and step.argrepr != "[]" for step in line)
     updated = {step.argval for step in line if step.opname == "STORE_ATTR" and step.argval in read and computes}
-    for owner, method in pairwise(line):
-        if owner.opname == method.opname == "LOAD_ATTR" and method.argval.endswith("_") and method.argval[0] != "_":
-            updated.add(owner.argval)
+    for at, step in enumerate(line):
+        variable = step.argval[-1] if type(step.argval) is tuple and step.argval else step.argval
+        if variable == "self":
+            path = [later.argval for later in takewhile(lambda later: later.opname == "LOAD_ATTR", line[at + 1 :])]
+            if len(path) > 1 and path[-1].endswith("_") and path[-1][0] != "_":
+                updated.add(path[0])
     return updated

@@ -1,16 +1,23 @@
-"""A layer's extra state: what its get_extra_state() returns, or else the numbers and tensors that it accumulates."""
+"""A layer's extra state: what its get_extra_state() returns, or else the numbers and tensors that it accumulates.
+
+Invariant: a restore leaves an attribute that training has not changed, so a later launch can pass another setting.
+"""
 
 from collections.abc import Iterable
 from typing import Any, Final
+from weakref import WeakKeyDictionary
 
 import torch
 from torch import nn
 
 from ... import registry
 from ...base.state import extra_state
+from ...base.state.digest import hash_of, host_bytes
 
 _ATTRIBUTES: Final = "holdfast_attributes"
+_INITIAL: Final = "holdfast_initial"
 _PLAIN: Final = (type(None), bool, int, float, torch.Tensor)
+_initial: WeakKeyDictionary[nn.Module, dict[str, str]] = WeakKeyDictionary()
 
 
 def _declares(module: nn.Module) -> bool:
@@ -18,24 +25,48 @@ def _declares(module: nn.Module) -> bool:
 
 
 def has_extra_state(module: nn.Module) -> bool:
-    """Whether the module has state besides its parameters and buffers."""
+    """Whether the module has state besides its parameters and buffers. The first call must precede training."""
+    if _declares(module):
+        return True
     registered = module._parameters.keys() | module._buffers.keys() | module._modules.keys()
-    return _declares(module) or not registered.issuperset(registry.accumulators(type(module)))
+    if registered.issuperset(registry.accumulators(type(module))):
+        return False
+    if module not in _initial:
+        _initial[module] = {name: _described(value) for name, value in _attributes_of(module).items()}
+    return True
+
+
+def _described(value: Any) -> str:
+    """A text that is equal only for equal values."""
+    if not torch.is_tensor(value):
+        return repr(value)
+    if value.is_meta or value.is_quantized or value.layout is not torch.strided:
+        return ""
+    return f"{value.dtype} {tuple(value.shape)} {hash_of([host_bytes(value).numpy()])}"
+
+
+def _is_unchanged(value: Any, initial: str | None) -> bool:
+    return bool(initial) and _described(value) == initial
+
+
+def _attributes_of(module: nn.Module) -> dict[str, Any]:
+    """A tensor that is still attached to its forward pass is an output."""
+    values = {name: vars(module).get(name, ...) for name in registry.accumulators(type(module))}
+    plain = {name: value for name, value in values.items() if type(value) in _PLAIN}
+    return {name: value for name, value in plain.items() if not getattr(value, "requires_grad", False)}
 
 
 def extra_state_of(module: nn.Module) -> Any:
-    """That state. A tensor that is still attached to its forward pass is an output."""
+    """The module's state besides its parameters and buffers."""
     if _declares(module):
         return extra_state.extra_state_of(module)
-    values = {name: vars(module).get(name, ...) for name in registry.accumulators(type(module))}
-    plain = {name: value for name, value in values.items() if type(value) in _PLAIN}
-    return {_ATTRIBUTES: {name: value for name, value in plain.items() if not getattr(value, "requires_grad", False)}}
+    return {_ATTRIBUTES: _attributes_of(module), _INITIAL: _initial.get(module, {})}
 
 
 def restored_attributes(modules: Iterable[nn.Module]) -> set[tuple[int, str]]:
     """The attributes in the extra state of these modules and their parts, each with the id of its module."""
     parts = [part for module in modules for part in module.modules() if not _declares(part)]
-    return {(id(part), name) for part in parts for name in extra_state_of(part)[_ATTRIBUTES]}
+    return {(id(part), name) for part in parts for name in _attributes_of(part)}
 
 
 def load_extra_state(module: nn.Module, state: Any) -> None:
@@ -45,8 +76,12 @@ def load_extra_state(module: nn.Module, state: Any) -> None:
             extra_state.load_extra_state(module, state)
         return
     (module,) = vars(module).get("_real", [module])  # A shell stands for a module of the script's model.
+    ours = _initial.get(module, {})
+    theirs = state.get(_INITIAL, {})
     for name, value in state[_ATTRIBUTES].items():
         there = vars(module).get(name)
+        if _is_unchanged(value, theirs.get(name)) and _is_unchanged(there, ours.get(name)):
+            continue
         if not torch.is_tensor(value):
             vars(module)[name] = value
         elif torch.is_tensor(there) and (there.shape, there.dtype) == (value.shape, value.dtype):

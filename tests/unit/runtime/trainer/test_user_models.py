@@ -14,6 +14,7 @@ from torch import nn
 
 from holdfast.proto.errors import ConfigError, JobFailed
 from holdfast.runtime.base.state.inspection import living
+from holdfast.runtime.trainer.layers import attributes
 from holdfast.runtime.trainer.layers.tied_weights import find_ties, join_ties, reject_hidden_ties, separate
 
 from support.threaded_job import ThreadedJob
@@ -513,6 +514,33 @@ def test_what_layers_and_optimizers_accumulate_in_attributes_is_restored(
     assert broken.losses == whole.losses
     assert not caplog.records
     assert not any(restored.lost for restored in broken.restored.values())
+
+
+def test_a_restore_leaves_the_attributes_that_training_has_not_changed() -> None:
+    class Scaled(nn.Linear):
+        def configure(self, scale: float) -> None:
+            self.bias.data.zero_()
+            self.scale = scale
+            self.table = torch.full([2], scale)
+            self.calls = 0
+
+    layers = [Scaled(2, 2), Scaled(2, 2)]
+    for layer, scale in zip(layers, (1.0, 0.5), strict=True):
+        layer.configure(scale)
+        assert attributes.has_extra_state(layer)
+    trained, resumed = layers
+    trained.calls += 3
+    attributes.load_extra_state(resumed, attributes.extra_state_of(trained))
+    assert (resumed.calls, resumed.scale, resumed.table.tolist()) == (3, 0.5, [0.5, 0.5])
+
+
+def test_a_layer_that_only_initializes_its_weights_has_no_extra_state() -> None:
+    class Initialized(nn.Linear):
+        def reset_parameters(self) -> None:
+            nn.init.xavier_uniform_(self.weight)
+            self.bias.data.zero_()
+
+    assert not attributes.has_extra_state(Initialized(2, 2))
 
 
 class Counting(nn.Module):
