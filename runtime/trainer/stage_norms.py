@@ -1,9 +1,12 @@
 """Refuses a step hook that changes gradients by a norm over the model, which would cover only one pipeline stage.
 
 The hook's operations show from which layers' gradients each tensor is computed. A hook may read any gradient, and may
-change one by those of a part of its stage, as clipping by value, by parameter or by block does.
+change one by those of a part of its stage, as clipping by value, by parameter or by block does. Where a
+Python number comes from does not show, so scaling by one gets only a warning.
 """
 
+import functools
+import logging
 from collections.abc import Sequence
 from typing import Any, Final
 
@@ -14,6 +17,7 @@ from holdfast.proto.errors import ConfigError
 
 from .layers.state import ModelState
 
+log = logging.getLogger(__name__)
 _OTHER_STAGE: Final = -1
 _SCALING: Final = ("mul", "div")
 _IN_PLACE_OPERATORS: Final = ("__imul__", "__idiv__", "__itruediv__")
@@ -54,8 +58,9 @@ class GradientSources:
         if type(result) is float:
             self._of_numbers |= sources
         is_gradient = not self._gradients.isdisjoint(_addresses(args[:1]))
-        if is_gradient and any(word in name for word in _SCALING) and float in map(type, args):
-            sources |= self._of_numbers
+        is_scaled = is_gradient and any(word in name for word in _SCALING) and float in map(type, args)
+        if is_scaled and self._spans_stage(self._of_numbers):
+            _warn_of_number()
         is_in_place = name in _IN_PLACE_OPERATORS or (name.endswith("_") and not name.startswith("_"))
         is_in_place |= name == "data" and result is None
         written = _addresses(args[:1]) if is_in_place else []
@@ -67,12 +72,23 @@ class GradientSources:
     def _sources_of(self, values: Sequence[Any]) -> set[int]:
         return {layer for address in _addresses(values) for layer in self._sources.get(address, ())}
 
+    def _spans_stage(self, sources: set[int]) -> bool:
+        return _OTHER_STAGE in sources or (len(sources) > 1 and sources == self._stage)
+
     def _check(self, sources: set[int]) -> None:
-        if _OTHER_STAGE in sources or (len(sources) > 1 and sources == self._stage):
+        if self._spans_stage(sources):
             raise ConfigError(
                 "a step hook changes gradients by a norm that covers only its pipeline stage: clip with clip_norm=, "
                 "or use stages=1"
             )
+
+
+@functools.cache
+def _warn_of_number() -> None:
+    log.warning(
+        "a step hook scales gradients by a number, and sees only those of its pipeline stage: if that number is a "
+        "norm over the model, clip with clip_norm="
+    )
 
 
 def _at(index: int, value: Any) -> Any:

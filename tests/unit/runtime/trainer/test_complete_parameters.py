@@ -15,7 +15,7 @@ from holdfast.benchmarks.testing.final_state import differences, put_together
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.messages.rank import Form, Participant, Source
 from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition, Stage
-from holdfast.runtime.trainer import step_hooks
+from holdfast.runtime.trainer import stage_norms, step_hooks
 from holdfast.runtime.trainer.api import _label
 from holdfast.runtime.trainer.layers.optimizers import NamedParameters, members_of
 from holdfast.runtime.trainer.parallel.zero1_check import prove
@@ -319,9 +319,14 @@ def own_parameters(model, optimizer):
 
 def clip_by_hand(parameters, limit):
     gradients = [parameter.grad for parameter in parameters if parameter.grad is not None]
-    total = sum(gradient.norm().item() ** 2 for gradient in gradients) ** 0.5
+    total = sum(gradient.norm() ** 2 for gradient in gradients) ** 0.5
     for gradient in gradients:
-        gradient.data *= min(1.0, limit / total)
+        gradient.data *= (limit / total).clamp(max=1)
+
+
+def clip_each_by_a_number(parameters, limit):
+    for gradient in (parameter.grad for parameter in parameters if parameter.grad is not None):
+        gradient.div_(max(1.0, gradient.norm().item() / limit))
 
 
 def clip_each(parameters, limit):
@@ -351,13 +356,14 @@ def test_a_hook_that_clips_by_the_norm_of_its_stage_is_refused(clip, parameters)
         clipping_job(*LAYOUTS["PP2"], clip, parameters).train(1)
 
 
-def test_a_hook_may_log_the_norm_and_clip_each_parameter_in_a_pipeline():
-    jobs = [
-        clipping_job(*layout, clip_each, lambda model, _: model.parameters()) for layout in ((1, {}), LAYOUTS["PP2"])
-    ]
+@pytest.mark.parametrize("clip", [clip_each, clip_each_by_a_number])
+def test_a_hook_may_log_the_norm_and_clip_each_parameter_in_a_pipeline(clip, caplog):
+    stage_norms._warn_of_number.cache_clear()
+    jobs = [clipping_job(*layout, clip, lambda model, _: model.parameters()) for layout in ((1, {}), LAYOUTS["PP2"])]
     for job in jobs:
         job.train(STEPS)
     assert differences(*map(state_of, jobs)) == []
+    assert ("scales gradients by a number" in caplog.text) == (clip is clip_each_by_a_number)
 
 
 def test_a_hook_that_combines_stages_is_refused():
