@@ -286,7 +286,7 @@ def table(name: str, length: int = 30) -> Any:
 @both_apis
 def test_another_corpus_starts_at_its_beginning(api: Any, files: Any) -> None:
     state = None
-    for data in (files["web"], files["code"], table("math"), table("web"), table("code").to_iterable_dataset(2)):
+    for data in (files["web"], files["code"], table("math"), table("web", 60), table("code").to_iterable_dataset(2)):
         found = []
         for steps in (2, 3):
             job = api(data, state)
@@ -354,6 +354,25 @@ def test_a_longer_dataset_may_keep_its_position(api: Any, monkeypatch: pytest.Mo
     first.read(2)
     monkeypatch.setenv(env.RESUME_MAP, "data=saved")
     assert api(numbers(40), first.state()).read(1) == [8, 9, 10, 11]
+
+
+@both_apis
+def test_a_table_with_other_values_keeps_its_position(api: Any) -> None:
+    first = api(table("web").map(lambda _: {"launch": 1}))
+    first.read(2)
+    second = api(table("web").map(lambda _: {"launch": 2}), first.state())
+    assert (second.changes, second.read(1)) == ((), [8, 9, 10, 11])
+
+
+@both_apis
+def test_a_generator_with_other_arguments_needs_a_declaration(api: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    first = api(generated("web", 1))
+    first.read(2)
+    state = first.state()
+    with pytest.raises(ConfigError, match=r"data=none .* or data=saved"):
+        api(generated("web", 1, 80), state)
+    monkeypatch.setenv(env.RESUME_MAP, "data=saved")
+    assert api(generated("web", 1, 80), state).read(1) == [8, 9, 10, 11]
 
 
 def test_new_data_does_not_repeat_an_epoch_that_is_complete() -> None:

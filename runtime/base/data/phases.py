@@ -84,7 +84,7 @@ def decide(saved: Sources | None, ours: Sources, request: str, *, is_repeated: b
             f"{START_OVER}, or {DATA}=saved to continue each source without those rows. Stages before the mixture "
             "lose none"
         )
-    keep = f", or {DATA}=saved to keep the position" if saved.length and ours.length else ""
+    keep = f", or {DATA}=saved to keep the position" if _has_same_form(saved, ours) else ""
     raise ConfigError(f"the data differs from the checkpoint's, and {doubt}: {START_OVER}{keep}")
 
 
@@ -99,7 +99,16 @@ def _holder(before: Mapping[str, Source], ours: Sources) -> str:
 
 
 def _essence(sources: Sources) -> object:
-    return [(part.id, part.share) for part in sources.parts], sources.mixing, sources.length
+    """A table's first row may differ in each launch, for example by a random id, so only its length counts."""
+    return sources.length or ([(part.id, part.share) for part in sources.parts], sources.mixing)
+
+
+def _has_same_form(saved: Sources, ours: Sources) -> bool:
+    """Whether both are read by index, or are one generator, whose arguments may only make it longer."""
+    if saved.length or ours.length:
+        return bool(saved.length and ours.length)
+    generators = [[part.name.rpartition(" #")[0] for part in sources.parts] for sources in (saved, ours)]
+    return len(ours.parts) == 1 and generators[0] == generators[1] != [""]
 
 
 def _doubt(saved: Sources, ours: Sources, remaining: frozenset[str]) -> str:
@@ -107,6 +116,8 @@ def _doubt(saved: Sources, ours: Sources, remaining: frozenset[str]) -> str:
         return f"nothing shows whether its {ours.length:,} samples continue the earlier {saved.length:,}"
     if not (saved.parts and ours.parts):
         return "one of the two declares no identity"
+    if not (remaining or ours.length) and _has_same_form(saved, ours):
+        return f"nothing shows whether {ours.parts[0].name} continues {saved.parts[0].name}"
     for sources in (saved, ours):
         uses = Counter(part.id for part in sources.parts)
         for part in sources.parts:
