@@ -66,15 +66,24 @@ def count_in_loop(state: ScriptState) -> UpdateCount:
     counts = [kept.get("step") for optimizer in state.optimizers for kept in optimizer.state.values()]
     numbers = [count for count in counts if type(count) is int or (type(count) is torch.Tensor and not count.dim())]
     numbers = [count for count in numbers if not getattr(count, "is_meta", False)]
+    epochs = {
+        name: getattr(other, "last_epoch", 0) for name, other in state.others.items() if isinstance(other, LRScheduler)
+    }
     if numbers:
-        return UpdateCount(max(map(int, numbers)), lambda saved: _if_complete(saved, saved.updates))
-    name = next((name for name, other in state.others.items() if isinstance(other, LRScheduler)), "")
-    now = getattr(state.others.get(name), "last_epoch", 0)
-    return UpdateCount(now, lambda saved: _if_complete(saved, saved.objects[name]["last_epoch"]))
+        return UpdateCount(max(map(int, numbers)), lambda saved: _if_complete(saved, saved.updates, epochs))
+    name = next(iter(epochs), "")
+    return UpdateCount(
+        epochs.get(name, 0), lambda saved: _if_complete(saved, saved.objects[name]["last_epoch"], epochs)
+    )
 
 
-def _if_complete(saved: Saved, updates: int) -> int | None:
-    """Only Holdfast's checkpoint has `run.memory`, and shows whether the code after an epoch of epochs() has run."""
+def _if_complete(saved: Saved, updates: int, epochs: Mapping[str, int]) -> int | None:
+    """Only Holdfast's checkpoint has `run.memory`, and shows whether the code after an epoch of epochs() has run.
+
+    `epochs` has each scheduler's count. One that is behind the checkpoint's shows that the script has not loaded it.
+    """
+    if any(now < saved.objects.get(name, {}).get("last_epoch", 0) for name, now in epochs.items()):
+        return None
     loop = saved.objects[OWN_NAME]
     return updates if updates == saved.step and not loop["memory"] and loop.get("turn") is None else None
 
