@@ -5,7 +5,9 @@ same weights as in any other layout. Optimizer state is read and written per par
 """
 
 import hashlib
+import logging
 import math
+import zlib
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
@@ -50,6 +52,9 @@ from . import masters
 from .attributes import extra_state_of, has_extra_state, load_extra_state
 from .optimizers import MakeOptimizer, Names, make_optimizer, make_scheduler, members_of, parameters_of
 
+log = logging.getLogger(__name__)
+
+_COUNTED_FOR: Final = "parameters"
 LayerSpec = nn.Module | Callable[[], nn.Module]
 Key = tuple[int, str]
 """Identifies a parameter by its layer and its path in that layer's module."""
@@ -465,6 +470,8 @@ class ModelState:
             meta["scalars"] = self._kept.scalars()
         if counters := self._counters.changed():
             meta["counters"] = self._counter_histories.condensed(counters)
+            if any(type(value) is list for table in counters.values() for value in table.values()):
+                meta["counters"] = {**meta["counters"], _COUNTED_FOR: self._optimized()}
         if self.scheduler is not None:
             meta["scheduler"] = self.scheduler.state_dict()
         if self.by_design:
@@ -505,13 +512,33 @@ class ModelState:
         self.by_design = dict(metadata.get("nonfinite", {}))
         if self._kept is not None:
             self._kept.load_groups(metadata.get("groups", []))
-        self._counters.load(self._counter_histories.restored(metadata.get("counters", {})))
+        self._load_counters(self._counter_histories.restored(metadata.get("counters", {})))
         if moments:
             self.load_moments(tensors, metadata)
         if self.scheduler is not None and "scheduler" in metadata:
             self.scheduler.load_state_dict(metadata["scheduler"])
         for name, value in self.user.items():
             value.load_state_dict(self.histories[name].restored(metadata["user"][name]))
+
+    def _optimized(self) -> dict[str, int]:
+        """The number of the optimizer's parameters, and a digest of their names."""
+        names = [name for group in self.groups() for name in group["names"]]
+        return {"count": len(names), "names": zlib.crc32(" ".join(names).encode())}
+
+    def _load_counters(self, saved: Mapping[str, Mapping[str, Any]]) -> None:
+        """A list with a number for each parameter does not apply to an optimizer of other parameters."""
+        theirs = saved.get(_COUNTED_FOR)
+        if theirs is None or theirs == self._optimized():
+            self._counters.load(saved)
+            return
+        usable: dict[str, dict[str, Any]] = {place: {} for place in saved}
+        for place, table in saved.items():
+            for name, value in table.items():
+                if type(value) is list and len(value) == theirs["count"]:
+                    log.warning("the optimizer's list %s starts over in this layout: keep it in optimizer.state", name)
+                else:
+                    usable[place][name] = value
+        self._counters.load(usable)
 
     def load_moments(self, tensors: Tensors, metadata: Mapping[str, Any], *, keep: bool = False) -> None:
         """Load the per-parameter optimizer state. With `keep`, the optimizer may use these tensors without copying."""

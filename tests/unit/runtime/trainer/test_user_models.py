@@ -516,6 +516,25 @@ def test_what_layers_and_optimizers_accumulate_in_attributes_is_restored(
     assert not any(restored.lost for restored in broken.restored.values())
 
 
+class Scaling(torch.optim.SGD):
+    def __init__(self, parameters: Any) -> None:
+        super().__init__(parameters, lr=0.1)
+        self.scales: list[float] = []
+        self.rates: list[float] = []
+
+
+def test_an_optimizers_number_for_each_weight_does_not_move_to_other_weights() -> None:
+    layers = [nn.Embedding(WORDS, DIM), block(), nn.Linear(DIM, WORDS)]
+    first, last = (engine.state for engine in threaded(layers, {"stages": 2}, optimizer=Scaling).engines)
+    first.optimizer.scales = [0.5] * len(first.parameters)
+    first.optimizer.rates = [0.1] * 50
+    counters = first.metadata()["counters"]
+    for state in (first, last):
+        state._load_counters(counters)
+    assert first.optimizer.scales == [0.5] * len(first.parameters)
+    assert (last.optimizer.scales, last.optimizer.rates) == ([], [0.1] * 50)
+
+
 def test_a_restore_leaves_the_attributes_that_training_has_not_changed() -> None:
     class Scaled(nn.Linear):
         def configure(self, scale: float) -> None:
