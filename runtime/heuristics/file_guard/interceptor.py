@@ -16,6 +16,7 @@ import threading
 import traceback
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from types import FrameType
 from typing import Any, Final
 
 from ...base.repeat.patches import replace_everywhere
@@ -87,12 +88,17 @@ class FilePolicy:
             self._thread.suspended = before
 
 
-def calling_modules() -> Iterator[str]:
-    """The modules on the stack, innermost first, without the interceptor and the standard library."""
+def calling_frames() -> Iterator[FrameType]:
+    """The stack, innermost first, without the interceptor and the standard library."""
     for frame, _ in traceback.walk_stack(sys._getframe()):
         module = str(frame.f_globals.get("__name__"))
         if module != __name__ and module.partition(".")[0] not in sys.stdlib_module_names:
-            yield module
+            yield frame
+
+
+def calling_modules() -> Iterator[str]:
+    """The modules of calling_frames()."""
+    return (str(frame.f_globals.get("__name__")) for frame in calling_frames())
 
 
 class _Wrapper:

@@ -9,11 +9,12 @@ import inspect
 import itertools
 from collections.abc import Iterable, Iterator
 from types import CodeType, ModuleType
-from typing import Any, Final
+from typing import Final
 
 from ...base.compat.own_code import is_own
 from ...base.state.inspection import script_frames
 from .frames import other_modules
+from .liveness import handlers_of
 
 _EXITS: Final = ("exit", "quit", "SystemExit")
 _SHORTENING: Final = ("zip", "islice", "takewhile")
@@ -57,8 +58,7 @@ class _Flow:
     """The control flow of one function. Places are the offsets of instructions."""
 
     def __init__(self, code: CodeType) -> None:
-        bytecode: Any = dis.Bytecode(code)
-        self._entries = bytecode.exception_entries
+        self._handlers = functools.partial(handlers_of, code)
         self._instructions = {one.offset: one for one in dis.get_instructions(code)}
 
     def has_exit(self, offset: int) -> bool:
@@ -75,9 +75,6 @@ class _Flow:
     def catches(self, offset: int) -> bool:
         """Whether the function can end normally after an exception at `offset`."""
         return self._can_end(self._handlers(offset), set())
-
-    def _handlers(self, place: int) -> list[int]:
-        return [entry.target for entry in self._entries if entry.start <= place < entry.end]
 
     def _can_end(self, waiting: list[int], seen: set[int]) -> bool:
         """Whether a `return` or an exit() can follow those places, without passing one that is `seen`."""

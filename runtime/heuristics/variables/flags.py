@@ -7,11 +7,12 @@ alone, and the block runs again. sys.monitoring reports the block's lines, and c
 """
 
 import dis
+import re
 import sys
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass
-from types import CodeType, FrameType
+from types import CodeType, FrameType, FunctionType
 from typing import Any, Final
 
 import torch
@@ -19,6 +20,7 @@ from torch import nn
 
 from ...base.objects.contained import Contained
 from ...base.objects.ownership import Program
+from ...base.objects.walk import reachable
 from ..attributes.flags.blocks import Block, block_after, leaves_loop
 from ..attributes.flags.effects import Survey
 from ..attributes.plain_values import kind_of
@@ -27,6 +29,7 @@ from ..attributes.program_objects import hooks_of
 _TOOLS: Final = (3, 4)
 """Python assigns the other numbers to debuggers, coverage, profilers and optimizers."""
 _READS: Final = ("LOAD_FAST", "LOAD_NAME", "LOAD_GLOBAL", "LOAD_DEREF", "STORE_FAST_LOAD")
+_WRITES: Final = re.compile(r"(save|dump|write)(_.*|z.*|fig|txt|lines|rows?|header)?|to_(csv|json)|copy(file|tree)")
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,16 +58,16 @@ class VariableFlags:
         self._tool: int | None = None
         self._undo = ExitStack()
 
-    def watch(self, code: CodeType, flags: dict[str, bool]) -> None:
+    def watch(self, frame: FrameType, flags: dict[str, bool]) -> None:
         """Watch these variables, which have these values now, in a frame's code and in its inner functions."""
         flags = {name: value for name, value in flags.items() if name not in self._initial}
         self._initial |= flags
-        for inner in _with_inner(code) if flags else ():
+        for inner in _with_inner(frame.f_code) if flags else ():
             for name, offset in _reads(inner, flags):
                 if leaves_loop(inner, offset):
                     self.exits.add(name)
                 block = block_after(inner, offset, frozenset({name}), of_variables=True)
-                if block is None or block.selects or _saves(inner, block, flags):
+                if block is None or block.selects or _saves(inner, block, flags, frame.f_globals):
                     self._restored.add(name)
                 if block is not None and self._monitor(inner):
                     self._blocks.setdefault(inner, []).append((name, block))
@@ -127,10 +130,20 @@ class VariableFlags:
                 self.left.add(name)
 
 
-def _saves(code: CodeType, block: Block, flags: Collection[str]) -> bool:
-    """Whether it calls something like torch.save(). Running that again would overwrite the file with later weights."""
+def _saves(code: CodeType, block: Block, flags: Collection[str], module: Mapping[str, Any]) -> bool:
+    """Whether it writes a file, which running it again would overwrite with later values.
+
+    The code decides, and not what it is seen to do: only one rank may write, but all must treat the flag alike.
+    """
+
+    def functions(names: Iterable[str]) -> list[FunctionType]:
+        return [found for found in map(module.get, names) if type(found) is FunctionType and Program().defines(found)]
+
     loads = (one for one in dis.get_instructions(code) if one.offset in block.inside and one.opname.startswith("LOAD"))
-    return any(one.argval not in flags and str(one.argval).partition("_")[0] in ("save", "dump") for one in loads)
+    names = [one.argval for one in loads if type(one.argval) is str and one.opname != "LOAD_CONST"]
+    for function in reachable(functions(names), lambda caller: functions(caller.__code__.co_names)):
+        names += function.__code__.co_names
+    return any(name not in flags and _WRITES.fullmatch(name) for name in names)
 
 
 def _frame_of(code: CodeType) -> FrameType:

@@ -18,8 +18,7 @@ def own_frames(*, installed: bool) -> dict[str, FrameType]:
     counts = is_own if installed else is_editable
     found: dict[str, FrameType] = {}
     for frame in reversed(list(script_frames())):
-        wraps_loop = frame.f_code.co_flags & inspect.CO_GENERATOR
-        if not wraps_loop and counts(str(frame.f_globals.get("__name__"))):
+        if counts(str(frame.f_globals.get("__name__"))):
             scope = _scope(frame)
             found[f"{scope}{len(found)}" if scope in found and _is_function(frame) else scope] = frame
     return found

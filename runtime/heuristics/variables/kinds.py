@@ -61,7 +61,8 @@ def classify(value: Any) -> Kind:
     if is_of(value, torch.Tensor):  # ZeRO-3 gathers and frees its parameters.
         return Kind.OPAQUE if plain_tensor(value) is None or "ds_id" in attributes_of(value) else Kind.ARRAY
     if kind is FunctionType or is_of(value, type):
-        return Kind.OBJECT if _PROGRAM.defines(value) and parts_of(value) else Kind.OPAQUE
+        names_itself = kind is FunctionType and value.__name__ in value.__code__.co_names  # as in `count.calls = 1`
+        return Kind.OBJECT if _PROGRAM.defines(value) and (names_itself or parts_of(value)) else Kind.OPAQUE
     if kind is ModuleType:
         return Kind.OBJECT if value is not sys.modules["__main__"] and is_editable(value.__name__) else Kind.OPAQUE
     if is_of(value, GENERATORS):

@@ -5,16 +5,17 @@ import functools
 import itertools
 from collections.abc import Iterable, Iterator
 from types import CodeType, FrameType
-from typing import Final
+from typing import Any, Final
 
 _ENDS: Final = ("RETURN_VALUE", "RAISE_VARARGS", "RERAISE", "JUMP_FORWARD", "JUMP_BACKWARD")
 _KINDS: Final = ("FAST", "NAME", "GLOBAL", "DEREF")
 
 
 @functools.lru_cache(64)
-def live_at(code: CodeType, offset: int) -> frozenset[str]:
-    """Those at this instruction, with all that the inner functions use. Exception handlers do not count."""
+def live_at(code: CodeType, offset: int, *, skips_loops: bool = True) -> frozenset[str]:
+    """Those at this instruction. Without `skips_loops`, each `for` loop is taken to run once more before it ends."""
     instructions = list(dis.get_instructions(code))
+    loop_ends = {one.offset: one.jump_target for one in instructions if one.opname == "FOR_ITER" and not skips_loops}
     live: dict[int | None, frozenset[str]] = {}
     has_grown = True
     while has_grown:
@@ -23,11 +24,25 @@ def live_at(code: CodeType, offset: int) -> frozenset[str]:
         for instruction in reversed(instructions):
             after = frozenset() if instruction.opname.startswith(_ENDS) else following
             reads, writes = _accesses(instruction)
-            following = ((after | live.get(instruction.jump_target, frozenset())) | reads) - writes
+            targets = [] if instruction.offset in loop_ends else [instruction.jump_target]
+            if instruction.opname == "JUMP_BACKWARD" and instruction.jump_target in loop_ends:
+                targets.append(loop_ends[instruction.jump_target])
+            targets += handlers_of(code, instruction.offset)
+            following = after.union(reads, *(live.get(target, ()) for target in targets)) - writes
             has_grown |= live.get(instruction.offset, frozenset()) != following
             live[instruction.offset] = following
     start = max(one.offset for one in instructions if one.offset <= offset)
-    return live[start] | shared(code)
+    return live[start]
+
+
+def handlers_of(code: CodeType, offset: int) -> list[int]:
+    """Where an exception in this instruction leads, if the code handles it."""
+    return [entry.target for entry in _exception_table(code) if entry.start <= offset < entry.end]
+
+
+@functools.lru_cache(64)
+def _exception_table(code: CodeType) -> Any:
+    return vars(dis.Bytecode(code))["exception_entries"]
 
 
 def _accesses(instruction: dis.Instruction) -> tuple[set[str], set[str]]:
@@ -64,11 +79,19 @@ def counters_of(code: CodeType) -> set[str]:
 
 
 def assigned_by(code: CodeType) -> set[str]:
-    """The names of the outer variables, the attributes and the items that a function sets."""
+    """The outer variables, attributes and items that a function sets, except in objects that it has created."""
     instructions = list(dis.get_instructions(code))
-    names = {one.argval for one in instructions if one.opname in ("STORE_GLOBAL", "STORE_DEREF", "STORE_ATTR")}
-    pairs = itertools.pairwise(instructions)
-    return names | {key.argval for key, store in pairs if store.opname == "STORE_SUBSCR" and key.opname == "LOAD_CONST"}
+    created = set[str]().union(*(_accesses(one)[1] for one in instructions if "STORE_FAST" in one.opname))
+    names = set()
+    for earlier, previous, store in zip(instructions, instructions[1:], instructions[2:], strict=False):
+        is_item = store.opname == "STORE_SUBSCR" and previous.opname == "LOAD_CONST"
+        holder = earlier if is_item else previous
+        holder_name = holder.argval[-1] if type(holder.argval) is tuple else holder.argval
+        if store.opname in ("STORE_GLOBAL", "STORE_DEREF"):
+            names.add(store.argval)
+        elif (is_item or store.opname == "STORE_ATTR") and holder_name not in created:
+            names.add(previous.argval if is_item else store.argval)
+    return names
 
 
 @functools.lru_cache(64)

@@ -48,7 +48,7 @@ WEIGHT_COPIES: Final = 2
 """What is larger than both, and is created when an epoch begins, is taken for that epoch's data."""
 TEMPORARY_BYTES: Final = 1 << 20
 TEMPORARY_STEPS: Final = 3
-"""A larger variable that only the loop's body creates, again in so many steps in a row, is taken for a batch."""
+"""A larger variable that the body assigns before it reads it, in so many steps in a row, is taken for a batch."""
 TOO_LARGE: Final = "no snapshot can hold {}, so a failure will stop the job. Keep such state in a few large tensors"
 COSTLY_ITEMS: Final = 2048
 _MODULES: Final = "modules"
@@ -69,6 +69,7 @@ class ScriptVariables(Variables):
         self._context: Context | None = None
         self._roots: dict[str, Node] = {}
         self._live: dict[str, frozenset[str]] = {}  # The variables that later code may read.
+        self._needed: dict[str, frozenset[str]] = {}  # Those that it may read even if no loop is empty.
         self._carried: dict[str, frozenset[str]] | None = None  # Those that one epoch passes to the next.
         self._ignored: set[str] = set()
         self._skips: Callable[[Any], bool] = lambda value: False
@@ -226,7 +227,10 @@ class ScriptVariables(Variables):
         counters = program.loop_variables().keys()
         for label, frame in frames.items():
             code = frame.f_code
-            live = liveness.live_at(code, frame.f_lasti) if self._by_script else liveness.shared(code)
+            live = liveness.shared(code)
+            if self._by_script:
+                live |= liveness.live_at(code, frame.f_lasti)
+                self._needed[label] = liveness.live_at(code, frame.f_lasti, skips_loops=False)
             unnamed = variables[label].keys() - {*code.co_names, *code.co_varnames}  # Other code reads and sets these.
             self._live[label] = live.union(name for name in unnamed if not str(name).startswith("__")) - counters
             is_new = label not in self._roots
@@ -235,7 +239,7 @@ class ScriptVariables(Variables):
                 is_unseen = root.first.get(name, root) is not value and name not in root.replaced
                 if is_unseen and type(name) is str and not name.startswith("__"):
                     baseline.follow(root, name, value)
-            self._flags.watch(code, {name: value for name, value in root.first.items() if type(value) is bool})
+            self._flags.watch(frame, {name: value for name, value in root.first.items() if type(value) is bool})
         if _MODULES not in self._roots:
             root = self._roots[_MODULES] = Node({}, Kind.OBJECT, (_MODULES,))
             root.value = other_modules(frames.values()) if self._protection().is_alone else {}
@@ -323,7 +327,7 @@ class ScriptVariables(Variables):
         assert self._context is not None
         label, _, name = key.partition(":")
         root = self._roots[label]
-        tree = Tree(self._context)
+        tree = Tree(self._context, key)
         try:
             record = Recorder(tree, seen, self._skips, self._ignored).slot(root, name, root.value, is_read=is_read)
         except TooLarge:
@@ -334,7 +338,7 @@ class ScriptVariables(Variables):
         except Exception:  # The state_dict() of an object that the script has not passed may raise anything.
             return _LOST
         self._items += tree.items
-        if name not in root.first and tree.nbytes > TEMPORARY_BYTES:
+        if name not in root.first and name not in self._needed.get(label, ()) and tree.nbytes > TEMPORARY_BYTES:
             ids = self._large[key] = [*self._large.get(key, ())[-TEMPORARY_STEPS:], id(root.value[name])]
             if len(ids) > TEMPORARY_STEPS and all(map(ne, ids, ids[1:])):
                 self._temporaries.add(key)
@@ -387,6 +391,7 @@ class ScriptVariables(Variables):
         assert self._context is not None
         is_resized = self._loaded.get("ranks") != self._ranks
         decided_again = self._flags.exits if launch.is_new() and "interrupted" not in self._loaded else ()
+        created: dict[str, Any] = {}
         for key, one in stored.items():
             label, _, name = key.partition(":")
             root = self._roots.get(label)
@@ -400,9 +405,8 @@ class ScriptVariables(Variables):
             if record is None:
                 losses.state.append(_shown(key))
                 continue
-            restorer = Restorer(
-                Rebuilder(self._context, one["tensors"]), self._context.baseline, found, is_resized=is_resized
-            )
+            rebuilder = Rebuilder(self._context, one["tensors"], created)
+            restorer = Restorer(rebuilder, self._context.baseline, found, is_resized=is_resized)
             restorer.slots(root, {name: record}, str)
             if name not in root.first:  # Code that needs such a variable raises an error.
                 found.values.clear()

@@ -7,10 +7,12 @@ Invariant: rebuilding runs none of the script's code, except for load_state_dict
 import array
 import copy
 import functools
+import itertools
 import sys
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from enum import Enum
 from types import FunctionType, SimpleNamespace
 from typing import Any, Final
 
@@ -62,6 +64,8 @@ class Context:
     """For each long list of like tensors, by the id() of its first: its items and their stack."""
     earlier_stacks: dict[int, tuple[list[Any], torch.Tensor]] = field(default_factory=dict)
     names: dict[tuple[object, ...], str] = field(init=False)
+    labels: dict[int, tuple[str, Any]] = field(default_factory=dict)
+    """By id(), the label of each mutable value in the current description, and the value, so that it stays alive."""
 
     def __post_init__(self) -> None:
         self.names = {address_of(tensor): name for name, tensor in self.weights.items() if tensor.numel()}
@@ -71,13 +75,15 @@ class Context:
         self.histories.sweep()
         self.earlier_stacks = self.stacks
         self.stacks = {}
+        self.labels = {}
 
 
 class Tree(PlainValue):
     """The values of one variable. Their arrays share one list."""
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, key: str) -> None:
         self._context = context
+        self._labels = (f"{key} {number}" for number in itertools.count())
         super().__init__(None, histories=context.histories, items_max=ITEMS_MAX)
 
     def of(self, value: Any) -> Any:
@@ -100,6 +106,9 @@ class Tree(PlainValue):
         if is_of(value, (list, dict)) and not is_of(value, defaultdict) and Program().defines(type(value)):
             parts = list.copy(value) if is_of(value, list) else slots_of(value), attributes_of(value)
             return "derived", kind_of(value), type(value).__module__, self._describe(parts, "", depth + 1)
+        if is_of(value, (Enum, tuple)) and Program().defines(type(value)):
+            parts = value.name if is_of(value, Enum) else self._describe(tuple(value), "", depth + 1)
+            return "member", kind_of(value), type(value).__module__, parts
         if (constant := constants.described(value)) is not None:
             return "constant", self._describe(constant, "", depth + 1)
         if type(value) is FunctionType and Program().defines(value):
@@ -115,7 +124,11 @@ class Tree(PlainValue):
             return "weight", name
         if is_of(value, nn.Module) and self._context.baseline.protects(value):
             return "object", kind_of(value)
-        return self.of_contents(value, depth)
+        if is_of(value, (tuple, frozenset)) or classify(value) is Kind.OPAQUE:
+            return self.of_contents(value, depth)
+        # Other variables may refer to it too. Each describes all of it, because any of them may be restored alone.
+        label, _ = self._context.labels.setdefault(id(value), (next(self._labels), value))
+        return "mutable", label, self.of_contents(value, depth)
 
     def _array(self, value: Any) -> Any:
         if type(value) is np.ndarray:
@@ -179,8 +192,10 @@ class Tree(PlainValue):
 class Rebuilder:
     """Creates the values of one variable's trees."""
 
-    def __init__(self, context: Context, tensors: Sequence[torch.Tensor]) -> None:
+    def __init__(self, context: Context, tensors: Sequence[torch.Tensor], created: dict[str, Any]) -> None:
+        """`created` has the mutable values of all variables, by their labels."""
         self._context = context
+        self._created = created
         self._tensors = tensors
 
     def value(self, tree: Any, there: Any) -> Any:
@@ -189,6 +204,13 @@ class Rebuilder:
 
     def _other(self, tree: Any, there: Any) -> Any:
         match tree:
+            case ("mutable", label, contents):
+                if label not in self._created:
+                    self._created[label] = self.value(contents, there)
+                return self._created[label]
+            case ("member", kind, module, parts):
+                found = _class_of(kind, module, there)
+                return found[parts] if issubclass(found, Enum) else tuple.__new__(found, self.value(parts, None))
             case ("first", path, kind):
                 return self._first(path, kind)
             case ("weight", name) if name in self._context.weights:
@@ -304,8 +326,8 @@ def _write_tensor(target: Any, tensor: torch.Tensor) -> None:
             raise Lost
 
 
-def _new_instance(kind: str, module: str, there: Any) -> Any:
-    """An empty instance of a namespace or of one of the program's classes."""
+def _class_of(kind: str, module: str, there: Any) -> Any:
+    """A namespace or one of the program's classes. Raises CannotRebuild."""
     found: Any = type(there)
     if kind_of(there) != kind:
         found = functools.reduce(
@@ -313,6 +335,11 @@ def _new_instance(kind: str, module: str, there: Any) -> Any:
         )
     if not is_of(found, type) or not (Program().defines(found) or found.__module__ in ("types", "argparse")):
         raise CannotRebuild
+    return found
+
+
+def _new_instance(kind: str, module: str, there: Any) -> Any:
+    found = _class_of(kind, module, there)
     try:
         return next((base for base in (list, dict, SimpleNamespace) if issubclass(found, base)), object).__new__(found)
     except TypeError:  # It derives from a built-in type.

@@ -100,6 +100,18 @@ def test_only_the_scripts_own_code_may_remove_again_what_is_gone(remove: Any, mo
             remove(Path("out/gone"))
 
 
+def test_a_script_that_handles_a_missing_file_gets_the_error() -> None:
+    def has_removed(path: Path) -> bool:
+        try:
+            path.unlink()
+        except FileNotFoundError:
+            return False
+        return True
+
+    with contextlib.closing(removals.allow_repeats()):
+        assert [has_removed(LOG), has_removed(LOG)] == [True, False]
+
+
 @pytest.mark.parametrize("alone", [False, True])
 @pytest.mark.parametrize("how", DESTRUCTIONS)
 def test_an_operation_has_its_usual_effect_until_training_resumes(

@@ -7,9 +7,11 @@ import time
 from array import array
 from collections import Counter, OrderedDict, defaultdict, deque
 from datetime import datetime, timedelta
+from enum import Enum
 from pathlib import Path
 from queue import Queue
 from types import ModuleType
+from typing import NamedTuple
 
 import numpy as np
 import pytest
@@ -255,6 +257,22 @@ def test_a_block_that_has_saved_a_file_does_not_run_again(tmp_path):
     assert_comes_back(script, 3)
 
 
+def export(path, step):
+    path.write_text(str(step))
+
+
+def test_a_block_whose_function_has_written_a_file_does_not_run_again(tmp_path):
+    def script(run):
+        is_done = False
+        for step in run.steps(6):
+            if step >= 1 and not is_done:
+                export(tmp_path / "early", step)
+                is_done = True
+        return (tmp_path / "early").read_text()
+
+    assert_comes_back(script, 3)
+
+
 def test_a_flag_comes_back_if_its_block_has_changed_state_and_otherwise_the_block_runs_again():
     def script(run):
         is_scaled = is_counted = is_prepared = has_hook = False
@@ -448,6 +466,102 @@ def test_clocks_constants_and_temporaries_are_not_stored():
         return began, settings, output
 
     assert killed(script, 8).state == {}
+
+
+def test_a_large_value_that_the_next_step_reads_comes_back():
+    def script(run):
+        for step in run.steps(9):
+            average = torch.ones(1 << 19) if step == 0 else average / 2  # noqa: F821
+        return average[0].item()
+
+    assert_comes_back(script, 7)
+
+
+def test_a_variable_that_only_an_exception_handler_reads_comes_back():
+    def script(run):
+        last_good = 0
+        for step in run.steps(6):
+            try:
+                if step == 1:
+                    last_good = step
+                if step == 5:
+                    raise FloatingPointError
+            except FloatingPointError:
+                return last_good
+
+    assert_comes_back(script, 3)
+
+
+def test_the_variables_of_a_generator_around_the_loop_come_back():
+    def epoch_of(run):
+        total = 0
+        for step in run.steps(6):
+            total += step
+            yield total
+
+    def script(run):
+        totals = []
+        for total in epoch_of(run):
+            totals += [total]
+        return totals
+
+    assert_comes_back(script, 3)
+
+
+def test_two_variables_share_a_value_again():
+    def script(run):
+        history, current = {}, None
+        for step in run.steps(6):
+            if step == 1:
+                current = history["phase"] = []
+            if current is not None:
+                current.append(step)
+        return history
+
+    assert_comes_back(script, 3)
+
+
+class Phase(Enum):
+    WARM = 1
+
+
+class Score(NamedTuple):
+    step: int
+    phase: Phase
+
+
+def count_call():
+    count_call.calls = getattr(count_call, "calls", 0) + 1
+
+
+def test_named_tuples_enums_and_the_attributes_of_a_function_come_back():
+    def script(run, count=count_call):
+        vars(count).clear()
+        scores = []
+        for step in run.steps(6):
+            scores.append(Score(step, Phase.WARM))
+            count()
+        return repr(scores), count.calls
+
+    assert_comes_back(script, 3)
+
+
+def test_a_signal_handler_keeps_no_variable_from_coming_back_by_saving_it():
+    def script(run):
+        def on_signal(*_):
+            checkpoint = {}
+            checkpoint["best"] = best
+
+        best = 0
+        earlier = signal.signal(signal.SIGUSR2, on_signal)
+        try:
+            for step in run.steps(6):
+                best += step
+        finally:
+            signal.signal(signal.SIGUSR2, earlier)
+        return best
+
+    assert_comes_back(script, 3)
 
 
 def test_a_value_with_too_many_parts_stops_the_job():
