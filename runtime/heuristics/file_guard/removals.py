@@ -3,15 +3,16 @@
 The script's list of those files goes back to the restored step, but the files themselves do not.
 """
 
+import dis
+import sys
 from collections.abc import Callable
+from itertools import takewhile
 from types import FrameType
-from typing import Any, Final
+from typing import Any
 
 from ...base.compat.own_code import is_own
 from ..variables.liveness import handlers_of
 from .interceptor import FilePolicy, calling_frames
-
-_ERRORS: Final = frozenset({"FileNotFoundError", "OSError"})
 
 
 def allow_repeats() -> FilePolicy:
@@ -31,5 +32,8 @@ def _remove(call: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
 
 
 def _expects_error(frame: FrameType) -> bool:
-    """Such code may use the removal to test for the file."""
-    return bool(handlers_of(frame.f_code, frame.f_lasti)) and not _ERRORS.isdisjoint(frame.f_code.co_names)
+    """Whether the nearest `except` names the error. Such code may use the removal to test for the file."""
+    start = min(handlers_of(frame.f_code, frame.f_lasti), default=sys.maxsize)
+    handler = (one for one in dis.get_instructions(frame.f_code) if one.offset >= start)
+    clause = takewhile(lambda one: one.opname.startswith(("PUSH_EXC_INFO", "LOAD")), handler)
+    return any(one.argval in ("FileNotFoundError", "OSError") for one in clause)

@@ -208,9 +208,6 @@ class Rebuilder:
                 if label not in self._created:
                     self._created[label] = self.value(contents, there)
                 return self._created[label]
-            case ("member", kind, module, parts):
-                found = _class_of(kind, module, there)
-                return found[parts] if issubclass(found, Enum) else tuple.__new__(found, self.value(parts, None))
             case ("first", path, kind):
                 return self._first(path, kind)
             case ("weight", name) if name in self._context.weights:
@@ -230,6 +227,14 @@ class Rebuilder:
                 container = self.value(empty, there)
                 refill(container, self.value(items, None))
                 return container
+        return self._of_program(tree, there)
+
+    def _of_program(self, tree: Any, there: Any) -> Any:
+        """These need only one of the program's classes."""
+        match tree:
+            case ("member", kind, module, parts):
+                found = _class_of(kind, module, there)
+                return found[parts] if issubclass(found, Enum) else tuple.__new__(found, self.value(parts, None))
             case ("derived", kind, module, parts):
                 return self._derived(_new_instance(kind, module, there), parts, there)
             case ("instance", kind, module, parts):
