@@ -15,6 +15,7 @@ from support import jobs
 
 FOLDER = Path(__file__).parent
 LAUNCHES_MAX = 3
+OPTIONS = ("--experiment", "experiment")
 
 
 @dataclass(frozen=True)
@@ -23,15 +24,16 @@ class Script:
     stops: bool
 
 
-def _read_table():
+def _read_table(file):
     prelude = (FOLDER / "prelude.txt").read_text()
     rows = re.findall(
-        r"^== (\w+)(: stops)?\n(.*?)(?=^== |\Z)", (FOLDER / "table.txt").read_text(), re.MULTILINE | re.DOTALL
+        r"^== (\w+)(: stops)?\n(.*?)(?=^== |\Z)", (FOLDER / file).read_text(), re.MULTILINE | re.DOTALL
     )
     return {name: Script(prelude + body, bool(stops)) for name, stops, body in rows}
 
 
-SCRIPTS = _read_table()
+SCRIPTS = _read_table("table.txt")
+FRAMEWORK_SCRIPTS = _read_table("frameworks.txt")
 
 
 def _write(folder, script):
@@ -53,11 +55,16 @@ def run_plainly(folder, script):
     return files(folder)
 
 
+def extend(folder, script):
+    """Launch it with half of its steps, and then with all. Returns both launches."""
+    path = _write(folder, script)
+    return [jobs.job(folder, 1, path, steps, options=OPTIONS, env={"MODE": "healthy"}) for steps in ("100", "200")]
+
+
 def launch(folder, script, mode):
     """Launch it with the defaults, and again while it exits with 75. `mode` is "healthy" or "failing"."""
     path = _write(folder, script)
     ended = []
     while len(ended) < LAUNCHES_MAX and (not ended or ended[-1].code == 75):
-        options = ("--experiment", "experiment")
-        ended.append(jobs.job(folder, 1, path, options=options, env={"MODE": mode}, pid_file="agent"))
+        ended.append(jobs.job(folder, 1, path, options=OPTIONS, env={"MODE": mode}, pid_file="agent"))
     return ended
