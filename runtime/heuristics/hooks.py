@@ -12,11 +12,12 @@ from ..base.compat.import_hooks import after_import
 from ..base.repeat import launch
 from ..base.repeat.hooks import AgentHook, Flush, Setup, SetupHook
 from ..base.repeat.patches import replace_everywhere
-from .file_guard import atomic_save, removals
+from .file_guard import atomic_save
 from .file_guard.guard import FileGuard, FolderRecorder
 from .file_guard.journal import SetupJournal
 from .file_guard.ownership import Repetition, is_below
 from .file_guard.real_paths import real_path
+from .file_guard.repeats import allow_repeats
 from .file_guard.set_aside import SetAside
 from .stream_seeds import StreamSeeds
 from .trackers import frameworks
@@ -127,7 +128,7 @@ class RepeatableSetup(SetupHook):
         if self._guard is not None:
             self._guard.close()
             if self._setup.training_since is not None or launch.resumes_in_own_folder():
-                removals.allow_repeats()
+                allow_repeats(self._setup.training_since)
         self._journal.finish()
         self._outputs.resumed()
 

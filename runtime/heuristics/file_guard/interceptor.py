@@ -1,7 +1,7 @@
 """The one place that wraps Python's file functions. Policies decide what happens to a call.
 
     guard.py, private_view.py    keep a repeated setup from destroying files
-    removals.py                  lets repeated steps remove their files again
+    repeats.py                   lets repeated steps remove their files and create their folders again
     step_watch.py                records what the steps of a trial change
 
 A call passes through the policies, newest first. An audit hook would not do: it cannot redirect a call, or be removed.

@@ -13,7 +13,7 @@ from typing import IO, Any, Final
 from holdfast.proto.log import terminal
 
 from ...base.compat.own_code import is_own, module_variables
-from . import atomic_save, edits, removals
+from . import atomic_save, edits, repeats
 from .interceptor import AnyPath, FilePolicy, calling_modules
 from .ownership import resolved
 from .set_aside import entries_below
@@ -26,7 +26,7 @@ SAVERS: Final = (
 WRITERS: Final = (
     *("torch.serialization", "safetensors", "fsspec", "numpy", "pandas", "joblib", "omegaconf", "PIL", "matplotlib"),
     *("huggingface_hub.repocard", "huggingface_hub.serialization"),
-    *(__name__, atomic_save.__name__, removals.__name__),
+    *(__name__, atomic_save.__name__, repeats.__name__),
 )
 """Like the standard library, these write on behalf of their caller."""
 RUNNERS: Final = frozenset({"holdfast", "torch", "ray", "optuna", "wandb", "mlflow", "clearml", "comet_ml", "sacred"})

@@ -1,4 +1,4 @@
-"""Gives a script's flags the rule of a callback's (../attributes/flags/decision.py), and notices hooks that are lost.
+"""Gives a script's flags the rule of a callback's (../attributes/flags/decision.py), and notices lost hooks and layers.
 
     a line of the block that a flag guards ──▶ survey ──▶ the block has ended ──▶ survey, and compare
 
@@ -18,9 +18,12 @@ from typing import Any, Final
 import torch
 from torch import nn
 
+from holdfast.proto.cpython import ContainerWatch
+
 from ...base.objects.contained import Contained
 from ...base.objects.ownership import Program
 from ...base.objects.walk import reachable
+from ...base.state.inspection import is_of
 from ..attributes.flags.blocks import Block, block_after, leaves_loop
 from ..attributes.flags.effects import Survey
 from ..attributes.plain_values import kind_of
@@ -29,7 +32,8 @@ from ..attributes.program_objects import hooks_of
 _TOOLS: Final = (3, 4)
 """Python assigns the other numbers to debuggers, coverage, profilers and optimizers."""
 _READS: Final = ("LOAD_FAST", "LOAD_NAME", "LOAD_GLOBAL", "LOAD_DEREF", "STORE_FAST_LOAD")
-_WRITES: Final = re.compile(r"(save|dump|write)(_.*|z.*|fig|txt|lines|rows?|header)?|to_(csv|json)|copy(file|tree)")
+_WRITES: Final = re.compile(r"(save|dump)(_.*|z.*|fig|txt)?|write(_text|_bytes|header)|to_csv|copy(file|tree)")
+_WRITING_MODES: Final = ("w", "wb", "a", "x")
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,14 +140,22 @@ def _saves(code: CodeType, block: Block, flags: Collection[str], module: Mapping
     The code decides, and not what it is seen to do: only one rank may write, but all must treat the flag alike.
     """
 
-    def functions(names: Iterable[str]) -> list[FunctionType]:
-        return [found for found in map(module.get, names) if type(found) is FunctionType and Program().defines(found)]
+    namespaces = [module, *(vars(kind) for kind in module.values() if is_of(kind, type) and Program().defines(kind))]
 
-    loads = (one for one in dis.get_instructions(code) if one.offset in block.inside and one.opname.startswith("LOAD"))
-    names = [one.argval for one in loads if type(one.argval) is str and one.opname != "LOAD_CONST"]
-    for function in reachable(functions(names), lambda caller: functions(caller.__code__.co_names)):
-        names += function.__code__.co_names
-    return any(name not in flags and _WRITES.fullmatch(name) for name in names)
+    def called(names: Iterable[str]) -> list[FunctionType]:
+        found = (namespace.get(name) for name in names for namespace in namespaces)
+        return [function for function in found if type(function) is FunctionType and Program().defines(function)]
+
+    loads = [one for one in dis.get_instructions(code) if one.offset in block.inside and one.opname.startswith("LOAD")]
+    for function in reachable(called(_names(loads)), lambda caller: called(caller.__code__.co_names)):
+        loads += [one for one in dis.get_instructions(function) if one.opname.startswith("LOAD")]
+    names = _names(loads).difference(flags)
+    has_mode = any(one.opname == "LOAD_CONST" and one.argval in _WRITING_MODES for one in loads)
+    return ("open" in names and has_mode) or any(map(_WRITES.fullmatch, names))
+
+
+def _names(loads: Iterable[dis.Instruction]) -> set[str]:
+    return {one.argval for one in loads if type(one.argval) is str and one.opname != "LOAD_CONST"}
 
 
 def _frame_of(code: CodeType) -> FrameType:
@@ -169,7 +181,7 @@ def _reads(code: CodeType, names: Collection[str]) -> Iterator[tuple[str, int]]:
 
 
 class OwnHooks:
-    """The hooks that the program has registered on some modules, which only its own code can register again."""
+    """The program's hooks on some modules, and the layers that it has put into them. Only its code can repeat that."""
 
     def __init__(self, models: Iterable[nn.Module]) -> None:
         self._modules = list({id(part): part for model in models for part in model.modules()}.values())
@@ -177,11 +189,26 @@ class OwnHooks:
         self._tables: list[Any] = []
         self._lengths: list[int] = []
         self._found: list[str] = []
+        self._first_layers = [dict(module._modules) for module in self._modules]
+        self._layer_watch = self._watch_layers()
+
+    def _new_layers(self) -> set[str]:
+        return {
+            f"the layer {key} ({type(layer).__name__}) of module {number}"
+            for number, (module, first) in enumerate(zip(self._modules, self._first_layers, strict=True))
+            for key, layer in module._modules.items()
+            if type(layer) is not type(first.get(key))
+        }
+
+    def _watch_layers(self) -> ContainerWatch:
+        return ContainerWatch([], [module._modules.values() for module in self._modules if module._modules])
 
     def now(self) -> list[str]:
-        """A description of each. It is cheap unless a hook has been registered or one of them removed."""
+        """A description of each. It is cheap unless one has been added or removed."""
         next_id = torch.utils.hooks.RemovableHandle.next_id
-        if next_id != self._next_id or list(map(len, self._tables)) != self._lengths:
+        has_same_hooks = next_id == self._next_id and list(map(len, self._tables)) == self._lengths
+        if not (has_same_hooks and self._layer_watch.is_unchanged()):
+            self._layer_watch = self._watch_layers()
             self._next_id = next_id
             own = [
                 (number, table, hook)
@@ -191,5 +218,6 @@ class OwnHooks:
             ]
             self._tables = [table for _, table, _ in own]
             self._lengths = list(map(len, self._tables))
-            self._found = sorted({f"{kind_of(hook)} on module {number}" for number, _, hook in own})
+            hooks = {f"the hook {kind_of(hook)} on module {number}" for number, _, hook in own}
+            self._found = sorted(hooks | self._new_layers())
         return self._found

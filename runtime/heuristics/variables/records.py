@@ -17,6 +17,7 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from ...base.objects.walk import reachable
 from ...base.state.inspection import is_of
 from ..attributes.plain_values import CannotRebuild, kind_of
 from .baseline import Baseline, Node
@@ -25,6 +26,9 @@ from .trees import Lost, Rebuilder, Tree
 
 Record = dict[str, Any]
 _CLOCKS: Final = (time.time, time.monotonic, time.perf_counter)
+_CONTAINERS: Final = ("dict", "sequence", "filled")
+_NUMBERS: Final = ("array", "number", "history")
+"""These are tags of trees."""
 _TICK_S: Final = 1.0
 """The precision of the time at which a process was created."""
 
@@ -147,7 +151,8 @@ class Restorer:
                 if "is" in record and self._fits(node, key, record):
                     values[key] = self._rebuilder.value(record["is"], slots.get(key))
             except CannotRebuild:
-                self._losses.values.append(name(key))
+                lost_ones = self._losses.state if _is_collection_of_numbers(record) else self._losses.values
+                lost_ones.append(name(key))
                 is_complete = False
             except Lost as lost:
                 if lost.kind:
@@ -162,6 +167,8 @@ class Restorer:
                 node.replaced.add(key)
         for key, value in values.items():
             if (is_complete or type(value) is not bool) and not self._changes_shape(slots.get(key), value):
+                if is_of(node.value, dict) and key not in node.first:  # New items keep their order.
+                    remove(node.value, key)
                 put(node.value, key, value)
                 node.replaced.add(key)
 
@@ -195,6 +202,15 @@ class Restorer:
             case _:
                 raise CannotRebuild
         node.has_changed = node.is_active = True
+
+
+def _is_collection_of_numbers(record: Record) -> bool:
+    """Whether a slot has a container with floats or arrays. Those are results, unlike a list of hooks or of files."""
+    match record:
+        case {"is": ("mutable", _, tree)} | {"in": ("slots", _, tree)} if tree and tree[0] in _CONTAINERS:
+            parts = reachable([tree], lambda part: part if type(part) in (tuple, list) else ())
+            return any(type(part) is float or (type(part) is str and part in _NUMBERS) for part in parts)
+    return False
 
 
 def _has_kind(node: Node, key: Any, kind: str) -> bool:

@@ -165,7 +165,7 @@ class ScriptVariables(Variables):
         with self._frames(begins=False):
             lacking.state += [name for name, is_back in losses.objects.items() if not is_back()]
         if self._wanted_hooks is not None:
-            lacking.state += [f"the hook {name}" for name in sorted({*self._wanted_hooks} ^ {*self._hooks.now()})]
+            lacking.state += sorted({*self._wanted_hooks} ^ {*self._hooks.now()})
         losses.objects = {}
         self._wanted_hooks = None
         for name, node in list(losses.iterators.items()):

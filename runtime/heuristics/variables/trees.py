@@ -18,6 +18,7 @@ from typing import Any, Final
 
 import numpy as np
 import torch
+from numpy.lib.format import descr_to_dtype, dtype_to_descr
 from torch import nn
 
 from holdfast.ckpt.memory.history import LONG_ITEMS, Histories
@@ -135,7 +136,8 @@ class Tree(PlainValue):
             data = (
                 np.frombuffer(value.tobytes(), np.uint8) if not value.flags.carray else value.reshape(-1).view(np.uint8)
             )
-            return "numpy", super()._describe(np.require(data, requirements="W"), "", 0), value.dtype.str, value.shape
+            described = super()._describe(np.require(data, requirements="W"), "", 0)
+            return "numpy", described, dtype_to_descr(value.dtype), value.shape
         tensor = plain_tensor(value)
         if tensor is None or not is_storable(tensor):
             return "object", kind_of(value)
@@ -213,7 +215,7 @@ class Rebuilder:
             case ("weight", name) if name in self._context.weights:
                 return self._context.weights[name]
             case ("numpy", data, dtype, shape):
-                return self.value(data, None).view(dtype).reshape(shape)
+                return self.value(data, None).view(descr_to_dtype(dtype)).reshape(shape)
             case ("buffer", code, data):
                 raw = self.value(data, None).tobytes()
                 return array.array(code, raw) if code else bytearray(raw)

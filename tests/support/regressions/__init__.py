@@ -26,9 +26,7 @@ class Script:
 
 def _read_table(file):
     prelude = (FOLDER / "prelude.txt").read_text()
-    rows = re.findall(
-        r"^== (\w+)(: stops)?\n(.*?)(?=^== |\Z)", (FOLDER / file).read_text(), re.MULTILINE | re.DOTALL
-    )
+    rows = re.findall(r"^== (\w+)(: stops)?\n(.*?)(?=^== |\Z)", (FOLDER / file).read_text(), re.MULTILINE | re.DOTALL)
     return {name: Script(prelude + body, bool(stops)) for name, stops, body in rows}
 
 

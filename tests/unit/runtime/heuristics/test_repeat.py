@@ -24,7 +24,7 @@ from holdfast.runtime.base.repeat import file_times as times
 from holdfast.runtime.base.repeat import patches
 from holdfast.runtime.base.repeat.choices import Choices
 from holdfast.runtime.base.repeat.setup import describe
-from holdfast.runtime.heuristics.file_guard import ownership, removals
+from holdfast.runtime.heuristics.file_guard import ownership, repeats
 from holdfast.runtime.heuristics.file_guard.atomic_save import atomic, remove_torn
 from holdfast.runtime.heuristics.file_guard.guard import FileGuard, FolderRecorder
 from holdfast.runtime.heuristics.file_guard.journal import SetupJournal
@@ -89,13 +89,13 @@ DESTRUCTIONS: dict[str, Callable[[], Any]] = {
 
 @pytest.mark.parametrize("remove", [lambda path: os.remove(path), Path.unlink, lambda path: shutil.rmtree(path)])
 def test_only_the_scripts_own_code_may_remove_again_what_is_gone(remove: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    with contextlib.closing(removals.allow_repeats()):
+    with contextlib.closing(repeats.allow_repeats(None)):
         remove(Path("out/gone"))
         with pytest.raises(NotADirectoryError):
             remove(LOG / "below")
         shutil.rmtree("out")
         assert not Path("out").exists()
-        monkeypatch.setattr(removals, "is_own", lambda module: False)
+        monkeypatch.setattr(repeats, "is_own", lambda module: False)
         with pytest.raises(FileNotFoundError):
             remove(Path("out/gone"))
 
@@ -108,8 +108,16 @@ def test_a_script_that_handles_a_missing_file_gets_the_error() -> None:
             return False
         return True
 
-    with contextlib.closing(removals.allow_repeats()):
+    with contextlib.closing(repeats.allow_repeats(None)):
         assert [has_removed(LOG), has_removed(LOG)] == [True, False]
+
+
+def test_a_repeated_step_may_create_only_a_folder_of_this_training_again() -> None:
+    with contextlib.closing(repeats.allow_repeats(time.time() - 7200)):
+        os.makedirs("out")
+    with contextlib.closing(repeats.allow_repeats(time.time() + 7200)), pytest.raises(FileExistsError):
+        os.makedirs("out")
+    assert LOG.exists()
 
 
 @pytest.mark.parametrize("alone", [False, True])
@@ -255,10 +263,12 @@ def test_a_new_output_folder_joins_the_first_unless_it_belongs_to_a_step(monkeyp
 def test_a_repeated_setup_sees_the_time_after_which_hydra_has_named_its_folder() -> None:
     first: dict[str, Any] = {}
     times = []
-    for repeats in (False, True):
+    for is_repeated in (False, True):
         hydra: Any = ModuleType("hydra.core.utils")
         hydra.datetime = datetime
-        frameworks.hooks(lambda key, choose: first.setdefault(key, choose()), repeats=repeats)[hydra.__name__](hydra)
+        frameworks.hooks(lambda key, choose: first.setdefault(key, choose()), repeats=is_repeated)[hydra.__name__](
+            hydra
+        )
         times.append(hydra.datetime.now())
         while datetime.now() == times[0]:
             pass

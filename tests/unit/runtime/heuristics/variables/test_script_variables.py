@@ -564,6 +564,22 @@ def test_a_signal_handler_keeps_no_variable_from_coming_back_by_saving_it():
     assert_comes_back(script, 3)
 
 
+def test_a_replaced_layer_and_results_that_cannot_be_rebuilt_stop_the_job():
+    def script(run):
+        run.model.add_module("activation", torch.nn.Tanh())
+        rows, handles = [], []
+        for step in run.steps(4):
+            rows.append((step / 2, object()))
+            handles.append((step, object()))
+            if step == 0:
+                run.model.activation = torch.nn.ReLU()
+
+    process = Process(killed(script, 2))
+    process(script)
+    assert process.lost == ["handles in script()"]
+    assert process.stops == ["rows in script()", "the layer activation (ReLU) of module 0"]
+
+
 def test_a_value_with_too_many_parts_stops_the_job():
     def script(run):
         transitions = []
