@@ -7,12 +7,11 @@ alone, and the block runs again. sys.monitoring reports the block's lines, and c
 """
 
 import dis
-import re
 import sys
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass
-from types import CodeType, FrameType, FunctionType
+from types import CodeType, FrameType
 from typing import Any, Final
 
 import torch
@@ -22,9 +21,7 @@ from holdfast.proto.cpython import ContainerWatch
 
 from ...base.objects.contained import Contained
 from ...base.objects.ownership import Program
-from ...base.objects.walk import reachable
-from ...base.state.inspection import is_of
-from ..attributes.flags.blocks import Block, block_after, leaves_loop
+from ..attributes.flags.blocks import Block, block_after, leaves_loop, writes_file
 from ..attributes.flags.effects import Survey
 from ..attributes.plain_values import kind_of
 from ..attributes.program_objects import hooks_of
@@ -32,8 +29,6 @@ from ..attributes.program_objects import hooks_of
 _TOOLS: Final = (3, 4)
 """Python assigns the other numbers to debuggers, coverage, profilers and optimizers."""
 _READS: Final = ("LOAD_FAST", "LOAD_NAME", "LOAD_GLOBAL", "LOAD_DEREF", "STORE_FAST_LOAD")
-_WRITES: Final = re.compile(r"(save|dump)(_.*|z.*|fig|txt)?|write(_text|_bytes|header)|to_csv|copy(file|tree)")
-_WRITING_MODES: Final = ("w", "wb", "a", "x")
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +66,7 @@ class VariableFlags:
                 if leaves_loop(inner, offset):
                     self.exits.add(name)
                 block = block_after(inner, offset, frozenset({name}), of_variables=True)
-                if block is None or block.selects or _saves(inner, block, flags, frame.f_globals):
+                if block is None or block.selects or writes_file(inner, block, flags, frame.f_globals):
                     self._restored.add(name)
                 if block is not None and self._monitor(inner):
                     self._blocks.setdefault(inner, []).append((name, block))
@@ -132,30 +127,6 @@ class VariableFlags:
                 self.harmful |= {name} if is_written else set()
             elif not (is_written or before.attributes != after.attributes or name in self._restored):
                 self.left.add(name)
-
-
-def _saves(code: CodeType, block: Block, flags: Collection[str], module: Mapping[str, Any]) -> bool:
-    """Whether it writes a file, which running it again would overwrite with later values.
-
-    The code decides, and not what it is seen to do: only one rank may write, but all must treat the flag alike.
-    """
-
-    namespaces = [module, *(vars(kind) for kind in module.values() if is_of(kind, type) and Program().defines(kind))]
-
-    def called(names: Iterable[str]) -> list[FunctionType]:
-        found = (namespace.get(name) for name in names for namespace in namespaces)
-        return [function for function in found if type(function) is FunctionType and Program().defines(function)]
-
-    loads = [one for one in dis.get_instructions(code) if one.offset in block.inside and one.opname.startswith("LOAD")]
-    for function in reachable(called(_names(loads)), lambda caller: called(caller.__code__.co_names)):
-        loads += [one for one in dis.get_instructions(function) if one.opname.startswith("LOAD")]
-    names = _names(loads).difference(flags)
-    has_mode = any(one.opname == "LOAD_CONST" and one.argval in _WRITING_MODES for one in loads)
-    return ("open" in names and has_mode) or any(map(_WRITES.fullmatch, names))
-
-
-def _names(loads: Iterable[dis.Instruction]) -> set[str]:
-    return {one.argval for one in loads if type(one.argval) is str and one.opname != "LOAD_CONST"}
 
 
 def _frame_of(code: CodeType) -> FrameType:

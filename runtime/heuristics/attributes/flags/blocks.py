@@ -1,16 +1,23 @@
 """Control flow around a program's flags: which attributes to watch, and where the block that a test controls ends."""
 
 import dis
-from collections.abc import Collection, Mapping
+import re
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from functools import cache
 from itertools import pairwise
-from types import CodeType
-from typing import Final
+from types import CodeType, FunctionType
+from typing import Any, Final
+
+from ....base.objects.ownership import Program
+from ....base.objects.walk import reachable
+from ....base.state.inspection import is_of
 
 _LEAVES: Final = ("RETURN_VALUE", "RAISE_VARARGS", "RERAISE", "JUMP_FORWARD", "JUMP_BACKWARD")
 _ACTS: Final = ("CALL", "STORE_", "DELETE_")
 _WORKS: Final = (*_ACTS, "BINARY_")
+_WRITES: Final = re.compile(r"(save|dump)(_.*|z.*|fig|txt)?|write(_text|_bytes|header)|to_csv|copy(file|tree)")
+_WRITING_MODES: Final = ("w", "wb", "a", "x")
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,6 +85,30 @@ def block_after(code: CodeType, offset: int, names: frozenset[str], *, of_variab
             selects=has_alternative or bool(passed_on),
         )
     return None
+
+
+def writes_file(code: CodeType, block: Block, flags: Collection[str], module: Mapping[str, Any]) -> bool:
+    """Whether it writes a file, which running it again would overwrite with later values.
+
+    The code decides, and not what it is seen to do: only one rank may write, but all must treat the flag alike.
+    """
+
+    namespaces = [module, *(vars(kind) for kind in module.values() if is_of(kind, type) and Program().defines(kind))]
+
+    def called(names: Iterable[str]) -> list[FunctionType]:
+        found = (namespace.get(name) for name in names for namespace in namespaces)
+        return [function for function in found if type(function) is FunctionType and Program().defines(function)]
+
+    loads = [one for one in dis.get_instructions(code) if one.offset in block.inside and one.opname.startswith("LOAD")]
+    for function in reachable(called(_names(loads)), lambda caller: called(caller.__code__.co_names)):
+        loads += [one for one in dis.get_instructions(function) if one.opname.startswith("LOAD")]
+    names = _names(loads).difference(flags)
+    has_mode = any(one.opname == "LOAD_CONST" and one.argval in _WRITING_MODES for one in loads)
+    return ("open" in names and has_mode) or any(map(_WRITES.fullmatch, names))
+
+
+def _names(loads: Iterable[dis.Instruction]) -> set[str]:
+    return {one.argval for one in loads if type(one.argval) is str and one.opname != "LOAD_CONST"}
 
 
 def leaves_loop(code: CodeType, offset: int) -> bool:

@@ -1,6 +1,6 @@
 """Decides which of a program's boolean attributes a recovery restores.
 
-A flag that controls a block, as `self.done` does, is restored only if the block was seen to change protected state.
+A flag that controls a block, as `self.done` does, is restored only if the block saves a file or changes state.
 Otherwise it is left alone, as by the framework's own resume, and the block runs again. That may be a step too late, so
 the scalars that it has set and the hooks that it has removed are part of every later snapshot.
 

@@ -28,7 +28,7 @@ from torch.utils.data import Dataset
 from ....base.objects.ownership import packages_of
 from ....base.state.inspection import is_of
 from ..program_objects import Holder
-from .blocks import Block, block_after, booleans_set_by, is_predicate
+from .blocks import Block, block_after, booleans_set_by, is_predicate, writes_file
 from .effects import Place, Surroundings, Survey, functions_of
 
 log = logging.getLogger(__name__)
@@ -48,7 +48,7 @@ class WatchedFlag:
     setters: frozenset[str]
     """Its own name, and those of the methods that set it."""
     is_state: bool = False
-    """Whether the program has read it other than to decide on its assignment, or has set it back."""
+    """Whether the program has read it other than to decide on its assignment, has set it back, or saves under it."""
     test: tuple[CodeType, Block] | None = None
     before: Survey | None = None
     surveyed_steps: list[int] = field(default_factory=list)
@@ -148,6 +148,8 @@ class FlagWatch:
         if (block := block_after(frame.f_code, frame.f_lasti, flag.setters)) is None:
             flag.is_state = True
         elif flag.is_unset:
+            if flag.test != (frame.f_code, block):
+                flag.is_state |= writes_file(frame.f_code, block, flag.setters, frame.f_globals)
             flag.test = frame.f_code, block
             if not self._await_beginning(frame, flag, block, returns=False):  # It may be on the line of its test.
                 self._follow(frame, partial(self._await_beginning, frame, flag, block))
