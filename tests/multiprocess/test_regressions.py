@@ -6,6 +6,7 @@ from support import regressions
 from support.regressions import SCRIPTS
 
 pytestmark = [pytest.mark.job, pytest.mark.long]
+EXTENSIBLE = [name for name, script in SCRIPTS.items() if "epochs(N // 20)" in script.source and not script.stops]
 
 
 @pytest.mark.parametrize("name", SCRIPTS)
@@ -29,3 +30,10 @@ def test_a_job_that_cannot_resume_exactly_stops_with_a_checkpoint(tmp_path, name
     assert "stopped instead of continuing inexactly" in ended.err
     assert list(tmp_path.glob("experiment/step-*"))
     assert "out/result" not in regressions.files(tmp_path)
+
+
+@pytest.mark.parametrize("name", EXTENSIBLE)
+def test_a_finished_job_continues_with_more_steps(tmp_path, name):
+    ended = regressions.extend(tmp_path / "job", SCRIPTS[name])
+    assert [launch.code for launch in ended] == [0, 0], ended[-1].err
+    assert regressions.files(tmp_path / "job") == regressions.run_plainly(tmp_path / "plain", SCRIPTS[name])
