@@ -1,7 +1,7 @@
 """Ordinary scripts, each written to defeat one of Holdfast's rules, and their comparison with plain Python.
 
 table.txt and frameworks.txt have the scripts. A header `== name` starts one, and `== name: stops` one that cannot
-resume exactly, so that its job must stop. Each runs after prelude.txt, writes its files to `out/`, and calls `report()`.
+resume exactly, so that its job must stop. Each follows prelude.txt, writes files to `out/`, and calls `report()`.
 
 To add a release's scripts, list its new rules as "if Holdfast sees X, it concludes Y", and find scripts in which X
 holds and Y does not.
