@@ -319,8 +319,8 @@ class Trainer:
         """A step that was committed before this process joined, and that steps() yields again without training."""
         self._finished = False
         self._closed = False
-        self._versions: list[int] = []  # Those of the weights after the last step.
         """Whether the loop was left, by `break` or by an exception."""
+        self._versions: list[int] = []  # Those of the weights after the last step.
         try:
             _check_libraries()
             config = _make_config(arguments)
