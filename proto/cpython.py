@@ -1,7 +1,7 @@
 """Reads fields of CPython's objects, to see at the speed of memory whether those have changed.
 
 They are `ob_item` of a list and the opaque fields of an extension type. Without them, callers get the same answers
-more slowly.
+more slowly. The only field that is written is the count of an enumerate(), which Python has no way to set.
 """
 
 import ctypes
@@ -13,6 +13,7 @@ from itertools import chain
 from typing import Any, Final
 
 _WORD_BYTES: Final = 8
+_PROBE_COUNT: Final = 123_456_789
 _SIZE_OFFSET: Final = 16
 _FIELD_OFFSET: Final = 24
 """`ob_item` follows the object's header and its length."""
@@ -29,6 +30,17 @@ def _memcmp() -> Any:
     function = ctypes.PyDLL(None).memcmp  # It keeps the GIL.
     function.argtypes = [ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t]
     return function
+
+
+def advance_count(enumeration: enumerate[Any], steps: int) -> None:
+    """Add to the count of an enumerate(), if a probe shows that it is the first field."""
+    probe = enumerate((), _PROBE_COUNT)
+    if _first_field(probe).value == _PROBE_COUNT:
+        _first_field(enumeration).value += steps
+
+
+def _first_field(value: object) -> ctypes.c_ssize_t:
+    return ctypes.c_ssize_t.from_address(id(value) + object.__basicsize__)
 
 
 def fields_of(value: object) -> memoryview:

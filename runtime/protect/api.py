@@ -52,7 +52,7 @@ class Protected:
 
     @property
     def batch(self) -> int:
-        """The index of that batch in its epoch, from 0. Use it instead of enumerate(), which resets at a restart."""
+        """The index of that batch in its epoch, from 0."""
         return self._implementation.batch
 
     @property

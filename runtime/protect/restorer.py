@@ -378,6 +378,11 @@ class Restorer:
             rng.restore(self.generators, self._device.devices)
         self.generators = None
 
+    def continue_counts(self, done: int) -> None:
+        """Call when a loop that has had `done` items in earlier processes asks for its first."""
+        if done > 0:
+            self._report_lacking(self.variables.continues_after(done))
+
     def assign_variables(self, until: int | None = None) -> None:
         """Call when a loop begins, to which the script may have passed `until`."""
         self.has_variables = True

@@ -172,7 +172,7 @@ class OwnHooks:
         }
 
     def _watch_layers(self) -> ContainerWatch:
-        return ContainerWatch([], [module._modules.values() for module in self._modules if module._modules])
+        return ContainerWatch([module._modules for module in self._modules if module._modules], [])
 
     def now(self) -> list[str]:
         """A description of each. It is cheap unless one has been added or removed."""

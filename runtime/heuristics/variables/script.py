@@ -35,6 +35,7 @@ from ..search.coverage import Coverage
 from ..search.iterators import reads_loader
 from . import liveness
 from .baseline import Baseline, Node
+from .enumerations import continue_enumerations
 from .exits import may_leave_loop
 from .flags import OwnHooks, VariableFlags
 from .frames import other_modules, own_frames, set_by_signals, variables_of
@@ -145,6 +146,9 @@ class ScriptVariables(Variables):
             for name in loaded.get("harmful", ())
         ]
         return Lacking(values=self._losses.values, state=[*self._losses.state, *flags])
+
+    def continues_after(self, done: int) -> Lacking:
+        return Lacking(state=[] if continue_enumerations(done) else ["the count of enumerate()"])
 
     def loop_has_begun(self) -> Lacking:
         self._thread = threading.get_ident()

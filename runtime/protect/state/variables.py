@@ -41,6 +41,10 @@ class Variables(Implicit):
         """The script asks for the steps from `step` to `until`, or for an epoch's. Its `loader` restores itself."""
         return Lacking()
 
+    def continues_after(self, done: int) -> Lacking:
+        """The loop that asks for its first item has had so many in earlier processes."""
+        return Lacking()
+
     def may_leave(self) -> bool:
         """Whether the loop that asks for its first step may end before its last."""
         return True

@@ -71,6 +71,7 @@ class Process:
             self.variables.passes_over()
             return
         self.note(self.variables.loop_begins(self.step, until, None))
+        self.note(self.variables.continues_after(self.step))
         while self.step < until:
             yield self.step
             self.note(self.variables.first_step_ends(is_committing=True, has_equal_data=False))
@@ -506,6 +507,17 @@ def test_the_variables_of_a_generator_around_the_loop_come_back():
         return totals
 
     assert_comes_back(script, 3)
+
+
+def test_an_enumeration_of_the_steps_continues_unless_it_starts_at_their_number():
+    def script(run):
+        return [(number, step) for number, step in enumerate(run.steps(6), 1)][-1]
+
+    def starting_there(run):
+        return [(number, step) for number, step in enumerate(run.steps(6), run.step)][-1]
+
+    assert_comes_back(script, 3)
+    assert Process(killed(script, 1))(starting_there) == (5, 5)
 
 
 def test_two_variables_share_a_value_again():
