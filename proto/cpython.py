@@ -34,7 +34,7 @@ def _memcmp() -> Any:
 
 def advance_count(enumeration: enumerate[Any], steps: int) -> None:
     """Add to the count of an enumerate(), if a probe shows that it is the first field."""
-    probe = enumerate((), _PROBE_COUNT)
+    probe = enumerate("", _PROBE_COUNT)
     if _first_field(probe).value == _PROBE_COUNT:
         _first_field(enumeration).value += steps
 

@@ -88,8 +88,8 @@ class ProtectedLoop:
         self.keeps_batches_because = ""
         """See Parts. A framework sets it before track_position()."""
         self._has_explained = False
-        self._passed_until: int | None = 0
-        """The end of the last loop that was passed over. None once this process has begun a loop of steps()."""
+        self._passed_until = 0
+        """Where the previous loop over steps() ends."""
         self._loader: Iterable[Any] | None = None
         self._unwraps_loader = False
         self._epoch_length: int | None = None
@@ -209,12 +209,12 @@ class ProtectedLoop:
         batches.begin(epoch)
         self._resume()
         self._snapshotter.loop_begins(may_leave=self._epoch_length is None or self.restorer.variables.may_leave())
-        is_first = True
+        is_first_batch = self._counter.is_first
         while (batch := self._session.guarded(batches.within)) is not END:
             self._mark_possible_end()
-            if is_first:
+            if is_first_batch:
                 self.restorer.continue_counts(self.batch)
-                is_first = False
+                is_first_batch = False
             for step in self._run_step():
                 yield step, self.note_batch(batch)
         self._end_epoch(epoch)
@@ -341,9 +341,9 @@ class ProtectedLoop:
             self._passed_until = until
             return
         self._resume(until)
-        if self._passed_until is not None:
+        if self._counter.is_first:
             self.restorer.continue_counts(self.step - self._passed_until)
-            self._passed_until = None
+        self._passed_until = until
         self._snapshotter.loop_begins(may_leave=self.restorer.variables.may_leave())
         self._counter.ends_at(until)
         while self.step < until and not self._session.solo:
