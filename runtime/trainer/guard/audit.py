@@ -128,7 +128,7 @@ class Audit:
             return False
         self._session.lease.renew(Phase.WAITING)
         repeats = is_repeatable(engine.device.device) and not engine.unrepeatable
-        is_alike = repeats and not engine.config.state and not engine.state.extra()
+        is_alike = repeats and not engine.config.state and not engine.state.declares_extra()
         if not all(allgather_json(engine.group, is_alike).values()):
             return False
         return not replica_buffers.differing(engine.state, engine.plan, engine.group)

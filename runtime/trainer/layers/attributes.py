@@ -20,13 +20,20 @@ _PLAIN: Final = (type(None), bool, int, float, torch.Tensor)
 _initial: WeakKeyDictionary[nn.Module, dict[str, str]] = WeakKeyDictionary()
 
 
-def _declares(module: nn.Module) -> bool:
+def declares_state(module: nn.Module) -> bool:
+    """Whether the module defines get_extra_state()."""
     return type(module).get_extra_state is not nn.Module.get_extra_state
+
+
+def real_module(module: nn.Module) -> nn.Module:
+    """The module of the script's model for which a shell stands, or else the module itself."""
+    real: nn.Module = vars(module).get("_real", [module])[0]
+    return real
 
 
 def has_extra_state(module: nn.Module) -> bool:
     """Whether the module has state besides its parameters and buffers. The first call must precede training."""
-    if _declares(module):
+    if declares_state(module):
         return True
     registered = module._parameters.keys() | module._buffers.keys() | module._modules.keys()
     if registered.issuperset(registry.accumulators(type(module))):
@@ -58,24 +65,24 @@ def _attributes_of(module: nn.Module) -> dict[str, Any]:
 
 def extra_state_of(module: nn.Module) -> Any:
     """The module's state besides its parameters and buffers."""
-    if _declares(module):
+    if declares_state(module):
         return extra_state.extra_state_of(module)
     return {_ATTRIBUTES: _attributes_of(module), _INITIAL: _initial.get(module, {})}
 
 
 def restored_attributes(modules: Iterable[nn.Module]) -> set[tuple[int, str]]:
     """The attributes in the extra state of these modules and their parts, each with the id of its module."""
-    parts = [part for module in modules for part in module.modules() if not _declares(part)]
+    parts = [part for module in modules for part in module.modules() if not declares_state(part)]
     return {(id(part), name) for part in parts for name in _attributes_of(part)}
 
 
 def load_extra_state(module: nn.Module, state: Any) -> None:
     """Load a result of extra_state_of(). Raises ConfigError."""
     if not (isinstance(state, dict) and _ATTRIBUTES in state):
-        if _declares(module):
+        if declares_state(module):
             extra_state.load_extra_state(module, state)
         return
-    (module,) = vars(module).get("_real", [module])  # A shell stands for a module of the script's model.
+    module = real_module(module)
     ours = _initial.get(module, {})
     theirs = state.get(_INITIAL, {})
     for name, value in state[_ATTRIBUTES].items():

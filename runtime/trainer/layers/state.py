@@ -49,7 +49,7 @@ from ..parameters.placeholders import is_absent, stand_in, with_data
 from ..parameters.registered import missing_from, persistent_buffers
 from ..parameters.slicing import slicing_of
 from . import masters
-from .attributes import extra_state_of, has_extra_state, load_extra_state
+from .attributes import declares_state, extra_state_of, has_extra_state, load_extra_state, real_module
 from .optimizers import MakeOptimizer, Names, make_optimizer, make_scheduler, members_of, parameters_of
 
 log = logging.getLogger(__name__)
@@ -477,6 +477,10 @@ class ModelState:
         if self.by_design:
             meta["nonfinite"] = self.by_design
         return meta
+
+    def declares_extra(self) -> bool:
+        """Whether a module defines get_extra_state(). A mere counter of calls does not make it so."""
+        return any(declares_state(real_module(module)) for module in self._own.values())
 
     def extra(self) -> dict[str, Any]:
         """Return the extra state of each module that has any, by name. A forward pass may change this state."""

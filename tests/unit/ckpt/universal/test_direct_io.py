@@ -90,7 +90,14 @@ def test_an_unsupported_alignment_falls_back_to_ordinary_writes(opened: tuple[Wa
 
 
 def test_all_writes_use_the_cache_without_o_direct(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(direct.os, "O_DIRECT", 0)
+    real_open = os.open
+
+    def refusing_open(path: Path, flags: int, *rest: int) -> int:
+        if flags & os.O_DIRECT:
+            raise OSError(errno.EINVAL, "Invalid argument")
+        return real_open(path, flags, *rest)
+
+    monkeypatch.setattr(direct.os, "open", refusing_open)
     disk, path = Watched(), tmp_path / "file"
     fd = disk.open(path)
     file = DirectFile(disk, path, fd, threading.local())
