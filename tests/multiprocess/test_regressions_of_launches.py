@@ -319,7 +319,7 @@ SCRIPTS = {
     "a hook that logs the model's norm and decays": (LOG_AND_DECAY + TRAINER, PIPELINE),
     "a table with random ids": (RANDOM_IDS + LOOP, REQUEUED),
     "a stream from a scratch folder": (SCRATCH_FILES + LOOP, REQUEUED),
-    "a generator that is told the run's length": (LONGER_GENERATOR + LOOP, SAME_DATA),
+    "a generator whose argument is the run's length": (LONGER_GENERATOR + LOOP, SAME_DATA),
     "a batch that is divided by the ranks": ("batch_of = lambda ranks: (8 // ranks, 2)" + REPLICAS, SHRUNK_BY_SCRIPT),
     "an accumulation that is divided by the ranks": ("batch_of = lambda ranks: (4, 4 // ranks)" + REPLICAS, SHRUNK),
     "a fixed batch on fewer ranks": ("batch_of = lambda ranks: (4, 2)" + REPLICAS, SHRUNK),
