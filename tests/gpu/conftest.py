@@ -45,3 +45,11 @@ def restore_environment():
     """An NCCL backend that is created in this process sets variables, which later jobs would take for the user's."""
     with own_machine():
         yield
+
+
+@pytest.fixture(autouse=True)
+def default_algorithms():
+    """A Trainer that is created in this process, also by a file's fixture, turns on deterministic kernels for good."""
+    torch.use_deterministic_algorithms(False)
+    yield
+    torch.use_deterministic_algorithms(False)

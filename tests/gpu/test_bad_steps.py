@@ -15,12 +15,6 @@ from support.threaded_job import Faults, ThreadedJob, assert_equal
 from support.wrong_results import WrongResults, in_steps
 
 
-@pytest.fixture(autouse=True)
-def default_algorithms():
-    yield
-    torch.use_deterministic_algorithms(False)
-
-
 def threaded(replicas, **changed):
     arguments = {
         "layers": [lambda: nn.Embedding(WORDS, DIM), Block],

@@ -5,7 +5,6 @@ Its kernels may round differently from the CPU's, so each job is compared with a
 
 import os
 import threading
-from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -19,13 +18,6 @@ from support.network import Network
 from support.protected import Host
 from support.scripts.lossy import DIM, WORDS, Block, Pairs
 from support.threaded_job import ThreadedJob, assert_equal
-
-
-@pytest.fixture(autouse=True)
-def default_algorithms() -> Iterator[None]:
-    torch.use_deterministic_algorithms(False)
-    yield
-    torch.use_deterministic_algorithms(False)
 
 
 class Tied(Block):

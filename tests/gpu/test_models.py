@@ -13,12 +13,6 @@ from support.loss_terms import LOSSES, Net, assert_step_of, one_step, samples
 from support.slices import assert_same_bits, decoder, run_group
 
 
-@pytest.fixture(autouse=True)
-def default_algorithms():
-    yield
-    torch.use_deterministic_algorithms(False)
-
-
 @pytest.mark.parametrize("pinned", [False, True])
 def test_a_batch_may_be_overwritten_while_its_upload_is_queued(mock, pinned):
     batch, before = torch.ones(3, pin_memory=pinned), mock.host_synchronizations(this_thread=True)

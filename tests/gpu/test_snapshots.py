@@ -115,8 +115,7 @@ def test_a_frozen_weight_leaves_the_gpu_only_after_a_write(mock, host, layout, m
             assert_stored(host, rank.step, weight)
 
 
-def test_a_trainer_copies_frozen_weights_once_for_each_buffer_and_restores_a_later_change(mock, host, request):
-    request.addfinalizer(lambda: torch.use_deterministic_algorithms(False))
+def test_a_trainer_copies_frozen_weights_once_for_each_buffer_and_restores_a_later_change(mock, host):
     model = Net("one term")
     model.classes = torch.nn.Linear(4, MIB // 8).requires_grad_(False)
     job = one_step(model, samples()[:4], 1, manager_socket=host.manager_socket)
