@@ -26,7 +26,7 @@ from holdfast.proto.errors import HoldfastError
 from ..saver.disk_space import exceeds_quota, may_not_fit
 from ..saver.experiment import stored_in
 from ..saver.interval import Interval, parse_interval, period_of
-from ..saver.step_selection import name_of
+from ..saver.step_selection import BEST_STEP, name_of
 from ..universal.disk import Disk, refuse_existing
 from ..universal.folder_moves import files_in, is_unfinished, publish, remove_unfinished, withdraw
 from ..universal.manifest import COMMIT
@@ -40,7 +40,7 @@ NO_CONFIG: Final = (
     "it has only weights: from_pretrained() also needs the configuration, which a job records only if a model of "
     "transformers or PEFT has all of its parameters"
 )
-STEP: Final = re.compile(r"step-(\d{8,15})(-\d+)?\Z")
+STEP: Final = re.compile(r"step-(\d{8,15})(?:-best-\d+)?(-\d+)?\Z")
 """The name of a model folder or a checkpoint."""
 _HIDDEN: Final = ".holdfast-export-"
 
@@ -96,6 +96,7 @@ class Worker:
         target = wanted
         earlier = self._staging
         try:
+            target = wanted = wanted.with_name(wanted.name + _suffix_of(source))
             origin = Origin.of(checkpoints)
             if not _is_due(source, wanted, origin, parse_interval(every)):
                 return {}
@@ -186,8 +187,18 @@ def _is_due(source: Path, wanted: Path, origin: Origin, every: Interval) -> bool
     return period_of(step, _time_of(source), every) > 0
 
 
+def _topic_of(source: Path) -> dict[str, Any]:
+    return read_record(source / "state" / "trainer.json") or {}
+
+
+def _suffix_of(source: Path) -> str:
+    """A folder with a step's plain name has that step's weights."""
+    best = _topic_of(source).get("metrics", {}).get(BEST_STEP)
+    return f"-best-{int(best):08d}" if best else ""
+
+
 def _time_of(source: Path) -> float:
-    time_s = (read_record(source / "state" / "trainer.json") or {}).get("time")
+    time_s = _topic_of(source).get("time")
     return time_s if isinstance(time_s, float) else time.time()
 
 

@@ -27,6 +27,8 @@ KEEP: Final = 3
 """Defaults for the steps between checkpoints and the number of checkpoints to retain."""
 BRIEF_S: Final = 5.0
 """The time limit of requests to an object store that snapshots or a recovery may be waiting for."""
+BEST_STEP: Final = "loaded_best_step"
+"""Among a checkpoint's metrics: the earlier step whose weights a framework has loaded at the end of its training."""
 COMPRESSIONS: Final = ("none", "zstd")
 Holdings = Mapping[int, Collection[int]]
 """Maps a slot to the steps for which a host has a complete snapshot."""

@@ -5,6 +5,7 @@ from functools import cache
 from pathlib import Path
 
 import pytest
+from safetensors.torch import load_file
 
 from support import histories, jobs, stacks
 from support.protect_jobs import SCRIPTS
@@ -63,7 +64,18 @@ def test_transformers_continues_with_its_last_weights_until_early_stopping_has_f
     assert trained(tmp_path, "transformers", "patience=3")[0] == unbroken[5:8]
     steps, messages = trained(tmp_path, "transformers", "patience=3")
     assert (steps, "at step 8, and early stopping has used up its patience of 3" in messages) == ([], True), messages
-    assert trained(tmp_path, "transformers", "patience=5")[0] == unbroken[8:]
+    exporting = (*CONTINUES, "--export-dir", "models")
+    assert trained(tmp_path, "transformers", "patience=5", options=exporting)[0] == unbroken[8:]
+    sums = {
+        file.parent.name: load_file(file)["weight"].double().sum().item()
+        for file in tmp_path.glob("models/*/model.safetensors")
+    }
+    after = {int(step): float(total) for _, step, total in map(str.split, unbroken)}
+    assert sums == {
+        "step-00000005": after[5],
+        "step-00000008-best-00000002": after[2],
+        "step-00000012-best-00000002": after[2],
+    }
 
 
 def test_lightning_stays_stopped_early_continues_in_its_folder_and_leaves_that_alone_in_a_branch(tmp_path):

@@ -26,8 +26,8 @@ from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_utils import get_last_checkpoint
 
 from holdfast.ckpt.memory.history import RestoresHistories
+from holdfast.ckpt.saver.step_selection import BEST_STEP
 from holdfast.proto import env
-from holdfast.proto.log import terminal
 
 from ....base.compat import features
 from ....base.compat.framework_tables import ACCELERATE
@@ -299,9 +299,10 @@ class _Integration(Integration, TrainerCallback, RestoresHistories):  # type: ig
         step = self.completed_steps()
         logged = takewhile(lambda entry: entry.get("step") == step, reversed(self._trainer.state.log_history))
         numbers = {name: float(value) for entry in logged for name, value in entry.items() if isinstance(value, Real)}
-        has_other_weights = self._metrics is not None and not self._before_best and self._prefers_earlier_step()
-        unlogged = self._unlogged_loss(step) if self._is_traced else math.nan
-        return StepResult(numbers.get("loss", unlogged), None if has_other_weights else numbers)
+        loss = numbers.get("loss", self._unlogged_loss(step) if self._is_traced else math.nan)
+        if self._metrics is not None and (best := self._loaded_step()):
+            return StepResult(loss, {BEST_STEP: float(best)})
+        return StepResult(loss, numbers)
 
     def _unlogged_loss(self, step: int) -> float:
         """This rank's loss, from the Trainer's running sum. It waits for the device, so only a tool asks for it."""
@@ -312,6 +313,11 @@ class _Integration(Integration, TrainerCallback, RestoresHistories):  # type: ig
     def _prefers_earlier_step(self) -> bool:
         state = self._trainer.state
         return bool(self._trainer.args.load_best_model_at_end) and state.best_global_step != state.global_step
+
+    def _loaded_step(self) -> int:
+        """The earlier step whose weights the last commit has, once train() has ended. 0 if it has its own."""
+        is_loaded = self._prefers_earlier_step() and not self._before_best
+        return int(self._trainer.state.best_global_step or 0) if is_loaded else 0
 
     def why_finished(self) -> str:
         """See Integration."""
@@ -394,7 +400,7 @@ class _Integration(Integration, TrainerCallback, RestoresHistories):  # type: ig
         trainer = self._trainer
         if not self._is_reopened:
             return
-        has_best_weights = not self._before_best and self._prefers_earlier_step() and trainer.state.best_global_step
+        has_best_weights = self._loaded_step() > 0
         self._before_best = False
         if not has_best_weights:
             return
@@ -482,17 +488,7 @@ class _Integration(Integration, TrainerCallback, RestoresHistories):  # type: ig
         self._driver.resume()
         if self._is_final:
             self._progress.restore(self._restored)
-        elif env.EXPORT_DIR in os.environ and self._trainer.is_world_process_zero():
-            self._warn_of_best_weights()
         self._driver.end()
-
-    def _warn_of_best_weights(self) -> None:
-        state = self._trainer.state
-        if self._prefers_earlier_step() and not self._before_best and state.best_global_step:
-            terminal.warning(
-                f"the last model folder gets the weights of step {state.best_global_step}, which "
-                f"load_best_model_at_end has loaded, and not those of step {state.global_step}"
-            )
 
     # ---- the LoopEvents interface ---------------------------------------------------------------------
 
