@@ -1,5 +1,9 @@
 """LeRobot's own loop, on Accelerate. It refuses an output folder that exists, and creates it at its first save."""
 
+import sys
+from pathlib import Path
+
+from programs.install import copy_with_edits
 from programs.program import TORCHVISION, Edit, Program, torchrun
 
 LOOP = "lerobot/scripts/lerobot_train.py"
@@ -13,6 +17,13 @@ UNLESS_RESTARTED = (
     ' or os.environ.get("HOLDFAST_INCARNATION", "0") != "0"):'
 )
 """A restart and a requeue see the folder, as under torchrun."""
+PARSER = Edit(
+    "draccus/wrappers/field_wrapper.py",
+    '_arg_options["type"].__name__',
+    '_arg_options["type"] = tpe if callable(tpe) else str',
+    replaces=True,
+)
+"""draccus passes unions to argparse as types, which Python 3.14 refuses. Both jobs get this repair."""
 ARGUMENTS = """--dataset.repo_id=local/reach --dataset.root=data --output_dir=out --steps=60 --save_freq=10
     --batch_size=4 --num_workers=1 --policy.type=act --policy.device=cpu --policy.push_to_hub=false
     --policy.dim_model=16 --policy.dim_feedforward=16 --policy.n_heads=2 --policy.n_encoder_layers=1
@@ -23,6 +34,7 @@ def prepare() -> None:
     import torch
     from lerobot.datasets.lerobot_dataset import LeRobotDataset
 
+    copy_with_edits((PARSER,), Path(sys.prefix), Path("clone"))
     names = ("observation.state", "observation.environment_state", "action")
     features = {name: {"dtype": "float32", "shape": (2,), "names": ["x", "y"]} for name in names}
     dataset = LeRobotDataset.create("local/reach", fps=10, features=features, root="data", use_videos=False)
