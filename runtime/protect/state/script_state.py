@@ -328,12 +328,19 @@ class ScriptState:
         return self._watch
 
     def watch_modes(self) -> Callable[[], set[str]]:
-        """Return a function that names the weights which train() may have written since, uncounted (any thread)."""
+        """Return a function that names the weights which train() may have written since, uncounted (any thread).
+
+        It omits those that the commit has cloned, or no snapshot that precedes a validation would ever be kept.
+        """
         before = self.modes.outline()
+        listed = self.listed
 
         def switched() -> set[str]:
-            weights = set() if self.modes.outline() == before else set(map(id, self.modes.weights()))
-            return {name for name, weight in self._found.by_name.items() if id(weight) in weights} if weights else set()
+            if self.modes.outline() == before:
+                return set()
+            weights = set(map(id, self.modes.weights()))
+            names = {name for name, weight in self._found.by_name.items() if id(weight) in weights}
+            return names - {entry.name for entry in listed if entry.state == "weight" and entry.early}
 
         return switched
 

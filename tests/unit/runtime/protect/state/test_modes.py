@@ -84,6 +84,19 @@ def test_a_change_of_mode_is_noticed_during_a_copy_and_in_a_repeated_setup() -> 
     assert state.changed()
 
 
+def test_a_change_of_mode_spoils_no_copy_of_weights_that_were_cloned_at_the_commit() -> None:
+    model = nn.Sequential(Folding())
+    state = protect(model)
+    state.copy_early({"0.weight"})
+    switched = state.watch_modes()
+    state.copy_early({"0.delta"})
+    model.eval()
+    assert switched() == {"0.delta"}
+    switched = state.watch_modes()
+    model.train()
+    assert switched() == set()
+
+
 def test_what_train_has_derived_from_the_trained_weights_comes_back_without_a_call() -> None:
     class Caching(nn.Linear):
         cached = None
