@@ -21,7 +21,9 @@ def environment_of(program: Program, parent: Path) -> Path:
         uv = os.environ.get("UV", "uv")
         if not folder.exists():
             subprocess.run([uv, "venv", "-q", "--no-project", "--python", program.python, folder], check=True)
-        subprocess.run([uv, "pip", "install", "-q", "--python", folder / "bin/python", *requirements], check=True)
+        (overrides := folder / "overrides.txt").write_text("\n".join(program.overrides))
+        options = ("--python", folder / "bin/python", *(("--overrides", overrides) if program.overrides else ()))
+        subprocess.run([uv, "pip", "install", "-q", *options, *requirements], check=True)
         stamp.write_text("\n".join(requirements))
     return folder
 

@@ -20,6 +20,7 @@ PROGRAM = Program(
     title="axolotl",
     job="`axolotl.cli.train` with LoRA and sample packing",
     requirements=("axolotl==0.21.0", *TORCH),
+    overrides=("zstandard>=0.24",),
     prepare=prepare,
     command=torchrun("-m", "axolotl.cli.train", "lora.yaml", ranks=1),
     ranks=1,  # With more, it asks for the GPUs' topology.

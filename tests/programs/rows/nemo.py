@@ -33,7 +33,7 @@ def prepare() -> None:
 PROGRAM = Program(
     title="NeMo",
     job="a Conformer with `exp_manager()`",
-    requirements=("nemo-toolkit[asr]==3.0.0", *TORCH),
+    requirements=("nemo-toolkit[asr]==3.0.0", "numba>=0.64", *TORCH),
     prepare=prepare,
     command=torchrun(SCRIPTS / "train_speech.py"),
     weights=("**/*.ckpt",),
