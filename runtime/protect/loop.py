@@ -126,6 +126,9 @@ class ProtectedLoop:
         """The step, for the script. A loop of commit() calls announces its start only by reading it."""
         restorer = self.restorer
         if not (restorer.has_variables or self.progress.announces_start) and restorer.variables.reads_step():
+            self.restore_rng()
+            self.progress.begins_at_header = True
+            restorer.generators = None
             restorer.assign_variables()
         return self._state.step
 
@@ -176,6 +179,8 @@ class ProtectedLoop:
         for observer in self._observers:
             observer.epochs_begin()
         self.other_loaders.loop_begins()
+        if self._counter.is_first:
+            self.restorer.continue_counts(min(self.epoch, until), until)
         for epoch in range(until):
             if epoch < self.epoch:
                 continue
@@ -213,7 +218,7 @@ class ProtectedLoop:
         while (batch := self._session.guarded(batches.within)) is not END:
             self._mark_possible_end()
             if is_first_batch:
-                self.restorer.continue_counts(self.batch)
+                self.restorer.continue_counts(self.batch, self._epoch_length)
                 is_first_batch = False
             for step in self._run_step():
                 yield step, self.note_batch(batch)
@@ -342,7 +347,7 @@ class ProtectedLoop:
             return
         self._resume(until)
         if self._counter.is_first:
-            self.restorer.continue_counts(self.step - self._passed_until)
+            self.restorer.continue_counts(self.step - self._passed_until, until - self._passed_until)
         self._passed_until = until
         self._snapshotter.loop_begins(may_leave=self.restorer.variables.may_leave())
         self._counter.ends_at(until)

@@ -146,7 +146,7 @@ class Restorer:
             self._session.inexact(self.step, self._state.rounding)
         if self.step:
             self.generators = rng.capture(self._device.devices)
-            if self._loop.announces_start:
+            if self._loop.announces_start or self._loop.begins_at_header:
                 # Setup code, such as a data split, must draw the same numbers as in the first run.
                 rng.restore(found, self._device.devices)
             attributes = [] if self._loop.announces_start or self._loop.position else self._state.set_attributes()
@@ -378,10 +378,10 @@ class Restorer:
             rng.restore(self.generators, self._device.devices)
         self.generators = None
 
-    def continue_counts(self, done: int) -> None:
-        """Call when a loop that has had `done` items in earlier processes asks for its first."""
+    def continue_counts(self, done: int, total: int | None) -> None:
+        """Call when a loop that has had `done` of its `total` items in earlier processes asks for its first."""
         if done > 0:
-            self._report_lacking(self.variables.continues_after(done))
+            self._report_lacking(self.variables.continues_after(done, total))
 
     def assign_variables(self, until: int | None = None) -> None:
         """Call when a loop begins, to which the script may have passed `until`."""
@@ -395,6 +395,9 @@ class Restorer:
         """Call at the first commit of a loop that has not announced its start."""
         self.has_variables = True
         self._report_lacking(self.variables.loop_has_begun())
+        if self._loop.begins_at_header:
+            self._session.lacks(self.step, "the loop has begun without reading run.step, which restores the generators")
+            self._loop.begins_at_header = False
 
     def first_step_ends(self, *, is_committing: bool) -> None:
         """Call before the first step's update and its commit. Stops the job if that step has lacked something."""

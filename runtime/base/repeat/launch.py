@@ -140,7 +140,9 @@ def is_new() -> bool:
 
 def is_other_job() -> bool:
     """Whether that state is from a launch with other code, arguments or settings."""
-    return is_new() and (json.loads(json.dumps(training())) != restored_training() or bool(changes()))
+    unplaced = {"calls": None}  # A script may resume in another branch of an `if`.
+    is_same = json.loads(json.dumps(training())) | unplaced == {**restored_training(), **unplaced}
+    return is_new() and (not is_same or bool(changes()))
 
 
 def changed_files() -> list[str]:

@@ -7,7 +7,7 @@ A new launch decides again when to stop. It therefore keeps the clock readings a
 set before the first step, and does not restore the counters and flags of the callback that stopped the last one.
 
 Invariant: an object gets back all of its other changed attributes or none, because one may describe another. It gets
-none if one has become an object that this process has not created, and the recovery reports that.
+none if one has become an object that this process has not created, and the recovery reports that or stops.
 """
 
 import weakref
@@ -109,11 +109,11 @@ class ProgramAttributes(Implicit):
         self._stopper = training.stopper if training else str
         self._of_setup: dict[tuple[str, str], float] = {}  # The floats that hooks have set before the first step.
         self._loaded: set[tuple[str, str]] = set()
-        self._harmful_flags: list[str] = []
+        self._essential: list[str] = []
 
     def essential(self) -> Sequence[str]:
-        """See Implicit. Only a flag's block has been seen to change the model or its optimizer."""
-        return self._harmful_flags
+        """See Implicit. That is a flag whose block changes the model or its optimizer, or a count of the user's."""
+        return self._essential
 
     def modules(self) -> Collection[torch.nn.Module]:
         """See Implicit."""
@@ -283,7 +283,7 @@ class ProgramAttributes(Implicit):
                 for key, value in _rebuilt_values(stored.pop(name, {}), owner).items():
                     assign(owner, key, value)
         self.missing = flags.missing
-        self._harmful_flags = flags.missing
+        self._essential = list(flags.missing)
         self.lost = [*flags.lost, *without_key]
         done: set[str] = set()
         while waiting := {name: holder for name, holder in holders.items() if name not in done}:
@@ -333,6 +333,9 @@ class ProgramAttributes(Implicit):
                 if is_broken:
                     mark = owner_mark(holder.thing, *records)
                     self.missing = [*self.missing, f"{', '.join(records)} of {name}{mark}"]
+                    # In a layer, such a number usually describes a cache, which is filled again.
+                    if not (mark or holder.in_model) and int in map(type, values.values()):
+                        self._essential.append(self.missing[-1])
                 else:
                     self.lost = [*self.lost, *(f"{name}.{key}{owner_mark(holder.thing, key)}" for key in lost)]
             if not is_broken:

@@ -3,6 +3,7 @@
     a new launch that has steps left    continues, and names what has changed
     one that has none                   is refused if anything has changed, before the code after its loop
     a recovery                          stops the job if a configuration file has changed
+    a script that skips a training      is refused, because the next one has got that state
 
 Invariant: an error in describing a training never reaches the script.
 """
@@ -30,7 +31,7 @@ REFUSAL: Final = (
 )
 SKIPPED: Final = (
     "training {number} of this script would get the state of one that differs in {differences}. Trainings are matched "
-    "by order, so do not skip a finished one: it trains no step"
+    "by order, so do not skip a finished one: it trains no step. If this is the same training, pass --resume PATH"
 )
 EDITED: Final = (
     "a recovery would read other settings, because {files} has changed during the job. Undo that change, or keep it, "
@@ -46,8 +47,11 @@ class ExperimentCheck:
         self._rank = rank
         self._ours = Fingerprint(ranks=rank.identity.world_size, part=str(rank.identity.rank))
         self._saved: Fingerprint | None = None  # That of the restored state, until this process trains.
-        for part in (describe, self._inputs, lambda: {"loops": objects.recorded(program.loop_variables())}):
+        for part in (describe, self._inputs, self._place):
             self._add(part)
+
+    def _place(self) -> dict[str, Any]:
+        return {"loops": objects.of_loops(program.loop_variables()), "calls": program.calls()}
 
     def _inputs(self) -> dict[str, Any]:
         return {"arguments": argument_digests(program.arguments()), "files": program.configuration_digests()}
@@ -77,6 +81,7 @@ class ExperimentCheck:
         self._saved = saved = Fingerprint.of(stored)
         self._rank.at_success(self.has_no_step)  # A loop that only calls commit() need not report its end.
         identity = self._rank.identity
+        self._check_place(saved)
         if not launch.is_new():
             if files := other_inputs(replace(saved, arguments=None), self._ours):
                 self._rank.fail(EDITED.format(files=listed(files)))
@@ -86,6 +91,15 @@ class ExperimentCheck:
             terminal.warning(f"changed since the checkpoint: {listed(found)}")
             self._rank.changed_settings(step, [f"other arguments: {listed(found)}"])
 
+    def _check_place(self, saved: Fingerprint) -> None:
+        if _is_named():
+            return
+        found = other_loops(saved, self._ours)
+        if program.has_passed(saved.calls) and not launch.changed_files():
+            found.append("the line that starts it")
+        if found:
+            self._rank.refuse(ConfigError(SKIPPED.format(number=self._rank.trainer, differences=listed(found))))
+
     def trains(self) -> None:
         """Call before a step counts."""
         self._saved = None
@@ -93,10 +107,13 @@ class ExperimentCheck:
     def has_no_step(self) -> None:
         """Call when the loop has no step left. Ends the script if it would get another training's finished state."""
         saved = self._saved
-        if saved is None or (launch.is_new() and os.environ.get(env.RESUME_NAMED)):
+        if saved is None or _is_named():
             return
-        if loops := other_loops(saved, self._ours):
-            self._rank.refuse(ConfigError(SKIPPED.format(number=self._rank.trainer, differences=listed(loops))))
         if launch.is_new() and (found := [*differences(saved, self._ours), *launch.changed_files()]):
             folder = os.environ.get(env.CHECKPOINTS) or self._rank.identity.checkpoints
             self._rank.refuse(ConfigError(REFUSAL.format(folder=folder, differences=listed(found))))
+
+
+def _is_named() -> bool:
+    """Whether the user has chosen the restored checkpoint by its path."""
+    return launch.is_new() and bool(os.environ.get(env.RESUME_NAMED))

@@ -36,6 +36,8 @@ class Fingerprint:
     """The digest of the configuration files that each option names."""
     loops: Mapping[str, Value] = field(default_factory=dict)
     """The variables of the `for` loops around the training."""
+    calls: Sequence[str] = ()
+    """The function and the line of each call that has led to it, outermost first."""
     optimizer: Mapping[str, Sequence[float]] = field(default_factory=dict)
     """The values that each setting has in the parameter groups."""
     settings: Mapping[str, Value] = field(default_factory=dict)

@@ -6,12 +6,14 @@ Invariant: a setting is left out if the script's own checkpoint may have changed
 import math
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
+from pathlib import PurePath
 from typing import Any, Final
 
+import numpy as np
 from torch.utils.data import DataLoader
 
-from ...base.objects.parts import package_of
-from ...base.state.inspection import attributes_of, is_of
+from ...base.objects.parts import is_plain, package_of
+from ...base.state.inspection import all_items, attributes_of, is_of
 from ...base.state.script import InitialSettings, plain
 from .fingerprint import Value, digest
 
@@ -20,6 +22,8 @@ _OF_SCHEDULER: Final = ("gamma", "eta_min", "factor", "start_factor", "end_facto
 """Counts of steps are missing, because they may follow from the size of a random split."""
 _VALUES_MAX: Final = 16
 _SETTINGS_MAX: Final = 128
+_CLOCK_DIGITS: Final = 8
+"""An entry with so many may be a date or an ID that each process adds to its configuration."""
 
 
 def recorded(values: Mapping[str, Any]) -> dict[str, Value]:
@@ -31,6 +35,21 @@ def recorded(values: Mapping[str, Any]) -> dict[str, Value]:
         elif type(value) in (int, bool) or (type(value) is float and math.isfinite(value)):
             found[name] = value
     return found
+
+
+def of_loops(variables: Mapping[str, Any]) -> dict[str, Value]:
+    """Like recorded(), but a path, a number of numpy and the entries of a configuration also identify a round."""
+    values = {}
+    for name, value in variables.items():
+        values[name] = value
+        if is_of(value, PurePath):
+            values[name] = value.name
+        elif is_of(value, np.number):
+            values[name] = value.item()
+        for key, item in all_items(value, _VALUES_MAX):
+            if type(key) in (int, str) and is_plain(item) and sum(map(str.isdigit, str(item))) < _CLOCK_DIGITS:
+                values[f"{name}[{key!r}]"] = item
+    return recorded(values)
 
 
 def optimizer_settings(groups: Iterable[Mapping[str, Any]]) -> dict[str, list[float]]:

@@ -7,7 +7,7 @@ import itertools
 import os
 import stat
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from types import CodeType, FrameType
 from typing import Any, Final
@@ -17,6 +17,7 @@ from holdfast.proto.redaction import without_passwords
 from ...base.compat.own_code import is_own
 from ...base.repeat import code
 from ...base.state.inspection import all_items, script_frames
+from ..variables.liveness import leads_to
 from .fingerprint import digest, parsed
 
 _CONFIG_BYTES: Final = 32 << 10
@@ -54,6 +55,22 @@ def loop_variables() -> dict[str, Any]:
     for frame in _own_frames():
         found |= {name: frame.f_locals.get(name) for name, body in _loops(frame.f_code) if frame.f_lasti in body}
     return found
+
+
+def calls() -> list[str]:
+    """The function and the line of each of the script's frames, outermost first."""
+    return [f"{frame.f_code.co_qualname}:{frame.f_lineno}" for frame in reversed(list(_own_frames()))]
+
+
+def has_passed(earlier: Sequence[str]) -> bool:
+    """Whether the script is at a call that can follow the `earlier` calls(). Another branch of an `if` cannot."""
+    for frame, call in zip(reversed(list(_own_frames())), earlier, strict=False):
+        function, _, line = call.rpartition(":")
+        if function != frame.f_code.co_qualname:
+            return False
+        if int(line) != frame.f_lineno:
+            return leads_to(frame.f_code, int(line), frame.f_lineno)
+    return False
 
 
 def loop_targets() -> set[str]:

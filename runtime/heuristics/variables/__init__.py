@@ -4,6 +4,7 @@
     baseline.py    finds what differs from the values before training; kinds.py classifies those
     records.py     describes a difference for a snapshot, and applies it; trees.py does that for new values
     flags.py       decides whether a flag comes back, or the block that it guards runs again
+    wrappers.py    continues an enumerate() or a zip() around the loop
     exits.py       decides whether the training loop can be left early
 
 Invariant: only changes are stored, so a resumed script keeps its own settings.

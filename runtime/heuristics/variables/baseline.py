@@ -109,7 +109,8 @@ class Baseline:
             floats = {inner for inner, value in node.first.items() if type(value) is float}
             if node.kind is Kind.OBJECT or is_of(node.value, dict):
                 node.replaced |= floats
-            node.has_changed = node.kind is Kind.ARRAY or (bool(floats) and is_of(node.value, list))
+            is_numeric = node.kind is Kind.ARRAY and not _has_objects(node.value)
+            node.has_changed = is_numeric or (bool(floats) and is_of(node.value, list))
             node.is_active = node.has_changed or bool(node.replaced) or any(one.is_active for one in _own_nodes(node))
 
     def _release(self, parent: Node, key: Any) -> None:
@@ -170,6 +171,8 @@ class Baseline:
         """A digest of the contents. That of a tensor waits for its device."""
         value = node.value
         match node.kind:
+            case Kind.ARRAY if _has_objects(value):  # Its bytes are their addresses.
+                return str(hash(value.tobytes())) if value.size <= ITEMS_MAX else ""
             case Kind.ARRAY if type(value) is np.ndarray:
                 return samples_digest(value, ITEMS_MAX) if value.size else ""
             case Kind.ARRAY if (tensor := plain_tensor(value)) is not None:
@@ -289,6 +292,10 @@ def _is_cheap(node: Node) -> bool:
     if node.kind is Kind.BUFFER:
         return len(node.value) <= SMALL_BYTES
     return _is_small(node.value) if node.kind is Kind.ARRAY else node.kind is not Kind.CONTAINER
+
+
+def _has_objects(array: Any) -> bool:
+    return type(array) is np.ndarray and array.dtype.hasobject
 
 
 def _is_small(array: Any) -> bool:

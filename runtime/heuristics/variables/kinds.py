@@ -57,7 +57,7 @@ def classify(value: Any) -> Kind:
     """See Kind."""
     kind: Any = type(value)
     if kind is np.ndarray:
-        return Kind.OPAQUE if value.dtype.hasobject else Kind.ARRAY
+        return Kind.OPAQUE if value.dtype.hasobject and value.dtype != object else Kind.ARRAY
     if is_of(value, torch.Tensor):  # ZeRO-3 gathers and frees its parameters.
         return Kind.OPAQUE if plain_tensor(value) is None or "ds_id" in attributes_of(value) else Kind.ARRAY
     if kind is FunctionType or is_of(value, type):

@@ -35,6 +35,20 @@ def live_at(code: CodeType, offset: int, *, skips_loops: bool = True) -> frozens
     return live[start]
 
 
+def leads_to(code: CodeType, first_line: int, second_line: int) -> bool:
+    """Whether the second line can run after the first, without an exception or another round of a loop."""
+    targets: set[int | None] = set()
+    is_reached = False
+    for instruction in dis.get_instructions(code):
+        is_reached |= instruction.line_number == first_line or instruction.offset in targets
+        if is_reached and instruction.line_number == second_line:
+            return first_line < second_line
+        if is_reached:
+            targets.add(instruction.jump_target)
+            is_reached = not instruction.opname.startswith(_ENDS)
+    return False
+
+
 def handlers_of(code: CodeType, offset: int) -> list[int]:
     """Where an exception in this instruction leads, if the code handles it."""
     return [entry.target for entry in _exception_table(code) if entry.start <= offset < entry.end]

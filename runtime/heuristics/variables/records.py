@@ -26,7 +26,7 @@ from .trees import Lost, Rebuilder, Tree
 
 Record = dict[str, Any]
 _CLOCKS: Final = (time.time, time.monotonic, time.perf_counter)
-_CONTAINERS: Final = ("dict", "sequence", "filled")
+_CONTAINERS: Final = ("dict", "sequence", "filled", "objects")
 _NUMBERS: Final = ("array", "number", "history")
 """These are tags of trees."""
 _TICK_S: Final = 1.0

@@ -35,13 +35,13 @@ from ..search.coverage import Coverage
 from ..search.iterators import reads_loader
 from . import liveness
 from .baseline import Baseline, Node
-from .enumerations import continue_enumerations
 from .exits import may_leave_loop
 from .flags import OwnHooks, VariableFlags
 from .frames import other_modules, own_frames, set_by_signals, variables_of
 from .kinds import Kind, classify
 from .records import Losses, Recorder, Restorer
 from .trees import Context, Rebuilder, Tree
+from .wrappers import continue_wrappers
 
 EPOCH_BYTES: Final = 8 << 20
 """A larger value is not copied when an epoch begins."""
@@ -147,8 +147,8 @@ class ScriptVariables(Variables):
         ]
         return Lacking(values=self._losses.values, state=[*self._losses.state, *flags])
 
-    def continues_after(self, done: int) -> Lacking:
-        return Lacking(state=[] if continue_enumerations(done) else ["the count of enumerate()"])
+    def continues_after(self, done: int, total: int | None) -> Lacking:
+        return Lacking(state=continue_wrappers(done, total))
 
     def loop_has_begun(self) -> Lacking:
         self._thread = threading.get_ident()

@@ -94,6 +94,8 @@ class Tree(PlainValue):
     def of_contents(self, value: Any, depth: int = 0) -> Any:
         """Like of(), but also if the value is from before training."""
         kind = classify(value)
+        if kind is Kind.ARRAY and value.dtype == object:
+            return "objects", super()._describe(list(value.flat), "", depth + 1), value.shape
         if kind is Kind.ARRAY:
             return self._array(value)
         if kind is Kind.BUFFER:  # The copy lets the script resize it.
@@ -216,6 +218,8 @@ class Rebuilder:
                 return self._context.weights[name]
             case ("numpy", data, dtype, shape):
                 return self.value(data, None).view(descr_to_dtype(dtype)).reshape(shape)
+            case ("objects", items, shape):
+                return np.fromiter(self.value(items, None), object).reshape(shape)
             case ("buffer", code, data):
                 raw = self.value(data, None).tobytes()
                 return array.array(code, raw) if code else bytearray(raw)

@@ -34,6 +34,8 @@ class LoopState:
         """The RNG state at the start of the epoch, in a loop over epochs()."""
         self.announces_start = False
         """Whether the loop announces its start. A loop that only calls commit() does not."""
+        self.begins_at_header = False
+        """Whether such a loop shows its start by reading `run.step` in its header."""
         self.ranks_before = 0  # The world size of the restored state.
         self.inexact_since = 0  # The first step known to differ from an uninterrupted run; 0 for none.
         self.by_design: ByDesign | None = None  # None if it is not known.
@@ -77,6 +79,7 @@ class LoopState:
             "data": self.batches.state_dict() if self.batches is not None else self.position,
             "ranks": self._ranks,
             "told": self.announces_start,
+            **({"header": True} if self.begins_at_header else {}),
             "turn": self.epoch_generators,
             "inexact_since": self.inexact_since,
             "worker_seeds": self.other_loaders.state_dict(),
@@ -97,6 +100,7 @@ class LoopState:
         self.unchanged = dict(state.get("unchanged", {}))
         self.other_loaders.load_state_dict(state.get("worker_seeds"))
         self.announces_start = state.get("told", False)
+        self.begins_at_header = state.get("header", False)
         self.epoch_generators = state.get("turn")
         self.position = state["data"]
         self.ranks_before = state["ranks"]

@@ -41,8 +41,8 @@ class Variables(Implicit):
         """The script asks for the steps from `step` to `until`, or for an epoch's. Its `loader` restores itself."""
         return Lacking()
 
-    def continues_after(self, done: int) -> Lacking:
-        """The loop that asks for its first item has had so many in earlier processes."""
+    def continues_after(self, done: int, total: int | None) -> Lacking:
+        """The loop that asks for its first item has had so many of its `total` in earlier processes."""
         return Lacking()
 
     def may_leave(self) -> bool:

@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
 
+import numpy as np
 import pytest
 import torch
 from torch.utils.data import DataLoader
@@ -13,7 +14,7 @@ from torch.utils.data import DataLoader
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError, JobFailed
 from holdfast.runtime.base.repeat import code, launch, patches
-from holdfast.runtime.heuristics.experiment import check, objects
+from holdfast.runtime.heuristics.experiment import check, objects, program
 from holdfast.runtime.heuristics.trackers.runs import Trackers
 from holdfast.runtime.protect.frameworks.lightning.integration import _Integration, numbers_in
 
@@ -22,6 +23,8 @@ from holdfast.runtime.protect.frameworks.lightning.integration import _Integrati
 def start(monkeypatch, tmp_path):
     """Runs a launch. It resumes from the `saved` origin, if it gets one."""
     monkeypatch.chdir(tmp_path)
+    frames = program._own_frames
+    monkeypatch.setattr(program, "_own_frames", lambda: (one for one in frames() if one.f_code.co_name == "train"))
 
     def refuse(error):
         raise error
@@ -44,12 +47,12 @@ def start(monkeypatch, tmp_path):
         experiment = check.ExperimentCheck(session, lambda: objects.of_own_loop([optimizer]))
         if saved:
             launch.restored(saved)
-        experiment.restored(20 if saved else 0)
-        experiment.reads(DataLoader(range(8), batch))
-        if trains or not saved:
-            experiment.trains()
         refusal = ""
         try:
+            experiment.restored(20 if saved else 0)
+            experiment.reads(DataLoader(range(8), batch))
+            if trains or not saved:
+                experiment.trains()
             experiment.has_no_step()
         except ConfigError as error:
             refusal = str(error)
@@ -133,16 +136,46 @@ def test_a_record_with_the_command_as_text_differs_only_in_what_has_changed(star
     assert start(origin, f"{command} 0.7").warnings == ["changed since the checkpoint: --alpha"]
 
 
+FOLDS = {
+    "fold (0 to 1)": (0, 1),
+    "fold (1 to 2)": np.arange(1, 3),
+    "fold": (Path("data/a"), Path("data/b")),
+    "fold['lr'] (0.1 to 0.2)": ({"lr": 0.1}, {"lr": 0.2}),
+}
+
+
+@pytest.mark.parametrize("difference", FOLDS)
+@pytest.mark.parametrize("trains", [False, True])
 @pytest.mark.parametrize("recovers", [False, True])
-def test_a_fold_does_not_get_the_finished_state_of_a_skipped_one(start, recovers):
+def test_a_fold_does_not_get_the_finished_state_of_a_skipped_one(start, recovers, trains, difference):
     def train(folds, saved=None, **options):
         for fold in folds:  # noqa: B007
             return start(saved, **options)
         return None
 
-    saved = train([0]).origin
-    assert not train([0], saved, recovers=recovers).refusal
-    assert "differs in fold (0 to 1). Trainings are matched by order" in train([1], saved, recovers=recovers).refusal
+    first, second = FOLDS[difference]
+    saved = train([first]).origin
+    assert not train([first], saved, recovers=recovers, trains=trains).refusal
+    refusal = train([second], saved, recovers=recovers, trains=trains).refusal
+    assert f"differs in {difference}. Trainings are matched by order" in refusal
+    assert not train([second], saved, named="1").refusal
+    assert not train([{"began": 1799135393.5}], train([{"began": 1799135392.5}]).origin, recovers=recovers).refusal
+
+
+@pytest.mark.parametrize("recovers", [False, True])
+def test_a_later_call_does_not_get_the_state_of_a_skipped_one_but_another_branch_does(start, recovers):
+    def train(call, saved=None):
+        launches = []
+        if call == "fresh":
+            launches.append(start(saved))
+        elif call == "resumed":
+            launches.append(start(saved, recovers=recovers, trains=True))
+        launches.append(start(saved, recovers=recovers, trains=True))
+        return launches[0]
+
+    saved = train("fresh").origin
+    assert not train("resumed", saved).refusal
+    assert "differs in the line that starts it" in train("later", saved).refusal
 
 
 def test_a_computed_hyperparameter_is_no_setting():

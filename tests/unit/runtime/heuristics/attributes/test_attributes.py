@@ -232,6 +232,16 @@ def test_an_object_with_a_resource_that_this_process_lacks_starts_over_and_is_re
     assert (after.written, after.loss.filled, after.loss.file) == (1, 0, None)
 
 
+@pytest.mark.parametrize(("changed", "essential"), [(1, ["seen, file of log"]), (0.5, [])])
+def test_a_job_stops_rather_than_restart_the_count_of_such_a_callback(changed, essential):
+    before, after = (Callback(seen=0, file=None) for _ in range(2))
+    old, new = (protected(log=callback) for callback in (before, after))
+    before.seen = changed
+    before.file = io.StringIO()
+    assert restart(old, new) == ["seen, file of log"]
+    assert new[ATTRIBUTES].essential() == essential
+
+
 class Declaring(Callback):
     def state_dict(self):
         return {"seen": self.seen}

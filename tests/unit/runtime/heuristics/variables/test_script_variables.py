@@ -22,7 +22,7 @@ from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
 from holdfast.runtime.base.objects.protection import Protection
 from holdfast.runtime.base.repeat import launch
-from holdfast.runtime.heuristics.variables import frames, kinds, records
+from holdfast.runtime.heuristics.variables import frames, kinds, records, wrappers
 from holdfast.runtime.heuristics.variables.script import ScriptVariables
 from holdfast.runtime.protect.state.variables import Variables
 
@@ -71,7 +71,8 @@ class Process:
             self.variables.passes_over()
             return
         self.note(self.variables.loop_begins(self.step, until, None))
-        self.note(self.variables.continues_after(self.step))
+        if self.step:
+            self.note(self.variables.continues_after(self.step, until))
         while self.step < until:
             yield self.step
             self.note(self.variables.first_step_ends(is_committing=True, has_equal_data=False))
@@ -129,6 +130,7 @@ KINDS = {
     "number to tensor": (lambda: 0, lambda value, step: value + torch.tensor(step)),
     "strided array": (lambda: np.zeros(4)[::2], lambda value, step: np.add(value, step, out=value)),
     "new array": (lambda: np.zeros(2, np.uint16), lambda value, step: (value + step).T),
+    "array of objects": (lambda: np.empty(9, object), lambda value, step: value.put(step, {"at": step}) or value),
     "path": (lambda: None, lambda value, step: Path(f"{value}/{step}")),
     "dated log": (list, lambda value, step: [*value, {"at": datetime(2020, 1, step + 1), "took": timedelta(step)}]),
     "settings": (list, lambda value, step: [*value, range(step), slice(step), torch.half, torch.device("cpu")]),
@@ -511,13 +513,64 @@ def test_the_variables_of_a_generator_around_the_loop_come_back():
 
 def test_an_enumeration_of_the_steps_continues_unless_it_starts_at_their_number():
     def script(run):
-        return [(number, step) for number, step in enumerate(run.steps(6), 1)][-1]
+        for pair in enumerate(run.steps(6), 1):
+            last = pair
+        return last
 
     def starting_there(run):
         return [(number, step) for number, step in enumerate(run.steps(6), run.step)][-1]
 
     assert_comes_back(script, 3)
     assert Process(killed(script, 1))(starting_there) == (5, 5)
+
+
+@pytest.mark.parametrize("is_sliced", [False, True])
+def test_a_sequence_that_is_zipped_with_the_steps_continues(is_sliced):
+    def script(run):
+        seen = []
+        letters = "abcdef"[run.step if is_sliced else 0 :]
+        for row in enumerate(zip(run.steps(6), letters, np.arange(6), strict=True)):
+            seen.append(repr(row))
+        return seen
+
+    assert_comes_back(script, 2, 4)
+
+
+@pytest.mark.parametrize(("before", "after"), [("abcdef", ""), ("", "abcdefgh")])
+def test_a_job_stops_if_the_position_of_a_zipped_sequence_cannot_be_restored(before, after):
+    def script(run):
+        arguments = (before, run.steps(6)) if before else (run.steps(6), after)
+        for _ in zip(*arguments, strict=False):
+            pass
+
+    process = Process(killed(script, 3))
+    process(script)
+    assert process.stops == [wrappers.ZIPPED]
+
+
+@pytest.mark.parametrize("collector", ["list()", "sum()", "a comprehension", "discarded", "next"])
+def test_a_job_stops_rather_than_lose_the_items_that_a_call_has_collected(collector):
+    def epoch_of(run):
+        yield from run.steps(6)
+
+    def script(run):
+        steps = epoch_of(run)
+        match collector:
+            case "list()":
+                return list(steps)
+            case "sum()":
+                return sum(steps)
+            case "a comprehension":
+                return [2 * step for step in steps if step]
+            case "discarded":
+                list(steps)
+        while max(next(steps, -1), -1) >= 0:
+            pass
+        return None
+
+    process = Process(killed(script, 3))
+    process(script)
+    assert process.stops == ([] if collector in ("discarded", "next") else [wrappers.COLLECTED.format(collector)])
 
 
 def test_two_variables_share_a_value_again():
