@@ -313,7 +313,9 @@ class Restorer:
         batches.on_doubt = lambda reason: session.doubt(step, f"the data may differ after step {step}: {reason}")
         batches.on_loss = lambda reason: self.lacks_data(f"the data differs after step {step}: {reason}")
         doubt = batches.doubt
-        if doubt.lost:
+        if doubt.known and launch.is_new():
+            self.lacks_data(f"a restart loses {listed(doubt.known)}")
+        elif doubt.lost:
             self.report_lost(list(doubt.lost))
         elif doubt.reason and "foreign" not in position:
             why = f"the data may differ after step {step}: {doubt.reason}"

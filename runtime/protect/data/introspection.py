@@ -58,6 +58,8 @@ class DataDoubt:
     """Set if the loader checks its batches itself. It takes a function to call if the doubt turns out to apply."""
     lost: tuple[str, ...] = ()
     """Set if the only reason is that these attributes start over. A recovery names them like any lost variable."""
+    known: tuple[str, ...] = ()
+    """Those that are no caches. They stop a new launch, which has no step to compare."""
 
 
 def epoch_receivers(loader: Any) -> list[Any]:

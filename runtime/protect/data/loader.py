@@ -214,7 +214,8 @@ class Batches:
         if self._source.doubt.reason or not self._unrestored:
             return self._source.doubt
         reason = f"no snapshot has {', '.join(self._unrestored[:3])}, which may have changed"
-        return DataDoubt(reason, verifiable=True, lost=tuple(self._unrestored))
+        known = self._dataset_state.observer.known_losses
+        return DataDoubt(reason, verifiable=True, lost=tuple(self._unrestored), known=tuple(known))
 
     def warning(self) -> str:
         """Why no recovery can be relied on to give the same batches; or "". Call after the first read."""

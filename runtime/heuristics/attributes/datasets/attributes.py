@@ -9,7 +9,7 @@ random generators. The same holds for the dataset and collator, whose numbers do
 empty. A flag that says that a cache is full must not come back without the cache.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from operator import is_
 from types import FunctionType
@@ -40,6 +40,7 @@ from ....protect.data.encoded_values import (
 )
 from ....protect.data.introspection import SAMPLERS, DatasetObjects, is_handle, is_hidden_position
 from ...limits import COST_MAX, EPOCH_CHANGES_MAX
+from ..plain_values import kind_of
 from .caches import Caches, Update
 from .changes import Change, changes_in, gains_data, keeps_class, stamp_of, value_of
 from .shared_values import Probe, probes_of
@@ -86,6 +87,8 @@ class DatasetAttributes:
         """These change in ways that their stamps do not show."""
         self.lost: dict[str, str] = {}
         """Those that change and cannot be stored, with their titles. A handle has no title."""
+        self.replaced: set[str] = set()
+        """Those of them that the script has assigned between two reads."""
         self._attributes: dict[str, _Attribute] = {}
         self._probes: list[tuple[str, Probe, list[str]]] = []
         self._looks = 0
@@ -236,6 +239,8 @@ class DatasetAttributes:
             else:
                 self.lost[name] = "" if was_unset and is_handle(value) else self.objects.title(name)
                 self.caches.note_progress(name)
+                if self.lost[name] and not (in_read or is_same_object):
+                    self.replaced.add(name)
             return None
         changes = self._changes(name, value, has_gained=has_gained) if may_fill else {Change.OVERWRITTEN}
         if in_read and is_same_object and Change.OVERWRITTEN not in changes and not is_of(value, (dict, set)):
@@ -333,6 +338,20 @@ class DatasetAttributes:
             return titles(names | own) + [title + IN_LIBRARY for title in titles(unstored - own)]
         own = {name for name in own if not name.startswith(SAMPLERS)}  # Their earlier epochs are repeated instead.
         return titles(names | own | (self.lost.keys() if names else set()))
+
+    def replacements(self) -> dict[str, str]:
+        """The class or function that each replaced attribute has now."""
+        return {name: kind_of(value) for name, _, _, value in self._current() if name in self.replaced}
+
+    def known_losses(self, replacements: Mapping[str, str]) -> list[str]:
+        """The titles of the user's iterators, and of the attributes that lack an earlier process's replacements()."""
+        names = [
+            name
+            for name, holder, _, value in self._current()
+            if (is_hidden_position(value) and Program().owns(holder))
+            or replacements.get(name) not in (None, kind_of(value))
+        ]
+        return self.objects.titles(name for name in names if not name.startswith(SAMPLERS))
 
     # ---- setting --------------------------------------------------------------------------------------
 

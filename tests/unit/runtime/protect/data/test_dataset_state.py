@@ -437,6 +437,22 @@ def test_a_cursor_but_no_switch_comes_back_beside_a_cache_that_takes_too_long_to
     assert not hasattr(loader.dataset, "use_cache")
 
 
+@pytest.mark.parametrize(
+    ("first", "assigned", "at_restart", "known"),
+    [(repeat(1), None, repeat(1), ["helper"]), (abs, round, abs, ["helper"]), (abs, round, round, [])],
+)
+def test_an_iterator_and_an_object_that_only_the_earlier_process_assigned_are_known_losses(
+    first, assigned, at_restart, known
+):
+    batches = Batches(DataLoader(dataset := rows(helper=first)))
+    next(batches)
+    dataset.helper = assigned or first
+    next(batches)
+    again = Batches(DataLoader(rows(helper=at_restart)))
+    again.load_state_dict(batches.state_dict())
+    assert [title.rpartition(".")[2] for title in again.doubt.known] == known
+
+
 def test_a_framework_does_not_store_the_state_of_a_dataset_that_the_position_has():
     trainer = Graph(Counting())
     trainer.replayed = Counting()
