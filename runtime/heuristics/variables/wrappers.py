@@ -36,7 +36,7 @@ def continue_wrappers(done: int, total: int | None) -> list[str]:
     generators = [frame.f_generator for frame in inner if frame.f_generator]  # Holdfast's, and a progress bar's.
     for wrapper, source in list(_wrappers_of(generators)):
         if type(wrapper) is zip:
-            lost += [] if _continue_zip(wrapper, source, done, total) else [ZIPPED]
+            lost += [] if done == total or _continue_zip(wrapper, source, done, total) else [ZIPPED]
         elif _count_of(wrapper) <= 1 and not _advance(wrapper, done):
             lost.append("the count of enumerate()")
     return lost
