@@ -110,7 +110,7 @@ def test_the_last_stage_may_be_extended_but_a_finished_job_gives_no_state_to_ano
         ("0.2 5", 0, "step 5 saved"),
         ("0.3 8", 2, "differs from this one in the positional arguments"),
         ("0.3 8 named", 0, "changed since the checkpoint: the positional arguments"),
-        ("0.3 3 skip", 2, "the optimizer's lr (0.1 to 0.3)"),
+        ("0.3 3 skip", 2, "differs in the line that starts it"),
         ("0.4 8", 2, "holds a finished training"),
         ("0.2 5", 2, "the optimizer's lr (0.3 to 0.2)"),
         ("0.3 8 named", 0, "resuming from step 3"),

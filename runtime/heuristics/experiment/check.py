@@ -81,7 +81,8 @@ class ExperimentCheck:
         self._saved = saved = Fingerprint.of(stored)
         self._rank.at_success(self.has_no_step)  # A loop that only calls commit() need not report its end.
         identity = self._rank.identity
-        self._check_place(saved)
+        if (saved.ranks, saved.part) == (self._ours.ranks, self._ours.part):  # Each rank may loop over its own values.
+            self._refuse_other_call(saved, is_later=program.has_passed(saved.calls))
         if not launch.is_new():
             if files := other_inputs(replace(saved, arguments=None), self._ours):
                 self._rank.fail(EDITED.format(files=listed(files)))
@@ -91,11 +92,11 @@ class ExperimentCheck:
             terminal.warning(f"changed since the checkpoint: {listed(found)}")
             self._rank.changed_settings(step, [f"other arguments: {listed(found)}"])
 
-    def _check_place(self, saved: Fingerprint) -> None:
+    def _refuse_other_call(self, saved: Fingerprint, *, is_later: bool) -> None:
         if _is_named():
             return
         found = other_loops(saved, self._ours)
-        if program.has_passed(saved.calls) and not launch.changed_files():
+        if is_later and not launch.changed_files():
             found.append("the line that starts it")
         if found:
             self._rank.refuse(ConfigError(SKIPPED.format(number=self._rank.trainer, differences=listed(found))))
@@ -109,6 +110,7 @@ class ExperimentCheck:
         saved = self._saved
         if saved is None or _is_named():
             return
+        self._refuse_other_call(saved, is_later=False)
         if launch.is_new() and (found := [*differences(saved, self._ours), *launch.changed_files()]):
             folder = os.environ.get(env.CHECKPOINTS) or self._rank.identity.checkpoints
             self._rank.refuse(ConfigError(REFUSAL.format(folder=folder, differences=listed(found))))

@@ -159,6 +159,7 @@ def test_a_fold_does_not_get_the_finished_state_of_a_skipped_one(start, recovers
     refusal = train([second], saved, recovers=recovers, trains=trains).refusal
     assert f"differs in {difference}. Trainings are matched by order" in refusal
     assert not train([second], saved, named="1").refusal
+    assert bool(train([second], saved, recovers=recovers, trains=trains, ranks=2).refusal) != trains
     assert not train([{"began": 1799135393.5}], train([{"began": 1799135392.5}]).origin, recovers=recovers).refusal
 
 
