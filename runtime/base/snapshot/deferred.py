@@ -87,6 +87,7 @@ class Deferrer:
         lasts: Callable[[Sequence[tuple[str, torch.Tensor]]], Collection[str]] = lambda tensors: (),
         thorough: bool = True,
         compare_all: bool = True,
+        bytes_max: int = DEFERRED_BYTES,
     ) -> DeferredSnapshot | None:
         """Defer the owner's state, unless that would copy too much.
 
@@ -98,12 +99,13 @@ class Deferrer:
             lasts: Chooses the tensors of the metadata that need no copy.
             thorough: Whether to sample all tensors, and not only those that the replicas compare.
             compare_all: Whether the replicas compare samples of all tensors.
+            bytes_max: The most that may be copied.
         """
         owner = self._owner
         coded, tensors = blob.encode(metadata, is_tensor=torch.is_tensor)
         lasting = lasts(tensors)
         copied = [entry.tensor for entry in listing.early] + [tensor for path, tensor in tensors if path not in lasting]
-        if sum([tensor.nbytes for tensor in copied]) > DEFERRED_BYTES:
+        if sum([tensor.nbytes for tensor in copied]) > bytes_max:
             return None
         extra = [
             Entry(path, "extra", tensor.detach()) if path in lasting else self._copy(path, "extra", tensor)

@@ -34,6 +34,8 @@ TENSOR_S: Final = 0.01
 COPIED_BYTES: Final = 1 << 20
 SMALL_BYTES: Final = 16 << 10
 """If the script's objects have more than COPIED_BYTES in larger tensors, such as averages, those are not copied."""
+LEFT_BYTES: Final = 256 << 20
+"""A state up to this size is copied when the script leaves its loop, so that it may then load other weights."""
 
 
 class ScriptDeferrer:
@@ -104,7 +106,11 @@ class ScriptDeferrer:
     def take_uncommitted(self) -> DeferredSnapshot | None:
         """Defer a state that has been updated but not committed. The loop may still continue."""
         routine = Routine(self._state, None, sums=True)
-        deferred = self._deferrer.take(self._state.step, routine.listing, routine.take_metadata(), lasts=self._lasts)
+        metadata = routine.take_metadata()
+        entries = routine.listing.entries
+        if copy := self._deferrer.take(self._state.step, Listing(entries, [], entries), metadata, bytes_max=LEFT_BYTES):
+            return copy
+        deferred = self._deferrer.take(self._state.step, routine.listing, metadata, lasts=self._lasts)
         if deferred is not None:
             deferred.changed = partial(_first_found, [routine.watch.changed, Watch(0, self._lasting).changed])
         return deferred

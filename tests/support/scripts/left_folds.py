@@ -1,4 +1,4 @@
-"""Two trainings, each of which leaves its loop after the fifth update and prints its weights."""
+"""Two trainings, each of which leaves its loop after the fifth update, prints its weights and replaces them."""
 
 import torch
 
@@ -15,5 +15,6 @@ for fold in range(2):
         optimizer.zero_grad()
         if step == 4:
             break
-    run.end()
     print(model.weight.tolist())
+    model.load_state_dict(torch.nn.Linear(2, 2).state_dict())
+    run.end()
