@@ -17,14 +17,14 @@ def environment_of(program: Program, parent: Path) -> Path:
     dependencies = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
     requirements = [*program.requirements, *dependencies]
     stamp = folder / ".ready"
-    if not stamp.exists() or stamp.read_text().splitlines() != requirements:
+    if not stamp.exists() or stamp.read_text().splitlines() != [*requirements, *program.overrides]:
         uv = os.environ.get("UV", "uv")
         if not folder.exists():
             subprocess.run([uv, "venv", "-q", "--no-project", "--python", program.python, folder], check=True)
         (overrides := folder / "overrides.txt").write_text("\n".join(program.overrides))
         options = ("--python", folder / "bin/python", *(("--overrides", overrides) if program.overrides else ()))
         subprocess.run([uv, "pip", "install", "-q", *options, *requirements], check=True)
-        stamp.write_text("\n".join(requirements))
+        stamp.write_text("\n".join([*requirements, *program.overrides]))
     return folder
 
 

@@ -38,7 +38,7 @@ class Program:
     requirements: tuple[str, ...]
     """The first one names the environment, and gives the version in the table."""
     overrides: tuple[str, ...] = ()
-    """These replace pins of the program that cannot be installed on this Python."""
+    """These replace pins of the program that do not work on this Python."""
     prepare: Callable[[], None]
     """Writes the model, the data and the configuration. It runs in the program's environment."""
     command: tuple[str, ...]
