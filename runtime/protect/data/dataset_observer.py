@@ -25,9 +25,9 @@ class DatasetObserver(ABC):
         self.on_doubt: Callable[[str], None] = lambda reason: None
         """Called with the reason if the objects turn out to differ from the loaded position."""
         self.on_loss: Callable[[str], None] = lambda reason: None
+        """The same, if that is known to change later samples."""
         self.known_losses: list[str] = []
         """The titles of the attributes that load() has left out, and that are no caches."""
-        """The same, if that is known to change later samples."""
 
     @abstractmethod
     def get(self, *, thoroughly: bool = False) -> States:
