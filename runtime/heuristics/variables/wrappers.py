@@ -79,7 +79,7 @@ def _wrappers_of(sources: list[Any]) -> Iterator[tuple[Any, Any]]:
     for holder in gc.get_referrers(*sources):
         source = next((part for part in gc.get_referents(holder) if id(part) in map(id, sources)), None)
         if type(holder) is enumerate:
-            wrappers = [holder]
+            wrappers: list[Any] = [holder]
         elif type(holder) is tuple and all(has_method(item, "__next__") for item in holder):
             wrappers = [one for one in gc.get_referrers(holder) if type(one) is zip]
         else:
