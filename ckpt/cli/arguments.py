@@ -15,6 +15,8 @@ from ..remote.location import Location, Place
 from ..universal.disk import place_of
 from ..universal.errors import UsageError
 
+MODEL_ORDER: Final = "model-order"
+"""The value of --param-names that accepts the names which a reader has inferred."""
 JOBS_MAX: Final = 256
 SOURCES: Final = ("path", "source", "sources", "a", "b", "copies")
 TARGETS: Final = ("target", "out")
@@ -79,7 +81,9 @@ def add_writing(parser: Parser) -> None:
         metavar="256M",
         help="memory limit; the command fails if it cannot stay below it",
     )
-    group.add_argument("--resume", action="store_true", help="resume an interrupted write (Holdfast format only)")
+    group.add_argument(
+        "--resume", action="store_true", help="resume an interrupted write (Holdfast format only) or greedy merge"
+    )
     group.add_argument("--allow-lossy", action="store_true", help="accept the losses that --dry-run lists")
     group.add_argument(
         "--no-sync", action="store_true", help="do not flush to disk; faster, but disk errors can go unnoticed"

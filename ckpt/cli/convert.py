@@ -16,7 +16,7 @@ from ..formats.configs import adapter_config, is_peft_model
 from ..universal.disk import place_of
 from ..universal.tools.plan import Wanted
 from . import transfer
-from .arguments import Parser, add_layout, add_writing, size
+from .arguments import MODEL_ORDER, Parser, add_layout, add_writing, size
 from .console import Console
 from .source import open_reader
 from .targets import TO
@@ -69,7 +69,8 @@ def add(parser: Parser) -> None:
         parser.add_argument(
             "--param-names",
             metavar="FILE",
-            help="file of parameter names in optimizer order, for checkpoints that index optimizer state by number",
+            help="file of parameter names in optimizer order, for checkpoints that index optimizer state by number; "
+            f"`{MODEL_ORDER}` confirms that the optimizer has them in the model's order",
         )
     parser.add_argument(
         "--drop-modules", action="store_true", help="accept the loss of weights besides the model's, such as an average"

@@ -44,7 +44,7 @@ def score_of(command: Sequence[str], candidate: Path, logs: Path) -> float:
             message = f"the program of --evaluate cannot be started: {error.strerror}"
             raise UsageError(message, program=words[0], next="check its #! line, or name its interpreter") from None
     printed = _last_lines(logs / "stdout")
-    advice = f"its output is in {logs}; repeat the merge to continue with this trial"
+    advice = f"its output is in {logs}; repeat the merge with --resume to continue with this trial"
     if code:
         ending = f"was killed by signal {-code}" if code < 0 else f"failed with exit code {code}"
         message = " | ".join(_last_lines(logs / "stderr") or printed) or "it printed nothing"

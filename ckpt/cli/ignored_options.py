@@ -77,6 +77,12 @@ RULES: Final[Mapping[str, Mapping[str, Sequence[Condition]]]] = {
     "diff": _LAYOUT,
     "merge": {
         **_WRITING,
+        "--resume": [
+            Condition(
+                lambda given: _to_holdfast(given) or given.weights == "greedy",
+                "here: it applies only to Holdfast's format (--to holdfast) and to --weights greedy",
+            )
+        ],
         "--values": [_weights("explicit", "greedy", "ema", "last-k", *_KERNELS)],
         "--metric": [
             _weights("ema", "last-k", *_KERNELS),

@@ -9,6 +9,7 @@ import argparse
 import contextlib
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from pathlib import Path
 from typing import Any, Final
 
 from ..formats.registry import parse_target
@@ -133,6 +134,7 @@ def _greedy(readers: Sequence[Reader], arguments: argparse.Namespace, console: C
     quiet = Quiet(json=False, verb=console.verb, progress=not arguments.no_progress)
 
     def only(members: Sequence[int], **changes: Any) -> tuple[list[Reader], argparse.Namespace]:
+        changes.setdefault("resume", arguments.resume and isinstance(place_of(arguments.out), Path))
         changes["sources"] = [arguments.sources[index] for index in members]
         return [readers[index] for index in members], argparse.Namespace(**vars(arguments) | changes)
 

@@ -1,4 +1,4 @@
-"""Runs the trials of `merge --weights greedy` in a folder beside the output, from which a later merge continues.
+"""Runs the trials of `merge --weights greedy` in a folder beside the output, from which `--resume` continues.
 
     .OUT.greedy/scores/DIGEST     one score, named after the command, the options and the members' contents
     .OUT.greedy/candidate/OUT     the average that is being scored
@@ -52,13 +52,14 @@ class Soup:
         self._record = beside / f"{self._target.name}.trials.json"
         self._disk = Disk()
         self._digests: list[str] = []
-        self._is_resumed = False
+        self._earlier: set[Path] = set()
 
     @contextlib.contextmanager
     def chosen(self, ranking: Sequence[float] | None) -> Iterator[tuple[Members, dict[str, Any]]]:
         """Yield the members and the record of the search. The scores are retained unless the block succeeds."""
         refuse_existing(self._target, parent=True)
         with self._locked():
+            self._earlier = {*(self._folder / "scores").iterdir()}
             self._digests = [_digest(reader) for reader in self._readers]
             trials: list[Trial] = []
             for trial in search(self._digests, self._score, maximize=self._arguments.maximize, ranking=ranking):
@@ -96,12 +97,13 @@ class Soup:
         options = (given.to, given.moments, given.masters, given.int_policy if len(members) > 1 else "")
         identity = (self._command, options, sorted(self._digests[index] for index in members))
         saved = self._folder / "scores" / xxhash.xxh3_128_hexdigest(json.dumps(identity).encode())
+        if saved in self._earlier and not given.resume:  # The same command may now run other code, or read other data.
+            raise UsageError(
+                f"an interrupted merge has left scores in {self._folder}",
+                next="add --resume if the evaluation still measures the same, and otherwise remove that folder",
+            )
         with contextlib.suppress(FileNotFoundError, ValueError):
-            score = float(saved.read_bytes())
-            if not self._is_resumed:
-                self._console.note(f"reusing scores from {self._folder}; remove it if the evaluation has changed")
-            self._is_resumed = True
-            return score
+            return float(saved.read_bytes())
         candidate = self._folder / "candidate" / self._target.name
         if candidate.parent.exists():
             self._disk.remove_tree(candidate.parent)

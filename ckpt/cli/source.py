@@ -27,7 +27,7 @@ from ..universal.stored_ties import with_copies_tied
 from ..universal.tools.adopt import default_home
 from ..universal.tools.metrics import step_of
 from ..universal.view import View
-from .arguments import variables
+from .arguments import MODEL_ORDER, variables
 from .console import Console
 
 CACHE_BYTES: Final = 256 << 20
@@ -279,7 +279,8 @@ def _agreement(readers: list[Reader]) -> tuple[int, int]:
 
 def parameter_names(arguments: argparse.Namespace) -> list[str]:
     """Return the names in the file of --param-names, if it was given. Raises UsageError if it has none."""
-    if not (path := getattr(arguments, "param_names", None)):
+    path = getattr(arguments, "param_names", None)
+    if not path or path == MODEL_ORDER:
         return []
     if not (names := read_text(parse_path(path, what="--param-names"), what="--param-names").split()):
         raise UsageError("--param-names needs one name for each parameter, but the file is empty", path=path)

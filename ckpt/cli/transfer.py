@@ -20,6 +20,7 @@ from holdfast.proto.units import format_duration, format_size
 from ..dtypes import ITEM_BYTES
 from ..formats.registry import TARGETS as WRITERS
 from ..formats.registry import kind_for, parse_target, write_as
+from ..formats.torch_files.optimizer import GUESSED
 from ..remote.location import Location, Place
 from ..universal.accounting import (
     TARGETS,
@@ -42,9 +43,10 @@ from ..universal.manifest import TOPIC
 from ..universal.model import Checkpoint, TensorState
 from ..universal.read import Reader
 from ..universal.tools.plan import Estimate, Wanted, check, estimate, still_quantized
-from ..universal.view import View, blocks
+from ..universal.view import View, blocks, is_optimizer
 from ..universal.write.staging import WriteOptions
 from ..universal.write.writer import Details, Writer
+from .arguments import MODEL_ORDER
 from .console import Console
 from .loadable import as_folder, under_loaders_names, unnamed_ties
 from .model_folder import folder_notes
@@ -57,6 +59,8 @@ HOLDFAST = "holdfast"
 _STREAMED_FILES_BYTES = 64 << 20
 """Copied files are uploaded from memory."""
 _DROP_ADVICE = "pass --drop-modules to accept the loss of these weights, and --allow-lossy for any other"
+_BY_NAME = ("dcp", "fsdp2", "deepspeed", "deepspeed-universal")
+"""The targets that store optimizer state under the names of the parameters."""
 _PLAIN = {"safetensors": "hf", "transformers": "hf", "torch": "torch"}
 
 
@@ -80,6 +84,7 @@ def run(reader: Reader, job: Transfer, arguments: argparse.Namespace, console: C
     options = _writer_options(kind, job, arguments)
     if not arguments.layout:
         reader = under_loaders_names(reader, kind, console, release=getattr(arguments, "transformers", None))
+    _refuse_guessed_names(reader.checkpoint, kind, arguments)
     modules = []
     if kind in ("hf", "peft"):
         modules = _lost_modules(reader.checkpoint, kind, job, arguments, console)
@@ -155,6 +160,21 @@ def _lost_modules(
         return lost
     console.note(lost[0])
     return []
+
+
+def _refuse_guessed_names(source: Checkpoint, kind: str, arguments: argparse.Namespace) -> None:
+    """A wrong guess is harmless only while every optimizer state keeps its number."""
+    is_guessed = GUESSED in notes_of(source) and any(map(is_optimizer, source.states.values()))
+    if not is_guessed or not keeps_of(kind).optimizer or getattr(arguments, "param_names", None) == MODEL_ORDER:
+        return
+    has_numbered_keys = kind in ("dcp", "fsdp2") and "key_layout" in source.topic("source")
+    if arguments.layout or (kind in _BY_NAME and not has_numbered_keys):
+        raise LossyError(
+            "the optimizer's states have no names, and several assignments to the parameters fit their shapes",
+            target=kind,
+            next=f"convert with --param-names FILE, or with --param-names {MODEL_ORDER} if the optimizer got "
+            "model.parameters() or was created by transformers' Trainer",
+        )
 
 
 def _refuse_damage(source: Checkpoint, *, may_omit: bool) -> None:

@@ -32,10 +32,11 @@ def with_parameter_names(checkpoint: Checkpoint, names: Sequence[str]) -> Checkp
         MappingError: The names do not match the states or the model.
     """
     is_torch_file = checkpoint.topic("source").get("framework") == "torch"
+    is_guessed = GUESSED in notes_of(checkpoint)
     if is_torch_file and not checkpoint.groups:
         checkpoint = _with_unmatched_optimizer(checkpoint)
     checkpoint, current = _with_numbered_groups(checkpoint)
-    if not current or not (is_torch_file or framework_parts(checkpoint, "optimizers")):
+    if not current or not (is_torch_file or is_guessed or framework_parts(checkpoint, "optimizers")):
         raise UsageError("--param-names has no effect: the checkpoint has no optimizer states without a parameter")
     unmatched = [name for name in current if name.startswith(UNNAMED)]
     listed = unmatched if len(names) == len(unmatched) else current
@@ -44,7 +45,7 @@ def with_parameter_names(checkpoint: Checkpoint, names: Sequence[str]) -> Checkp
     owners = _owners(checkpoint, names, taken={*current} - {*listed})
     checkpoint = _reassigned(checkpoint, dict(zip(listed, owners, strict=True)))
     settled = [f"{key_of(checkpoint, 'optimizer')}: {UNMATCHED}"]
-    if listed == current and GUESSED in notes_of(checkpoint):
+    if listed == current and is_guessed:
         settled.append(GUESSED)
         checkpoint = replace(checkpoint, completeness={**checkpoint.completeness, "optimizer": "exact"})
     notes = [note for note in notes_of(checkpoint) if "--param-names" not in note and note not in settled]

@@ -252,7 +252,8 @@ def write(reader: Reader, target: Path, *, masters: bool = False, disk: Disk | N
     value: dict[str, Any] = model if bare else {keys["model"]: model}
     if checkpoint.groups:
         value[keys["optimizer"]] = optimizer_of(reader)
-        value["param_names"] = [list(group.params) for group in checkpoint.groups]
+        if GUESSED not in source.get("notes", ()):  # A reader would take the names for certain.
+            value["param_names"] = [list(group.params) for group in checkpoint.groups]
     if checkpoint.metadata.get("scheduler") is not None:
         value[keys["scheduler"]] = from_json(checkpoint.metadata["scheduler"], reader)
     more = client_values(reader)

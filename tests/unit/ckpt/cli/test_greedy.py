@@ -88,7 +88,9 @@ def test_a_killed_merge_repeats_only_the_interrupted_trial(runs):
     Path("stop").write_text("kill")
     program = "import sys; from holdfast.ckpt.cli import main; main(sys.argv[1:])"
     assert subprocess.run([sys.executable, "-c", program, *merge()]).returncode == -9
-    assert main(merge(sources="fedcba")) == 0
+    assert main(merge(sources="fedcba")) == 2, "score.py may have changed"
+    assert not Path("my $oup").exists()
+    assert main(merge("--resume", sources="fedcba")) == 0
     assert_is_the_plain_soup(runs)
     assert Path("calls").read_text() == "x" * (10 + 1)
 
@@ -100,7 +102,7 @@ def test_a_failed_command_ends_the_merge_and_only_a_changed_source_is_scored_aga
     assert not Path("my $oup").exists()
     runs["e"] = torch.tensor([-1.0, 3.0, 0.0])
     torch.save({NAME: runs["e"]}, "e")
-    assert main(merge()) == 0
+    assert main(merge("--resume")) == 0
     assert_is_the_plain_soup(runs)
     assert Path("calls").read_text() == "x" * (10 + 2)
 

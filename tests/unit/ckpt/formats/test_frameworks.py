@@ -141,7 +141,9 @@ def test_step_and_metrics_of_a_trainer_checkpoint_are_in_the_metadata(runs):
 
 def test_a_trainer_checkpoint_reshards_with_each_moment_at_its_parameter_and_comes_back(runs, tmp_path):
     trainer, source, _ = runs("llama")
-    assert ckpt("reshard", source, tmp_path / "fsdp", "--to", "fsdp2:dp=2", "--no-sync") == 0
+    assert (
+        ckpt("reshard", source, tmp_path / "fsdp", "--to", "fsdp2:dp=2", "--no-sync", "--param-names=model-order") == 0
+    )
     assert_same(tensors.load(tmp_path / "fsdp", state="exp_avg"), moments_by_name(trainer, source))
     assert ckpt("convert", tmp_path / "fsdp", tmp_path / "back", "--to", "trainer", "--no-sync") == 0
     assert_same(torch.load(tmp_path / "back" / "optimizer.pt"), torch.load(source / "optimizer.pt"))
@@ -393,7 +395,9 @@ def test_lightning_resumes_from_a_converted_file_with_the_same_losses(two_optimi
     progress = open_any(source).metadata["trainer"]
     assert (progress["train/loss"], progress["step"]) == (expected[1], torch.load(source)["global_step"])
     moments = [state["exp_avg"] for one in torch.load(source)["optimizer_states"] for state in one["state"].values()]
-    assert ckpt("reshard", source, tmp_path / "fsdp", "--to", "fsdp2:dp=2", "--no-sync") == 0
+    assert (
+        ckpt("reshard", source, tmp_path / "fsdp", "--to", "fsdp2:dp=2", "--no-sync", "--param-names=model-order") == 0
+    )
     names = [name for name, _ in module(5).named_parameters()]
     assert_same(tensors.load(tmp_path / "fsdp", state="exp_avg"), dict(zip(names, moments, strict=True)))
 

@@ -76,6 +76,21 @@ def test_a_guess_by_order_is_reported_wherever_states_are_read(capsys: Capture, 
     assert "by their order only" in capsys.readouterr().err
 
 
+@pytest.mark.parametrize("by_way_of", ["holdfast", "torch"])
+def test_a_guess_by_order_is_not_written_under_names(tmp_path: Path, by_way_of: str) -> None:
+    net = square()
+    optimizer = stepped(torch.optim.AdamW([*net.parameters()][::-1]), net)
+    torch.save({"model": net.state_dict(), "optimizer": optimizer.state_dict()}, tmp_path / "a.pt")
+    assert run("convert", tmp_path / "a.pt", tmp_path / "between", "--to", by_way_of) == 0
+    convert = ("convert", tmp_path / "between", tmp_path / "out", "--allow-lossy", "--to")
+    for target in ("fsdp2:dp=2", "deepspeed:zero1,dp=2"):
+        assert run(*convert, target) == 7
+        assert run(*convert, target, "--param-names", "model-order", "--dry-run") == 0
+    (tmp_path / "names").write_text("1.weight 0.weight")
+    assert run(*convert, "fsdp2:dp=2", "--param-names", tmp_path / "names") == 0
+    assert torch.equal(load(tmp_path / "out", state="exp_avg")["0.weight"], optimizer.state[net[0].weight]["exp_avg"])
+
+
 @pytest.mark.parametrize("turned", [False, True])
 def test_unique_shapes_identify_states_in_any_order_and_in_several_groups(tmp_path: Path, turned: bool) -> None:
     net = nn.Linear(3, 2)
