@@ -47,7 +47,8 @@ def agree_on_start(
     schedule = getattr(engine.state.scheduler, "last_epoch", None)
     position = {"step": engine.step, "loss scale": engine.scaler.scale, "position of the schedule": schedule}
     layers: dict[str, Any] = {"names": names, "position": position}
-    layers |= {"outside": engine.outside.essential, "by_hand": engine.adjustments.report(engine.step)}
+    layers["outside"] = [*engine.outside.essential, *engine.state.left_behind]
+    layers["by_hand"] = engine.adjustments.report(engine.step)
     layers |= {"ties": [tie.names for tie in engine.ties], "groups": settings(engine.state.groups())}
     layers["kinds"] = [*engine.kinds().items()] if engine.lossy.allowed else []
     lease.renew(Phase.WAITING)

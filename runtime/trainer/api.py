@@ -582,6 +582,13 @@ class Trainer:
                     "register_step_post_hook(), or change a copy from trainer.state_dict()"
                 )
             )
+        if (shards := self._worker.engine.state.shards) is not None and shards.has_written_placeholder():
+            self._session.refuse(
+                ConfigError(
+                    "the loop has written to a weight that zero=3 or expert_slices keeps in shards, so the change "
+                    "would be lost: do that in the optimizer's register_step_post_hook()"
+                )
+            )
         self._worker.early_end.requested(number)
         self._session.stopping.border()
         started = time.monotonic()

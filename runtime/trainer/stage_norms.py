@@ -1,13 +1,18 @@
 """Refuses a step hook that changes gradients by a norm over the model, which would cover only one pipeline stage.
 
 The hook's operations show from which layers' gradients each tensor is computed. A hook may read any gradient, and may
-change one by those of a part of its stage, as clipping by value, by parameter or by block does. Where a
-Python number comes from does not show, so scaling by one gets only a warning.
+change one by those of a part of its stage, as clipping by value, by parameter or by block does.
+
+Where a Python number comes from does not show. One counts as a norm if the hook has read numbers from the entire stage,
+scales the entire stage by it, and it is no simple fraction such as 1 / 3.
 """
 
 import functools
 import logging
+import math
+from collections import defaultdict
 from collections.abc import Sequence
+from fractions import Fraction
 from typing import Any, Final
 
 import torch
@@ -19,6 +24,7 @@ from .layers.state import ModelState
 
 log = logging.getLogger(__name__)
 _OTHER_STAGE: Final = -1
+_SIMPLE_DENOMINATOR: Final = 1 << 16
 _SCALING: Final = ("mul", "div")
 _IN_PLACE_OPERATORS: Final = ("__imul__", "__idiv__", "__itruediv__")
 
@@ -33,6 +39,8 @@ class GradientSources:
         """By the address of a tensor, because gradients share their storage."""
         self._gradients: set[int] = set()
         self._of_numbers: set[int] = set()
+        self._scaled: defaultdict[float, set[int]] = defaultdict(set)
+        """The layers whose gradients each number has scaled."""
 
     def note(self, name: str, args: Sequence[Any], result: Any) -> None:
         """Call after an operation, without a function mode. Raises ConfigError."""
@@ -58,9 +66,9 @@ class GradientSources:
         if type(result) is float:
             self._of_numbers |= sources
         is_gradient = not self._gradients.isdisjoint(_addresses(args[:1]))
-        is_scaled = is_gradient and any(word in name for word in _SCALING) and float in map(type, args)
-        if is_scaled and self._spans_stage(self._of_numbers):
-            _warn_of_number()
+        if is_gradient and any(word in name for word in _SCALING) and self._spans_stage(self._of_numbers):
+            for number in (value for value in args if isinstance(value, float)):
+                self._note_scaling(number, self._sources_of(args[:1]))
         is_in_place = name in _IN_PLACE_OPERATORS or (name.endswith("_") and not name.startswith("_"))
         is_in_place |= name == "data" and result is None
         written = _addresses(args[:1]) if is_in_place else []
@@ -68,6 +76,12 @@ class GradientSources:
             self._check(sources)
         for address in (*written, *_addresses(result)):
             self._sources[address] = sources
+
+    def _note_scaling(self, number: float, layers: set[int]) -> None:
+        if math.isfinite(number) and not _is_simple(number):
+            self._scaled[number] |= layers
+            self._check(self._scaled[number])
+        _warn_of_number()
 
     def _sources_of(self, values: Sequence[Any]) -> set[int]:
         return {layer for address in _addresses(values) for layer in self._sources.get(address, ())}
@@ -81,6 +95,11 @@ class GradientSources:
                 "a step hook changes gradients by a norm that covers only its pipeline stage: clip with clip_norm=, "
                 "or use stages=1"
             )
+
+
+def _is_simple(number: float) -> bool:
+    mantissa, _ = math.frexp(number)
+    return math.isclose(Fraction(mantissa).limit_denominator(_SIMPLE_DENOMINATOR), mantissa, rel_tol=1e-14)
 
 
 @functools.cache

@@ -163,6 +163,9 @@ class Worker:
         """Compute and commit the next step. After Fenced or PeerLost, the state is unchanged or marked invalid."""
         engine, session, lease, snapshots = self.engine, self.session, self.session.lease, self.snapshots
         session.check()
+        if engine.state.shards is not None:
+            engine.state.shards.adopt_assigned(snapshots.wait_before_update)
+        engine.state.share_tied_memory()  # The script may have assigned `weight.data`.
         if not self._first:
             self._replicas.step_begins()
         gathered, gradients, seconds = self._compute()

@@ -1,48 +1,101 @@
 """Finds the attributes that a layer's own code carries from one forward pass to the next, such as `self.calls += 1`.
 
-Invariant: the other attributes that such a method assigns count too, because one may describe another.
+Invariant: the other attributes that such a method assigns count too, because one may describe another. A container
+counts if the code changes it and reads it again, so that neither a log nor a cache grows every snapshot.
 """
 
 import dis
 from collections import defaultdict
+from collections.abc import Iterator
 from functools import cache
 from itertools import takewhile
 from types import CodeType, FunctionType
+from typing import Final
 
 from ...base.objects.ownership import Program, assigned_in
+
+_ADDITIONS: Final = frozenset({"append", "appendleft", "extend", "insert"})
+_ITEM_STORES: Final = frozenset({"STORE_SUBSCR", "STORE_SLICE"})
+_LOOKUPS: Final = frozenset({"CONTAINS_OP", "POP_JUMP_IF_NONE", "POP_JUMP_IF_NOT_NONE"})
+_Line = list[dis.Instruction]
 
 
 @cache
 def accumulators_of(kind: type) -> tuple[str, ...]:
     """The names of those attributes in a class of modules."""
     names: set[str] = set()
+    forward = getattr(getattr(kind, "forward", None), "__code__", None)
     for base in filter(Program().defines, kind.__mro__):
         for method in vars(base).values():
             while type(method) is FunctionType:
-                names |= _carried_by(method.__code__)
+                names |= _carried_by(method.__code__, forward)
                 method = vars(method).get("__wrapped__")
     return tuple(sorted(names))
 
 
-def _carried_by(code: CodeType) -> set[str]:
-    if code.co_name == "__init__" or "register_buffer" in code.co_names:  # The latter rebuilds a cache.
-        return set()
-    lines = defaultdict[int | None, list[dis.Instruction]](list)
+def _lines_of(code: CodeType) -> list[_Line]:
+    lines = defaultdict[int | None, _Line](list)
     for instruction in dis.get_instructions(code):
         lines[instruction.line_number].append(instruction)
-    carried = set[str]().union(*map(_updated_in, lines.values()))
-    return carried | assigned_in(code) if carried else carried
+    return list(lines.values())
 
 
-def _updated_in(line: list[dis.Instruction]) -> set[str]:
+def _carried_by(code: CodeType, forward: CodeType | None) -> set[str]:
+    if code.co_name == "__init__" or "register_buffer" in code.co_names:  # The latter rebuilds a cache.
+        return set()
+    lines = _lines_of(code)
+    carried = set[str]().union(*map(_updated_in, lines))
+    if carried:
+        carried |= assigned_in(code)
+    return carried | _containers_in(lines, forward)
+
+
+def _paths_in(line: _Line) -> Iterator[list[dis.Instruction]]:
+    """The instructions of each expression `self.a.b`."""
+    for at, step in enumerate(line):
+        variable = step.argval[-1] if type(step.argval) is tuple and step.argval else step.argval
+        if variable == "self" and (path := list(takewhile(lambda later: later.opname == "LOAD_ATTR", line[at + 1 :]))):
+            yield path
+
+
+def _updated_in(line: _Line) -> set[str]:
     """The attributes that a line computes from themselves, or changes with a method such as `add_()`."""
     read = {step.argval for step in line if step.opname == "LOAD_ATTR"}
     computes = any(step.opname == "BINARY_OP" and step.argrepr != "[]" for step in line)
     updated = {step.argval for step in line if step.opname == "STORE_ATTR" and step.argval in read and computes}
-    for at, step in enumerate(line):
-        variable = step.argval[-1] if type(step.argval) is tuple and step.argval else step.argval
-        if variable == "self":
-            path = [later.argval for later in takewhile(lambda later: later.opname == "LOAD_ATTR", line[at + 1 :])]
-            if len(path) > 1 and path[-1].endswith("_") and path[-1][0] != "_":
-                updated.add(path[0])
+    for path in _paths_in(line):
+        if len(path) > 1 and path[-1].argval.endswith("_") and path[-1].argval[0] != "_":
+            updated.add(path[0].argval)
     return updated
+
+
+def _containers_in(lines: list[_Line], forward: CodeType | None) -> set[str]:
+    """The attributes whose items these lines update, or write for themselves or for `forward` to read."""
+    uses = _uses_in(lines)
+    written = uses["added"] | (uses["stored"] - uses["looked up"])
+    if written and forward is not None:
+        uses["read"] |= _uses_in(_lines_of(forward))["read"]
+    return uses["updated"] | (written & uses["read"])
+
+
+def _uses_in(lines: list[_Line]) -> defaultdict[str, set[str]]:
+    uses = defaultdict[str, set[str]](set)
+    for line in lines:
+        targets = {_column(step) for step in line if step.opname in _ITEM_STORES}
+        paths = list(_paths_in(line))
+        names = [path[0].argval for path in paths]
+        is_augmented = any(step.opname == "BINARY_OP" and step.argrepr.endswith("=") for step in line)
+        for name, path in zip(names, paths, strict=True):
+            if len(path) == 1 and _column(path[0]) in targets:
+                uses["updated" if is_augmented or names.count(name) > 1 else "stored"].add(name)
+            elif len(path) == 2 and path[1].argval in _ADDITIONS:
+                uses["added"].add(name)
+            elif path[-1].argval == "get" or any(step.opname in _LOOKUPS for step in line):
+                uses["looked up"].add(name)
+            else:
+                uses["read"].add(name)
+    return uses
+
+
+def _column(instruction: dis.Instruction) -> int | None:
+    return instruction.positions.col_offset if instruction.positions else None

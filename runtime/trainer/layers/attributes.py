@@ -1,8 +1,10 @@
-"""A layer's extra state: what its get_extra_state() returns, or else the numbers and tensors that it accumulates.
+"""A layer's extra state: what its get_extra_state() returns, or else the values that it accumulates in attributes.
 
 Invariant: a restore leaves an attribute that training has not changed, so a later launch can pass another setting.
 """
 
+import copy
+from collections import Counter, defaultdict, deque
 from collections.abc import Iterable
 from typing import Any, Final
 from weakref import WeakKeyDictionary
@@ -17,6 +19,8 @@ from ...base.state.digest import hash_of, host_bytes
 _ATTRIBUTES: Final = "holdfast_attributes"
 _INITIAL: Final = "holdfast_initial"
 _PLAIN: Final = (type(None), bool, int, float, torch.Tensor)
+_SEQUENCES: Final = (list, deque)
+_MAPPINGS: Final = (dict, defaultdict, Counter)
 _initial: WeakKeyDictionary[nn.Module, dict[str, str]] = WeakKeyDictionary()
 
 
@@ -45,6 +49,10 @@ def has_extra_state(module: nn.Module) -> bool:
 
 def _described(value: Any) -> str:
     """A text that is equal only for equal values."""
+    if type(value) in (list, dict):
+        items = value.items() if type(value) is dict else enumerate(value)
+        parts = {key: _described(item) for key, item in items}
+        return repr(parts) if all(parts.values()) else ""
     if not torch.is_tensor(value):
         return repr(value)
     if value.is_meta or value.is_quantized or value.layout is not torch.strided:
@@ -53,14 +61,33 @@ def _described(value: Any) -> str:
 
 
 def _is_unchanged(value: Any, initial: str | None) -> bool:
-    return bool(initial) and _described(value) == initial
+    return bool(initial) and _described(_stored(value)) == initial
+
+
+def _is_plain(value: Any) -> bool:
+    """A tensor that is still attached to its forward pass is an output."""
+    if type(value) in _MAPPINGS:
+        return {int, str}.issuperset(map(type, value)) and all(map(_is_plain, value.values()))
+    if type(value) in _SEQUENCES:
+        return all(map(_is_plain, value))
+    return type(value) in _PLAIN and not getattr(value, "requires_grad", False)
+
+
+def _stored(value: Any) -> Any:
+    """A container as one of the types that a snapshot has."""
+    if type(value) in _MAPPINGS:
+        return {key: _stored(item) for key, item in value.items()}
+    return [_stored(item) for item in value] if type(value) in _SEQUENCES else value
 
 
 def _attributes_of(module: nn.Module) -> dict[str, Any]:
-    """A tensor that is still attached to its forward pass is an output."""
     values = {name: vars(module).get(name, ...) for name in registry.accumulators(type(module))}
-    plain = {name: value for name, value in values.items() if type(value) in _PLAIN}
-    return {name: value for name, value in plain.items() if not getattr(value, "requires_grad", False)}
+    return {name: _stored(value) for name, value in values.items() if _is_plain(value)}
+
+
+def copied_attributes(module: nn.Module) -> dict[str, Any]:
+    """All of a module's attributes, with copies of those that it accumulates."""
+    return vars(module) | {name: copy.deepcopy(vars(module)[name]) for name in _attributes_of(module)}
 
 
 def extra_state_of(module: nn.Module) -> Any:
@@ -89,9 +116,31 @@ def load_extra_state(module: nn.Module, state: Any) -> None:
         there = vars(module).get(name)
         if _is_unchanged(value, theirs.get(name)) and _is_unchanged(there, ours.get(name)):
             continue
-        if not torch.is_tensor(value):
-            vars(module)[name] = value
-        elif torch.is_tensor(there) and (there.shape, there.dtype) == (value.shape, value.dtype):
+        if (
+            torch.is_tensor(value)
+            and torch.is_tensor(there)
+            and (there.shape, there.dtype) == (value.shape, value.dtype)
+        ):
             there.copy_(value)  # A counter or a CUDA graph may refer to it.
         else:
-            vars(module)[name] = value.to(next(module.parameters(), value).device, copy=True)
+            vars(module)[name] = _loaded(value, there, module)
+
+
+def _loaded(value: Any, there: Any, module: nn.Module) -> Any:
+    """Copy a stored value. The container that is `there` is refilled, so it keeps its type and its bound."""
+    if torch.is_tensor(value):
+        return value.to(next(module.parameters(), value).device, copy=True)
+    if type(value) is list:
+        earlier = dict(enumerate(there)) if type(there) in _SEQUENCES else {}
+        items = [_loaded(item, earlier.get(at), module) for at, item in enumerate(value)]
+        sequence = there if type(there) in _SEQUENCES else []
+        sequence.clear()
+        sequence.extend(items)
+        return sequence
+    if type(value) is dict:
+        mapping = there if type(there) in _MAPPINGS else {}
+        entries = {key: _loaded(item, mapping.get(key), module) for key, item in value.items()}
+        mapping.clear()
+        mapping.update(entries)
+        return mapping
+    return value

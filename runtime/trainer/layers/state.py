@@ -5,7 +5,6 @@ same weights as in any other layout. Optimizer state is read and written per par
 """
 
 import hashlib
-import logging
 import math
 import zlib
 from collections import defaultdict
@@ -51,8 +50,6 @@ from ..parameters.slicing import slicing_of
 from . import masters
 from .attributes import declares_state, extra_state_of, has_extra_state, load_extra_state, real_module
 from .optimizers import MakeOptimizer, Names, make_optimizer, make_scheduler, members_of, parameters_of
-
-log = logging.getLogger(__name__)
 
 _COUNTED_FOR: Final = "parameters"
 LayerSpec = nn.Module | Callable[[], nn.Module]
@@ -192,6 +189,8 @@ class ModelState:
         """The parameters that have had optimizer state from the start, each with its values other than tensors."""
         self._counters = Counters(members_of(self.optimizer))
         self._counter_histories = Histories()
+        self.left_behind: list[str] = []
+        """What the last load could not move to this layout."""
         self.histories: defaultdict[str, Histories] = defaultdict(Histories)
         self.user = dict(user)
         for name, value in self.user.items():
@@ -531,6 +530,7 @@ class ModelState:
 
     def _load_counters(self, saved: Mapping[str, Mapping[str, Any]]) -> None:
         """A list with a number for each parameter does not apply to an optimizer of other parameters."""
+        self.left_behind = []
         theirs = saved.get(_COUNTED_FOR)
         if theirs is None or theirs == self._optimized():
             self._counters.load(saved)
@@ -539,7 +539,7 @@ class ModelState:
         for place, table in saved.items():
             for name, value in table.items():
                 if type(value) is list and len(value) == theirs["count"]:
-                    log.warning("the optimizer's list %s starts over in this layout: keep it in optimizer.state", name)
+                    self.left_behind.append(f"the optimizer's list {name} for this layout (keep it in optimizer.state)")
                 else:
                     usable[place][name] = value
         self._counters.load(usable)

@@ -3,8 +3,6 @@
 A counter is a buffer or tensor attribute that the traced forward pass adds to in place, and does not otherwise read.
 Another step may still read or reset it. Invariant: a forward pass sees the counter's real value, and the other ranks'
 increments are added only after the passes.
-
-A block that is recomputed in the backward pass adds twice.
 """
 
 from collections.abc import Callable, Iterator, Sequence

@@ -1,6 +1,9 @@
-"""Activation checkpointing of one block, whose recomputation sees the seed and the attributes of its forward."""
+"""Activation checkpointing of one block, whose recomputation sees the seed and the attributes of its forward.
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+Invariant: `checkpoint_activations` changes no result. The model's own checkpoint updates buffers twice, as in PyTorch.
+"""
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import Any
@@ -10,10 +13,17 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 from ...base.torch_compat import checkpoint_region, saving_through
+from ..layers.attributes import copied_attributes
+from .partial_forward import version
 
 
 def with_recomputation(
-    forward: Callable[..., Any], modules: Sequence[nn.Module], seed: Callable[[], None], *, wanted: bool
+    forward: Callable[..., Any],
+    modules: Sequence[nn.Module],
+    seed: Callable[[], None],
+    counters: Callable[[], Mapping[str, torch.Tensor]],
+    *,
+    wanted: bool,
 ) -> Callable[..., Any]:
     """Wrap the `forward` of a block of these `modules` in a checkpoint, if that is `wanted` or the model has one."""
     # The model's own activation checkpoint would recompute the block without seeding it. The block therefore gets a
@@ -22,7 +32,7 @@ def with_recomputation(
 
     def recomputed(*given: Any, **named: Any) -> Any:
         same_again = partial(_seeded, partial(forward, **named), seed)
-        contexts = partial(_recomputation_contexts, modules)
+        contexts = partial(recomputation_contexts, modules, counters, keeps_buffers=not nested)
         with saving_through(torch.Tensor.detach, _unchanged) if nested else nullcontext():
             return checkpoint(same_again, *given, use_reentrant=False, preserve_rng_state=False, context_fn=contexts)
 
@@ -34,20 +44,45 @@ def _seeded(forward: Callable[..., Any], seed: Callable[[], None], *args: Any) -
     return forward(*args)
 
 
-def _recomputation_contexts(modules: Sequence[nn.Module]) -> tuple[Any, Any]:
+def recomputation_contexts(
+    modules: Sequence[nn.Module],
+    counters: Callable[[], Mapping[str, torch.Tensor]] = dict,
+    *,
+    keeps_buffers: bool = True,
+) -> tuple[Any, Any]:
     """Give a recomputation the module attributes of its original forward, which later microbatches may have changed."""
-    seen = [dict(vars(module)) for module in modules]
+    seen = [copied_attributes(module) for module in modules]
 
     @contextmanager
     def as_in_forward() -> Iterator[None]:
         now = [dict(vars(module)) for module in modules]
-        try:
-            _set_attributes(modules, seen)
-            yield
-        finally:
-            _set_attributes(modules, now)
+        with _buffers_unchanged(modules, counters().values()) if keeps_buffers else nullcontext():
+            try:
+                _set_attributes(modules, seen)
+                yield
+            finally:
+                _set_attributes(modules, now)
 
     return nullcontext(), as_in_forward()
+
+
+@contextmanager
+def _buffers_unchanged(modules: Sequence[nn.Module], counters: Iterable[torch.Tensor]) -> Iterator[None]:
+    """Take back the changes of buffers and counters. Batch norm updates its statistics without a new version."""
+    tables = [(module, dict(module._buffers)) for module in modules if module._buffers]
+    unversioned = dict.fromkeys(counters, False)
+    for module, buffers in tables:
+        plain = (buffer for buffer in buffers.values() if type(buffer) is torch.Tensor)
+        unversioned |= dict.fromkeys(plain, "track_running_stats" in vars(module))
+    before = [(tensor, version(tensor), tensor.detach().clone()) for tensor in unversioned]
+    try:
+        yield
+    finally:
+        for module, buffers in tables:
+            module._buffers.update(buffers)
+        for tensor, old_version, value in before:
+            if (unversioned[tensor] or version(tensor) != old_version) and tensor.shape == value.shape:
+                tensor.data.copy_(value)
 
 
 def _set_attributes(modules: Sequence[nn.Module], attributes: Sequence[Mapping[str, Any]]) -> None:

@@ -320,7 +320,10 @@ class StageForward(Recording):
         return result
 
     def _recomputable(self, path: str, seed: Callable[[], None]) -> Callable[..., Any]:
-        return with_recomputation(self._forwards[path], self.parts.inner[path], seed, wanted=self.span.recompute)
+        modules = self.parts.inner[path]
+        return with_recomputation(
+            self._forwards[path], modules, seed, self._counters.tensors, wanted=self.span.recompute
+        )
 
     def _reach(self, name: str) -> None:
         """Skip to the layer that has a weight, unless that is the current or an earlier one."""

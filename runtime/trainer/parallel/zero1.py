@@ -90,6 +90,8 @@ class Shards:
                 data = weights[key].new_empty(stop - start) if is_absent(weights[key]) else self.shard(key)
                 self.own[key] = nn.Parameter(data, weights[key].requires_grad)
         self._layers = self._layers_of(key for key in self.gathered if weights[key].requires_grad) if stage < 3 else []
+        trained = (weights[key] for key in self.gathered if weights[key].requires_grad and stage < 3)
+        self._memory = {weight: weight.data for weight in trained}
 
     def slice_owners(self, key: Key) -> list[int]:
         """The rank that has each slice of a routed weight."""
@@ -101,6 +103,21 @@ class Shards:
         """This rank's elements of a weight."""
         weight = self.weights[key]
         return self.own[key].detach() if is_absent(weight) else weight.detach().view(-1)[slice(*self._own[key])]
+
+    def adopt_assigned(self, before_writing: Callable[[], object]) -> None:
+        """Move values that the script has assigned to `weight.data` into the memory that the shards view."""
+        assigned = [weight for weight, memory in self._memory.items() if weight.data_ptr() != memory.data_ptr()]
+        if assigned:
+            before_writing()
+        for weight in assigned:
+            weight.data = self._memory[weight].copy_(weight.data)
+
+    def has_written_placeholder(self) -> bool:
+        """Whether the script has given values to a weight that has no memory between steps."""
+        absent = [weight.data for weight in self.weights.values() if is_absent(weight) and weight.is_floating_point()]
+        if any(weight.untyped_storage().nbytes() > weight.itemsize for weight in absent):
+            return True
+        return bool(absent) and not torch.stack([weight.as_strided((), ()) for weight in absent]).isnan().all()
 
     def _layers_of(self, keys: Iterable[Key]) -> list[_Layer]:
         found = []

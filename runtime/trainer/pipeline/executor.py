@@ -41,6 +41,7 @@ from ..model.experts.exchange import TokenExchange
 from ..model.experts.model import RoutedModel
 from ..model.experts.owner import ExpertOwner
 from ..model.loss_terms import StepTargets, count_targets
+from ..model.recomputation import recomputation_contexts
 from ..model.split import SplitModel
 from ..model.stage import StageSpan
 from ..model.target_counts import TargetCount, count_labels
@@ -573,7 +574,10 @@ class _Run:
         hooks = RemovableHandle.next_id
         try:
             if x._numerics.checkpoint_activations and self.train:
-                outputs = checkpoint(seeded, *inputs, use_reentrant=False, preserve_rng_state=False)
+                contexts = partial(recomputation_contexts, list(module.modules()))
+                outputs = checkpoint(
+                    seeded, *inputs, use_reentrant=False, preserve_rng_state=False, context_fn=contexts
+                )
             else:
                 outputs = seeded(*inputs)
         except (RuntimeError, ValueError, IndexError, TypeError) as error:

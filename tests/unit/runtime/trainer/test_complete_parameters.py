@@ -324,6 +324,18 @@ def clip_by_hand(parameters, limit):
         gradient.data *= (limit / total).clamp(max=1)
 
 
+def clip_by_a_number(parameters, limit):
+    gradients = [parameter.grad for parameter in parameters if parameter.grad is not None]
+    total = sum(gradient.norm().item() ** 2 for gradient in gradients) ** 0.5
+    for gradient in gradients:
+        gradient.mul_(min(1.0, limit / total))
+
+
+def scale_by_a_constant(parameters, limit):
+    for gradient in (parameter.grad for parameter in parameters if parameter.grad is not None):
+        gradient.mul_(limit / 3)
+
+
 def clip_each_by_a_number(parameters, limit):
     for gradient in (parameter.grad for parameter in parameters if parameter.grad is not None):
         gradient.div_(max(1.0, gradient.norm().item() / limit))
@@ -349,21 +361,21 @@ def clipping_job(ranks, layout, clip, parameters):
 
 @pytest.mark.parametrize("parameters", [own_parameters, lambda model, _: model.parameters()])
 @pytest.mark.parametrize(
-    "clip", [nn.utils.clip_grad_norm_, partial(nn.utils.clip_grad_norm_, foreach=True), clip_by_hand]
+    "clip", [nn.utils.clip_grad_norm_, partial(nn.utils.clip_grad_norm_, foreach=True), clip_by_hand, clip_by_a_number]
 )
 def test_a_hook_that_clips_by_the_norm_of_its_stage_is_refused(clip, parameters):
     with pytest.raises(ConfigError, match="clip with clip_norm="):
         clipping_job(*LAYOUTS["PP2"], clip, parameters).train(1)
 
 
-@pytest.mark.parametrize("clip", [clip_each, clip_each_by_a_number])
+@pytest.mark.parametrize("clip", [clip_each, clip_each_by_a_number, scale_by_a_constant])
 def test_a_hook_may_log_the_norm_and_clip_each_parameter_in_a_pipeline(clip, caplog):
     stage_norms._warn_of_number.cache_clear()
     jobs = [clipping_job(*layout, clip, lambda model, _: model.parameters()) for layout in ((1, {}), LAYOUTS["PP2"])]
     for job in jobs:
         job.train(STEPS)
     assert differences(*map(state_of, jobs)) == []
-    assert ("scales gradients by a number" in caplog.text) == (clip is clip_each_by_a_number)
+    assert ("scales gradients by a number" in caplog.text) == (clip is not clip_each)
 
 
 def test_a_hook_that_combines_stages_is_refused():

@@ -298,3 +298,16 @@ def test_changes_that_a_replacement_would_miss_are_rejected(change: Any, behind:
 
     with pytest.raises(ConfigError, match=message):
         train()
+
+
+@pytest.mark.parametrize(
+    "write", [lambda weight: weight.data[0].zero_(), lambda weight: setattr(weight, "data", weight.data * 0.9)]
+)
+def test_a_write_that_zero_3_would_lose_is_rejected(write: Any) -> None:
+    layer = nn.Linear(DIM, CLASSES)
+    given: dict[str, Any] = {"loss": functional.cross_entropy, "data": Samples(DIM), "optimizer": rates}
+    steps = Trainer(layers=[layer], microbatch_size=2, microbatches=1, zero=3, **given).steps(until=2)
+    next(steps).run()
+    write(layer.weight)
+    with pytest.raises(ConfigError, match="the change would be lost"):
+        next(steps).run()

@@ -17,7 +17,7 @@ from holdfast.runtime.base.state.inspection import living
 from holdfast.runtime.trainer.layers import attributes
 from holdfast.runtime.trainer.layers.tied_weights import find_ties, join_ties, reject_hidden_ties, separate
 
-from support.threaded_job import ThreadedJob
+from support.threaded_job import ThreadedJob, assert_equal
 
 pytestmark = pytest.mark.job
 
@@ -471,7 +471,7 @@ def test_a_modules_extra_state_is_restored(lost: int) -> None:
 
 
 class Centered(nn.Module):
-    """Keeps a count, a running mean and a flag in plain attributes."""
+    """Keeps counts, a running mean and recent values in plain attributes."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -479,13 +479,20 @@ class Centered(nn.Module):
         self.calls = 0
         self.mean = None
         self.total = torch.zeros(())
+        self.queue: deque[torch.Tensor] = deque(maxlen=6)
+        self.ring = [0.0] * 7
+        self.counts = {"rows": 0}
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         mean = x.detach().mean((0, 1))
         self.calls += 1
         self.mean = mean if self.mean is None else 0.9 * self.mean + 0.1 * mean
         self.total.add_(mean.sum())
-        return self.linear(x - self.mean + self.total / 100) * 0.99**self.calls
+        self.queue.append(mean)
+        self.ring[self.calls % 7] = mean.sum().item()
+        self.counts["rows"] += len(x)
+        recent = (sum(self.queue) + sum(self.ring)) / self.counts["rows"]
+        return self.linear(x - self.mean + self.total / 100 + recent) * 0.99**self.calls
 
 
 class SlowingDown(torch.optim.SGD):
@@ -516,6 +523,53 @@ def test_what_layers_and_optimizers_accumulate_in_attributes_is_restored(
     assert not any(restored.lost for restored in broken.restored.values())
 
 
+def test_neither_a_log_nor_a_cache_is_a_layers_state() -> None:
+    class Logging(nn.Module):
+        def forward(self, x: torch.Tensor) -> torch.Tensor:
+            self.means.append(x.mean().item())
+            if len(x) not in self.masks:
+                self.masks[len(x)] = torch.full([len(x)], -math.inf)
+            return x + self.masks[len(x)]
+
+    assert not attributes.has_extra_state(Logging())
+
+
+def test_recomputing_activations_changes_no_state() -> None:
+    layers = [nn.Embedding(WORDS, DIM), nn.Sequential(Centered(), nn.BatchNorm1d(5)), nn.Linear(DIM, WORDS)]
+    stored, recomputed = (threaded(layers, {}, checkpoint_activations=wanted) for wanted in (False, True))
+    stored.train(2)
+    recomputed.train(2)
+    assert_equal(recomputed, stored)
+
+
+def test_a_post_accumulate_hook_sees_every_use_of_a_tied_weight() -> None:
+    ranks = threaded(models()["a weight in three layers"], {}, optimizer=lambda p: torch.optim.SGD(p, lr=0.1))
+    (engine,) = ranks.engines
+    weight = engine.state.weights[0, "weight"]
+    before = weight.detach().clone()
+
+    def mask(parameter: torch.Tensor) -> None:
+        parameter.grad[:5] = 0
+
+    weight.register_post_accumulate_grad_hook(mask)
+    engine.adjustments.record_for(1)
+    ranks.train(1)
+    assert (weight == before).all(1).tolist() == [True] * 5 + [False] * (WORDS - 5)
+
+
+@pytest.mark.parametrize("layout", [{}, {"stages": 1, "replicas": 2, "zero": 1}])
+def test_assigning_a_weights_data_equals_writing_to_it(layout: dict[str, Any]) -> None:
+    written, assigned = (threaded(models()["a weight in three layers"], layout) for _ in range(2))
+    for step in (1, 2, 3):
+        for ranks in (written, assigned):
+            ranks.train(step)
+        for engine in written.engines:
+            engine.state.weights[0, "weight"].data.mul_(0.5)
+        for engine in assigned.engines:
+            engine.state.weights[0, "weight"].data = engine.state.weights[0, "weight"].data * 0.5
+    assert assigned.losses == written.losses
+
+
 class Scaling(torch.optim.SGD):
     def __init__(self, parameters: Any) -> None:
         super().__init__(parameters, lr=0.1)
@@ -525,7 +579,8 @@ class Scaling(torch.optim.SGD):
 
 def test_an_optimizers_number_for_each_weight_does_not_move_to_other_weights() -> None:
     layers = [nn.Embedding(WORDS, DIM), block(), nn.Linear(DIM, WORDS)]
-    first, last = (engine.state for engine in threaded(layers, {"stages": 2}, optimizer=Scaling).engines)
+    ranks = threaded(layers, {"stages": 2}, keep_every=1, optimizer=Scaling)
+    first, last = (engine.state for engine in ranks.engines)
     first.optimizer.scales = [0.5] * len(first.parameters)
     first.optimizer.rates = [0.1] * 50
     counters = first.metadata()["counters"]
@@ -533,6 +588,9 @@ def test_an_optimizers_number_for_each_weight_does_not_move_to_other_weights() -
         state._load_counters(counters)
     assert first.optimizer.scales == [0.5] * len(first.parameters)
     assert (last.optimizer.scales, last.optimizer.rates) == ([], [0.1] * 50)
+    ranks.train(3, ["rank=0,step=2,at=backward"])
+    with pytest.raises(JobFailed, match="the optimizer's list scales for this layout"):
+        ranks.recover()
 
 
 def test_a_restore_leaves_the_attributes_that_training_has_not_changed() -> None:
