@@ -3,8 +3,8 @@
 The hook's operations show from which layers' gradients each tensor is computed. A hook may read any gradient, and may
 change one by those of a part of its stage, as clipping by value, by parameter or by block does.
 
-Where a Python number comes from does not show. One counts as a norm if the hook has read numbers from the entire stage,
-scales the entire stage by it, and it is no simple fraction such as 1 / 3.
+Where a Python number comes from does not show. A hook that scales the entire stage by one is refused if that number is
+the ratio of a round limit and a norm of the numbers that the hook has read. Otherwise it gets only a warning.
 """
 
 import functools
@@ -24,7 +24,7 @@ from .layers.state import ModelState
 
 log = logging.getLogger(__name__)
 _OTHER_STAGE: Final = -1
-_SIMPLE_DENOMINATOR: Final = 1 << 16
+_EPSILONS: Final = (0.0, 1e-6, 1e-8)
 _SCALING: Final = ("mul", "div")
 _IN_PLACE_OPERATORS: Final = ("__imul__", "__idiv__", "__itruediv__")
 
@@ -38,6 +38,7 @@ class GradientSources:
         self._sources: dict[int, set[int]] = {}
         """By the address of a tensor, because gradients share their storage."""
         self._gradients: set[int] = set()
+        self._numbers: list[float] = []
         self._of_numbers: set[int] = set()
         self._scaled: defaultdict[float, set[int]] = defaultdict(set)
         """The layers whose gradients each number has scaled."""
@@ -64,6 +65,7 @@ class GradientSources:
     def _note_computation(self, name: str, args: Sequence[Any], result: Any) -> None:
         sources = self._sources_of(args)
         if type(result) is float:
+            self._numbers += [abs(result)] if sources else []
             self._of_numbers |= sources
         is_gradient = not self._gradients.isdisjoint(_addresses(args[:1]))
         if is_gradient and any(word in name for word in _SCALING) and self._spans_stage(self._of_numbers):
@@ -78,8 +80,8 @@ class GradientSources:
             self._sources[address] = sources
 
     def _note_scaling(self, number: float, layers: set[int]) -> None:
-        if math.isfinite(number) and not _is_simple(number):
-            self._scaled[number] |= layers
+        self._scaled[number] |= layers
+        if self._spans_stage(self._scaled[number]) and _is_clipping_factor(number, self._numbers):
             self._check(self._scaled[number])
         _warn_of_number()
 
@@ -97,9 +99,14 @@ class GradientSources:
             )
 
 
-def _is_simple(number: float) -> bool:
-    mantissa, _ = math.frexp(number)
-    return math.isclose(Fraction(mantissa).limit_denominator(_SIMPLE_DENOMINATOR), mantissa, rel_tol=1e-14)
+def _is_clipping_factor(number: float, read: Sequence[float]) -> bool:
+    """A simple fraction such as 1 / 3 is a constant, even if it happens to fit a norm of low precision."""
+    if not math.isfinite(number) or math.isclose(Fraction(number).limit_denominator(1 << 16), number, rel_tol=1e-13):
+        return False
+    norms = (math.hypot(*read), math.sqrt(sum(read)), sum(read), max(read), read[-1])
+    totals = [norm + epsilon for norm in norms for epsilon in _EPSILONS if 0 < norm < math.inf]
+    limits = [limit for total in totals for limit in (total * number, total / number)]
+    return any(math.isclose(float(f"{limit:.4g}"), limit, rel_tol=1e-13) for limit in limits)
 
 
 @functools.cache

@@ -145,7 +145,7 @@ def found_in(path: Path) -> tuple[set[Bits], set[Any]]:
 
 def convert(capsys: Capture, source: Path, out: Path, to: str) -> str:
     """Convert, and return the reported omissions and dtype changes. Losses must require --allow-lossy."""
-    words = ["convert", str(source), str(out), "--to", to, "--no-sync", "--json"]
+    words = ["convert", str(source), str(out), "--to", to, "--no-sync", "--json", "--param-names=model-order"]
     code = main(words)
     said = capsys.readouterr()
     if code == 7:

@@ -1,6 +1,7 @@
 """Optimizers, their hooks and schedulers see complete parameters in every layout. The ranks are threads."""
 
 import copy
+import math
 from collections import defaultdict
 from functools import cache, partial
 
@@ -333,7 +334,8 @@ def clip_by_a_number(parameters, limit):
 
 def scale_by_a_constant(parameters, limit):
     for gradient in (parameter.grad for parameter in parameters if parameter.grad is not None):
-        gradient.mul_(limit / 3)
+        assert math.isfinite(gradient.norm().item())
+        gradient.mul_(limit**0.5)
 
 
 def clip_each_by_a_number(parameters, limit):
