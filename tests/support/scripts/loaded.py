@@ -62,8 +62,10 @@ def trainer_steps(until):
             os.kill(os.getpid(), signal.SIGKILL)
 
 
-steps = list((protected_steps if sys.argv[1] == "protect" else trainer_steps)(int(sys.argv[2])))
+for step in (protected_steps if sys.argv[1] == "protect" else trainer_steps)(int(sys.argv[2])):
+    os.environ.setdefault("FIRST_STEP", str(step))  # That of this process. A variable would be restored.
+first_step = int(os.environ.get("FIRST_STEP", "0"))
 found = {"modules": list(sys.modules), "patched": list(patched()), "had Trainer": HAD_TRAINER}
 sources = [module.__file__ for name, module in sys.modules.items() if name.startswith("holdfast")]
 found["lines"] = sum(Path(source).read_text().count("\n") for source in sources)
-Path(f"rank-{RANK}-{INCARNATION}.json").write_text(json.dumps({**found, "first step": min(steps, default=0)}))
+Path(f"rank-{RANK}-{INCARNATION}.json").write_text(json.dumps({**found, "first step": first_step}))

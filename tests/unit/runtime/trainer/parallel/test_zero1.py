@@ -425,6 +425,9 @@ class Broken:
     stale = False
     apart = frozenset()
 
+    def adopt_assigned(self, before_writing: Any) -> None:
+        pass
+
     def part(self, key: Any, gradient: Any) -> Any:
         return gradient
 
