@@ -35,7 +35,8 @@ from support.pacing import report_no_timings
 from support.scripts.gates import await_saved
 
 DIM, WORDS, CONTEXT = 16, 32, 4
-AWAIT_S = 60.0
+AWAIT_S = 300.0
+"""A rank that joins may start as a fresh interpreter, which imports for over a minute on a busy machine."""
 SLOW_S = 0.02
 SHARED = Path(os.environ.get("ELASTIC_SHARED", "."))
 """A folder that all hosts see."""
