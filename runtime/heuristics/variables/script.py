@@ -236,12 +236,12 @@ class ScriptVariables(Variables):
                 live |= liveness.live_at(code, frame.f_lasti)
                 self._needed[label] = liveness.live_at(code, frame.f_lasti, skips_loops=False)
             unnamed = variables[label].keys() - {*code.co_names, *code.co_varnames}  # Other code reads and sets these.
-            self._live[label] = live.union(name for name in unnamed if not str(name).startswith("__")) - counters
+            self._live[label] = frozenset(filter(_is_variable, live | unnamed)) - counters
             is_new = label not in self._roots
             root = self._roots.setdefault(label, Node(None, Kind.OBJECT, (label,)))
             for name, value in variables[label].items() if is_new or not self._is_past_setup else ():
                 is_unseen = root.first.get(name, root) is not value and name not in root.replaced
-                if is_unseen and type(name) is str and not name.startswith("__"):
+                if is_unseen and _is_variable(name):
                     baseline.follow(root, name, value)
             self._flags.watch(frame, {name: value for name, value in root.first.items() if type(value) is bool})
         if _MODULES not in self._roots:
@@ -272,7 +272,7 @@ class ScriptVariables(Variables):
             carried = (self._carried or {}).get(label, ())
             for name, value in (root.value or {}).items() if label != _MODULES else ():
                 is_new = root.first.get(name, root) is not value or name in root.replaced
-                if is_new and name not in carried and type(name) is str and not name.startswith("__"):
+                if is_new and name not in carried and _is_variable(name):
                     self._context.baseline.follow(root, name, value)
                     if name in self._live[label]:
                         self._context.baseline.count_as_changed(root, name, bytes_max)
@@ -415,6 +415,11 @@ class ScriptVariables(Variables):
             if name not in root.first:  # Code that needs such a variable raises an error.
                 found.values.clear()
             losses.add(found, partial(_shown_in, label))
+
+
+def _is_variable(name: object) -> bool:
+    """Names such as `__file__` and `__getattr__` describe a module."""
+    return type(name) is str and not (name.startswith("__") and name.endswith("__"))
 
 
 def _name(key: str) -> str:
