@@ -66,11 +66,11 @@ DATASETS: Final = Library(
 _RUNTIME: Final = "deepspeed.runtime"
 _SCALE: Final = "self.cur_scale self.cur_iter self.last_overflow_iter"
 _FP16: Final = "self.loss_scale_config>=0.19 self.fp16_groups"
-_ZERO: Final = "self.loss_scaler self.overflow self.torch_autocast_gradscaler>=0.18"
+_ZERO: Final = "self.loss_scaler self.overflow self.torch_autocast_gradscaler"
 
 DEEPSPEED: Final = Library(
     "deepspeed",
-    "0.16",
+    "0.18",
     "0.20",
     (
         Use((LAUNCH_COMMAND,), "deepspeed.launcher.runner", "main parse_args fetch_hostfile"),
@@ -79,7 +79,7 @@ DEEPSPEED: Final = Library(
             Use(_LOOP, f"{_RUNTIME}.{owner}", names)
             for owner, names in {
                 "engine:DeepSpeedEngine": (
-                    "_take_model_step _backward_prologue>=0.17 self._config self._step_applied self._global_grad_norm "
+                    "_take_model_step _backward_prologue self._config self._step_applied self._global_grad_norm "
                     "self.global_steps self.global_samples self.micro_steps self.skipped_steps self.basic_optimizer "
                     "self.torch_autocast_z0_gradscaler>=0.19"
                 ),

@@ -76,8 +76,7 @@ class DeepSpeedState(MasteredState):
     def hook_updates(self, wait: Callable[[], None]) -> list[RemovableHandle]:
         """See ScriptState. An update that overflows never reaches the inner optimizer, but changes the loss scale."""
         note = partial(setattr, self._progress, "accumulating")
-        backward = "_backward_prologue" if hasattr(self._engine, "_backward_prologue") else "backward"  # early in 0.16
-        call_before(self._engine, backward, partial(note, True))
+        call_before(self._engine, "_backward_prologue", partial(note, True))
         call_before(self._engine, "_take_model_step", partial(note, False))
         return [call_before(self._engine, "_take_model_step", wait)]
 
