@@ -288,7 +288,7 @@ _FRAMEWORKS: Final = (
     ),
     Patch(
         "runtime/protect/state/forms/deepspeed/state.py",
-        "DeepSpeedEngine.backward DeepSpeedEngine._backward_prologue DeepSpeedEngine._take_model_step",
+        "DeepSpeedEngine._backward_prologue DeepSpeedEngine._take_model_step",
         "Wait for the snapshot before an update, and notice accumulated gradients.",
         "interop/test_recovery.py",
     ),
