@@ -24,7 +24,7 @@ from .rendezvous.admission import Admission
 from .rendezvous.bootstrap import Bootstrap, own_address, running
 from .rendezvous.store_deadlines import join_timeout_s
 from .run_context import LocalRun
-from .torch_compat import SIGNALS, has_virtual_local_rank, numa_options
+from .torch_compat import SIGNALS, numa_options
 
 POLL_S: Final = 0.1
 WAIT_S: Final = 1.0
@@ -153,5 +153,5 @@ def _template(
         error_file=os.path.join(arguments.log_dir, "spare", "0", "error.json"),
         python=python,
         numa_options=numa_options(config),
-        virtual_local_rank=has_virtual_local_rank(config),
+        virtual_local_rank=config.virtual_local_rank,
     )

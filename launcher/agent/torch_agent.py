@@ -177,7 +177,7 @@ class HoldfastAgent(LocalElasticAgent):
             error_file=context.error_files[local_rank],
             python=python_argv(context.entrypoint, arguments),
             numa_options=torch_compat.numa_options(self.get_worker_group().spec),
-            virtual_local_rank=torch_compat.has_virtual_local_rank(self.get_worker_group().spec),
+            virtual_local_rank=self.get_worker_group().spec.virtual_local_rank,
         )
 
     def _monitor_workers(self, worker_group: WorkerGroup) -> RunResult:

@@ -27,9 +27,6 @@ _RENDEZVOUS: Final = "torch.distributed.elastic.rendezvous"
 _NUMA: Final = "torch.numa.binding"
 SIGNALS: Final = "TORCHELASTIC_SIGNALS_TO_HANDLE"
 NEWER_OPTIONS: Final = {
-    "--duplicate-stderr-filters": "2.10",
-    "--duplicate-stdout-filters": "2.10",
-    "--virtual-local-rank": "2.10",
     "--shutdown-timeout": "2.12",
     "--exit-barrier-timeout": "2.16",
     "--log-line-prefix-template": "2.14",
@@ -38,16 +35,10 @@ NEWER_OPTIONS: Final = {
 """The options that torchrun has gained since the oldest supported release, and the release that added each."""
 
 
-def add_missing_options(parser: argparse.ArgumentParser) -> None:
-    """Give an older torchrun's parser the options and defaults that Holdfast relies on."""
+def leave_port_unset(parser: argparse.ArgumentParser) -> None:
+    """Let an older torchrun's parser show whether the user has named a port."""
     if not TORCH.at_least("2.12") and "PET_MASTER_PORT" not in os.environ:
         parser.set_defaults(master_port=None)  # see default_to_free_port()
-    if "--signals-to-handle" not in parser._option_string_actions:  # Slurm's SIGUSR1 is handled through this option
-        parser.add_argument(
-            *("--signals-to-handle", "--signals_to_handle"),
-            default=os.environ.get("PET_SIGNALS_TO_HANDLE", "SIGTERM,SIGINT,SIGHUP,SIGQUIT"),
-            help="signals that stop the job, separated by commas",
-        )
 
 
 def default_to_free_port(arguments: argparse.Namespace) -> None:
@@ -56,11 +47,6 @@ def default_to_free_port(arguments: argparse.Namespace) -> None:
         is_unplaced = arguments.rdzv_backend == "static" and not arguments.rdzv_endpoint
         arguments.standalone |= is_unplaced and arguments.nnodes in ("1", "1:1")
         arguments.master_port = MASTER_PORT
-
-
-def has_virtual_local_rank(spec: Any) -> bool:
-    """Whether torch's WorkerSpec or LaunchConfig has --virtual-local-rank."""
-    return bool(getattr(spec, "virtual_local_rank", False))  # A pre-release of 2.10 may lack it.
 
 
 def numa_options(spec: Any) -> Any:
@@ -145,37 +131,21 @@ def close_logs(handler: Any) -> None:
             value.close()
 
 
-@contextlib.contextmanager
-def numa_bound(command: tuple[str, ...], local_rank: int, options: Any) -> Iterator[tuple[str, ...]]:
-    """Yield the command that torch runs for this rank under --numa-binding. Start it inside this context."""
+def numa_bound(command: tuple[str, ...], local_rank: int, options: Any) -> tuple[str, ...]:
+    """The command that torch runs for this rank under --numa-binding."""
     if options is None:
-        yield command
-        return
-    wrap = _numa_wrapper()
-    bind = wrap or importlib.import_module(_NUMA).maybe_temporarily_apply_numa_binding_to_current_thread
-    index = "device_index" if "device_index" in inspect.signature(bind).parameters else "gpu_index"
-    given = {index: local_rank, "numa_options": options}
-    if wrap is not None:
-        yield tuple(wrap(command, **given))
-    else:  # The rank inherits this thread's CPUs.
-        with bind(**given):
-            yield command
-
-
-def _numa_wrapper() -> Any:
-    """torch's function that puts numactl before a command. None in torch 2.9."""
+        return command
     names = vars(importlib.import_module(_NUMA))
     public = "maybe_wrap_command_args_with_numa_binding"
-    return names.get(f"_{public}") or names.get(public)
+    wrap = names.get(f"_{public}") or names[public]
+    index = "device_index" if "device_index" in inspect.signature(wrap).parameters else "gpu_index"
+    return tuple(wrap(command, numa_options=options, **{index: local_rank}))
 
 
 def numa_cpus(local_rank: int, options: Any) -> list[int]:
     """The CPUs to which torch binds this rank under --numa-binding. Empty if it binds none."""
     cpus: list[int] = []
-    with numa_bound((), local_rank, options) as command:
-        if options is not None and _numa_wrapper() is None:
-            cpus += sorted(os.sched_getaffinity(0))
-    for word in command:
+    for word in numa_bound((), local_rank, options):
         if word.startswith("--physcpubind="):
             for span in word.partition("=")[2].split(","):
                 first, _, last = span.partition("-")

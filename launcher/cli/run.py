@@ -84,7 +84,7 @@ def build_parser() -> argparse.ArgumentParser:
     parser.error = partial(_usage_error, parser)  # type: ignore[method-assign]
     if parser.get_default("max_restarts") == 0:  # otherwise PET_MAX_RESTARTS has set it
         parser.set_defaults(max_restarts=None)
-    torch_compat.add_missing_options(parser)
+    torch_compat.leave_port_unset(parser)
     for option in OPTIONS:
         option.add_to(parser)
     arrange_help(parser)
@@ -268,7 +268,7 @@ def launch(arguments: argparse.Namespace, run: LocalRun, early: Sequence[int] = 
     is_signalled = False
     try:
         arguments.signals_to_handle = _without_hangup(arguments.signals_to_handle)
-        os.environ[torch_compat.SIGNALS] = arguments.signals_to_handle  # for the ranks; torch 2.9 does not set it
+        os.environ[torch_compat.SIGNALS] = arguments.signals_to_handle  # for the ranks
         with _signals(arguments.signals_to_handle, run), _agent(run), _monitored(arguments, run):
             for number in tuple(early):
                 signal.raise_signal(number)
@@ -468,8 +468,6 @@ def _signals(names: str, run: LocalRun) -> Iterator[None]:
     def stop(number: int, frame: FrameType | None) -> None:
         # Schedulers often signal twice, so only Ctrl-C interrupts the last checkpoint at once (write_limit.py).
         nonlocal received
-        if signal.Signals(number).name not in known:  # torch 2.9 installs this handler for a fixed set of signals
-            return
         run.signals.record(number, time.monotonic())
         if number == signal.SIGINT or not (received or is_ending()):
             error = SignalException(f"got signal {number}", sigval=signal.Signals(number))

@@ -370,11 +370,6 @@ class _LastingHandles(dict[Any, Any]):
             super().__setitem__(key, handle)
 
 
-def shows_saved_tensors() -> bool:
-    """Whether a node tells how its saved tensors are stored, as it does from torch 2.10 on."""
-    return hasattr(torch._C._autograd.SavedTensor, "unpack_hook")
-
-
 def allow_second_read(saved: Any) -> None:
     """Let a hook read a node's saved tensor before the node does, which an activation checkpoint would refuse."""
     if isinstance(holder := saved.data, torch.utils.checkpoint._Holder):

@@ -207,9 +207,9 @@ class Spawner:
             return None
         self._asked.pop(slot.local_rank, None)
         command, environment = fresh_start(program.command, environment)
-        with numa_bound(command, slot.local_rank, program.numa_options) as bound:
-            self.on_started(0)
-            handler = spawn_rank(slot.local_rank, bound, environment, **logs)
+        bound = numa_bound(command, slot.local_rank, program.numa_options)
+        self.on_started(0)
+        handler = spawn_rank(slot.local_rank, bound, environment, **logs)
         self.on_started(handler.proc.pid)
         return Started(handler, "fresh")
 

@@ -109,7 +109,6 @@ _TENSORS_AND_MODULES: Final = (
     Use((PROTECT,), "torch.optim:Optimizer", "self._optimizer_step_pre_hooks self._optimizer_state_dict_post_hooks"),
     Use((PROTECT,), f"{_DTENSOR}:DTensor", "_local_tensor", if_used="DTensor"),
     Use((PROTECT,), f"{_DTENSOR}.placement_types", "_StridedShard", if_used="DTensor"),
-    Use((PROTECT,), f"{_DTENSOR}.placement_types:_StridedShard", "_split_tensor<2.10", if_used="DTensor"),
     Use((PROTECT,), f"{_ZERO}:ZeroRedundancyOptimizer", "self._overlap_with_ddp", if_used="ZeroRedundancyOptimizer"),
     Use(
         (PROTECT,),
@@ -194,7 +193,7 @@ _PROCESS_GROUPS: Final = (
 
 TORCH: Final = Library(
     "torch",
-    "2.9",
+    "2.10",
     "2.16",
     (*_LAUNCHER, *_TENSORS_AND_MODULES, *_DATA, *_DATA_PARALLEL, *_SCALER, *_PROCESS_GROUPS),
 )

@@ -16,8 +16,6 @@ import torch
 from holdfast.ckpt.selection import Dims, Selection, shape_of
 from holdfast.proto.errors import ConfigError
 
-from ..compat.torch_table import TORCH
-
 Ranges = list[tuple[int, int]]
 
 
@@ -79,8 +77,6 @@ def shard_of(tensor: torch.Tensor, name: str) -> LocalShard | None:
         elif not placement.is_replicate():
             raise ConfigError(f"{refused}; redistribute it to Shard or Replicate placements")
     splits = [in_order(one) for one in splits]
-    if not (TORCH.at_least("2.10") or all(map(_strides_evenly, whole, splits)) or _splits_blocks_first()):
-        raise ConfigError(f"{refused}, and strided shards of unequal length need torch 2.10 or newer")
     selection = tuple(tuple(indices_of(length, one)) for length, one in zip(whole, splits, strict=True))
     if shape_of(selection) != local and (local.numel() or 0 not in shape_of(selection)):
         raise ConfigError(f"{refused}, but its local shape is {list(local)} instead of {list(shape_of(selection))}")
@@ -88,19 +84,6 @@ def shard_of(tensor: torch.Tensor, name: str) -> LocalShard | None:
         return LocalShard(whole, local, selection=selection)
     first_row = selection[0][0][0] if whole and local.numel() else 0
     return LocalShard(whole, local, first_row * math.prod(whole[1:]) if local.numel() else math.prod(whole))
-
-
-def _strides_evenly(length: int, splits: Sequence[AxisSplit]) -> bool:
-    """Whether strided shards, if any, are equally long. torch 2.9 divides other lengths in another way."""
-    return all(one.blocks == 1 for one in splits) or not length % math.prod(one.chunks * one.blocks for one in splits)
-
-
-def _splits_blocks_first() -> bool:
-    """Whether torch divides an uneven length as 2.10 does. A pre-release may do either."""
-    from torch.distributed.tensor.placement_types import _StridedShard
-
-    shards, _ = _StridedShard(0, split_factor=2)._split_tensor(torch.arange(7, device="cpu"), 3, with_padding=False)
-    return [shard.tolist() for shard in shards] == [[0, 1, 4], [2, 3, 5], [6]]
 
 
 def in_order(splits: Sequence[AxisSplit]) -> list[AxisSplit]:

@@ -23,7 +23,7 @@ from torch.autograd.graph import GradientEdge
 
 from holdfast.proto.errors import ConfigError
 
-from ...base.torch_compat import allow_second_read, shows_saved_tensors
+from ...base.torch_compat import allow_second_read
 
 _INPUT_OF: Final = {"MmBackward0": "self", "AddmmBackward0": "mat1"}
 """The nodes of matrix products, with their name for the left factor. The right one is their last input."""
@@ -86,7 +86,7 @@ class SplitBackward:
     @staticmethod
     def of(roots: Sequence[torch.Tensor]) -> SplitBackward:
         """Find what can be postponed in the graph of `roots`."""
-        if not shows_saved_tensors() or any(root.grad_fn is None for root in roots):
+        if any(root.grad_fn is None for root in roots):
             return SplitBackward()
         uses, edges = _graph(roots)
         kinds = {*map(type, edges)}

@@ -22,7 +22,6 @@ from torch.distributed.launcher.api import LaunchConfig, launch_agent
 
 from holdfast.launcher.agent import torch_compat
 from holdfast.launcher.agent.rendezvous.handler import AgentRendezvous
-from holdfast.runtime.base.compat.torch_table import TORCH
 
 
 class Reached(BaseException):
@@ -139,14 +138,11 @@ def bind_to(cpus: set[int], monkeypatch: pytest.MonkeyPatch) -> Any:
     return binding.NumaOptions(binding.AffinityMode.NODE)
 
 
-def test_a_fresh_rank_is_bound_by_numactl_or_inherits_its_cpus(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_fresh_rank_is_bound_by_numactl(monkeypatch: pytest.MonkeyPatch) -> None:
     allowed = os.sched_getaffinity(0)
-    with torch_compat.numa_bound(("python", "a.py"), 0, bind_to({min(allowed)}, monkeypatch)) as command:
-        assert command[-2:] == ("python", "a.py")
-        if TORCH.at_least("2.10"):
-            assert command[:2] == ("numactl", f"--physcpubind={min(allowed)}")
-        else:
-            assert os.sched_getaffinity(0) == {min(allowed)}
+    command = torch_compat.numa_bound(("python", "a.py"), 0, bind_to({min(allowed)}, monkeypatch))
+    assert command[-2:] == ("python", "a.py")
+    assert command[:2] == ("numactl", f"--physcpubind={min(allowed)}")
     assert os.sched_getaffinity(0) == allowed
 
 
@@ -205,6 +201,6 @@ def test_importing_the_run_command_does_not_import_torch() -> None:
 
 
 def test_a_standby_gets_the_cpus_that_numactl_would_bind(monkeypatch: pytest.MonkeyPatch) -> None:
-    cpus = {0, 1, 2, 7} if TORCH.at_least("2.10") else {max(os.sched_getaffinity(0))}  # torch 2.9 binds this thread
+    cpus = {0, 1, 2, 7}
     assert torch_compat.numa_cpus(0, bind_to(cpus, monkeypatch)) == sorted(cpus)
     assert torch_compat.numa_cpus(0, None) == []

@@ -1,19 +1,14 @@
 """When a rank searches a library for the private names that it needs."""
 
-import argparse
 import runpy
 from types import SimpleNamespace
 
 import pytest
-import torch
 
-from holdfast.launcher.agent.torch_compat import add_missing_options
 from holdfast.launcher.cli import run
 from holdfast.proto.errors import ConfigError
 from holdfast.runtime.base.compat.library import Library, Use
-from holdfast.runtime.base.compat.torch_table import TORCH
 from holdfast.runtime.base.requirements import require
-from holdfast.runtime.base.state.dtensor import _splits_blocks_first
 from holdfast.runtime.heuristics.trackers.runs import _resume_wandb
 from holdfast.runtime.protect.frameworks.transformers.trl_metrics import unlogged_sums
 
@@ -48,15 +43,6 @@ def test_a_prerelease_may_lack_only_the_changes_of_its_own_release(installed, is
     assert library.at_least("2.10") == bool(library.missing("changed")) == is_complete
     assert library.at_least("2.9")
     assert "_absent" in library.missing("earlier")
-
-
-def test_a_prerelease_is_tested_for_its_features(monkeypatch):
-    assert _splits_blocks_first() == TORCH.at_least("2.10")
-    monkeypatch.setattr(torch, "__version__", "2.10.0a0")
-    parser = argparse.ArgumentParser()
-    for _ in ("without the option", "with it"):
-        add_missing_options(parser)
-        assert "SIGTERM" in parser.parse_args([]).signals_to_handle
 
 
 def test_a_python_without_a_private_name_is_refused(monkeypatch, capfd):

@@ -11,8 +11,7 @@ from torch.distributed.tensor.placement_types import _StridedShard
 
 from holdfast.ckpt.selection import Window, from_json, shape_of, tiles_of, to_json
 from holdfast.ckpt.universal.geometry import lengths_of
-from holdfast.runtime.base.compat.torch_table import TORCH
-from holdfast.runtime.base.state.dtensor import AxisSplit, _strides_evenly, in_order, indices_of
+from holdfast.runtime.base.state.dtensor import AxisSplit, in_order, indices_of
 
 
 def listed(length: int, *splits: AxisSplit) -> list[int]:
@@ -28,8 +27,7 @@ def test_the_indices_are_those_of_torchs_own_split(length: int) -> None:
     whole = torch.arange(length)
     for dp, tp in product(range(2), range(3)):
         assert listed(length, AxisSplit(tp, 3)) == chunk(Shard(0), whole, tp, 3).tolist()
-        if TORCH.at_least("2.10") or _strides_evenly(length, [AxisSplit(tp, 3, 2)]):  # otherwise it is refused
-            assert listed(length, AxisSplit(tp, 3, 2)) == chunk(_StridedShard(0, split_factor=2), whole, tp, 3).tolist()
+        assert listed(length, AxisSplit(tp, 3, 2)) == chunk(_StridedShard(0, split_factor=2), whole, tp, 3).tolist()
         under_fsdp = chunk(Shard(0), chunk(Shard(0), whole, tp, 3), dp, 2)
         assert listed(length, AxisSplit(dp, 2, 3), AxisSplit(tp, 3)) == under_fsdp.tolist()
 
