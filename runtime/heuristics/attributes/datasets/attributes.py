@@ -11,6 +11,7 @@ empty. A flag that says that a cache is full must not come back without the cach
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from itertools import islice
 from operator import is_
 from types import FunctionType
 from typing import Any, Final
@@ -24,8 +25,9 @@ from ....base.data.generators import Generators, States, changed
 from ....base.objects.contained import Contained
 from ....base.objects.ownership import Program
 from ....base.objects.parts import has_method
+from ....base.objects.walk import reachable
 from ....base.state.digest import hash_of
-from ....base.state.inspection import attributes_of, is_of, set_attribute
+from ....base.state.inspection import all_items, attributes_of, is_of, set_attribute
 from ....base.state.plain_data import CONTAINERS, is_generator
 from ....protect.data.encoded_values import (
     ASSIGNED,
@@ -47,6 +49,8 @@ from .shared_values import Probe, probes_of
 
 LOADED: Final = b"*" + ASSIGNED
 """The state of an attribute into which a read has loaded something that cannot be stored, such as an open file."""
+OUTLINE_DEPTH: Final = 4
+OUTLINE_PARTS: Final = 256
 _ABSENT: Final = object()
 
 
@@ -340,8 +344,8 @@ class DatasetAttributes:
         return titles(names | own | (self.lost.keys() if names else set()))
 
     def replacements(self) -> dict[str, str]:
-        """The class or function that each replaced attribute has now."""
-        return {name: kind_of(value) for name, _, _, value in self._current() if name in self.replaced}
+        """What each replaced attribute has now."""
+        return {name: _outline_of(value) for name, _, _, value in self._current() if name in self.replaced}
 
     def known_losses(self, replacements: Mapping[str, str]) -> list[str]:
         """The titles of the user's iterators, and of the attributes that lack an earlier process's replacements()."""
@@ -349,7 +353,7 @@ class DatasetAttributes:
             name
             for name, holder, _, value in self._current()
             if (is_hidden_position(value) and Program().owns(holder))
-            or replacements.get(name) not in (None, kind_of(value))
+            or replacements.get(name) not in (None, _outline_of(value))
         ]
         return self.objects.titles(name for name in names if not name.startswith(SAMPLERS))
 
@@ -380,6 +384,21 @@ class DatasetAttributes:
         if state not in (self.initial(name), *self.caches.refills.get(name, ())):
             self.caches.note_progress(name)
         self.now[name] = state
+
+
+def _outline_of(value: object) -> str:
+    """The class or function, and a digest of the classes and numbers in it, such as the size of a transform's crop."""
+    found = list(islice(reachable([value], _public_parts, depth=OUTLINE_DEPTH), OUTLINE_PARTS))
+    parts = [repr(part) if type(part) in (bool, int, float) else kind_of(part) for part in found]
+    return f"{kind_of(value)} {hash_of([repr(parts).encode()])}"
+
+
+def _public_parts(value: object) -> list[object]:
+    """A dictionary may be a cache, and a handle describes its process."""
+    if is_of(value, (list, tuple)):
+        return [item for _, item in islice(all_items(value), OUTLINE_PARTS)]
+    held = {} if is_handle(value) else attributes_of(value)
+    return [part for key, part in held.items() if not key.startswith("_")]
 
 
 def _can_be_loaded(value: object) -> bool:
