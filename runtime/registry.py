@@ -144,13 +144,13 @@ def program_state(
     return program_state(owners, protected, models, training, parts)
 
 
-def accumulators(kind: type) -> tuple[str, ...]:
-    """The attributes that a class of a Trainer's modules carries from one forward pass to the next."""
+def accumulators(module: object) -> list[str]:
+    """The paths of the attributes that one of a Trainer's modules carries from one forward pass to the next."""
     if not has_heuristics():
-        return ()
-    from .heuristics.attributes.accumulators import accumulators_of
+        return []
+    from .heuristics.attributes.accumulators import accumulators_in
 
-    return accumulators_of(kind)
+    return accumulators_in(module)
 
 
 def script_variables(protection: Callable[[], Protection], *, by_script: bool, identity: Identity) -> Variables | None:

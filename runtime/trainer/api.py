@@ -38,6 +38,7 @@ from ..base.requirements import require
 from ..base.state.model_configs import for_export
 from ..base.state.owner import Entry, is_selection
 from .config import TrainerConfig
+from .late_changes import LateChanges
 from .layers.optimizers import NamedParameters
 from .model.saving import copied_state, save_pretrained
 from .model.split import Collected
@@ -246,8 +247,8 @@ class Trainer:
         seed: Seed for the data order, for layer initialisation and for random numbers drawn during training.
         shuffle: Whether to shuffle a map-style dataset.
         state: Further objects to snapshot and restore, by name. Each needs `state_dict()` and `load_state_dict()`.
-            Modify them only inside layers, the loss or the dataset, not between steps. A DataLoader's workers see only
-            copies of them.
+            Modify them inside layers, the loss, the dataset or a step hook. If the loop advances one after
+            `step.run()`, a failure stops the job. A DataLoader's workers see only copies of them.
         device: "cpu" or "cuda". Defaults to a GPU if the host has one.
         tokenizer: A tokenizer or processor with `save_pretrained()`, for the checkpoints and their model folders.
         neighbours: Parameters of `holdfast run --recovery neighbours`. See docs/guides/neighbours.md.
@@ -327,6 +328,7 @@ class Trainer:
             self._session.check_faults()
             for_export([config.tokenizer], self._session.trainer, [config.model])
             self._worker = Worker(config, self._session) if replay is None else ReplayWorker(config, replay)
+            self._late_changes = LateChanges(self._worker.engine, self._session)
             if (split_model := self._worker.engine.model) is not None:
                 split_model.guard.before_takeover = partial(_end_loop, weakref.ref(self._session))
         except ConfigError as error:
@@ -436,6 +438,7 @@ class Trainer:
             if self.step < number:
                 self._session.refuse(ConfigError(f"step {number} was not run: call step.run() in the loop"))
             self._session.guarded(engine.adjustments.check_after_run)
+            self._late_changes.body_ended()
 
     @property
     def _left_key(self) -> str:
@@ -596,6 +599,7 @@ class Trainer:
         self._worker.engine.loop.capture(number)
         recovered = self._session.guarded(lambda: self._worker.survive(lambda: self._worker.advance(number)))
         self._versions = self._weight_versions()
+        self._late_changes.step_ended()
         return self._result(number, started, recovered)
 
     def _result(self, number: int, started: float, recovered: list[str]) -> StepResult:

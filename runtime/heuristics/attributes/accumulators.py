@@ -1,5 +1,7 @@
 """Finds the attributes that a layer's own code carries from one forward pass to the next, such as `self.calls += 1`.
 
+The generators that forward() uses count too, and so do such attributes of the program's objects that it uses.
+
 Invariant: the other attributes that such a method assigns count too, because one may describe another. A container
 counts if the code changes it and reads it again, so that neither a log nor a cache grows every snapshot.
 """
@@ -12,7 +14,13 @@ from itertools import takewhile
 from types import CodeType, FunctionType
 from typing import Final
 
+from torch import nn
+
+from ...base.compat.library import methods_of
 from ...base.objects.ownership import Program, assigned_in
+from ...base.objects.walk import reachable
+from ...base.state.inspection import attributes_of
+from ...base.state.plain_data import is_generator
 
 _ADDITIONS: Final = frozenset({"append", "appendleft", "extend", "insert"})
 _ITEM_STORES: Final = frozenset({"STORE_SUBSCR", "STORE_SLICE"})
@@ -20,9 +28,32 @@ _LOOKUPS: Final = frozenset({"CONTAINS_OP", "POP_JUMP_IF_NONE", "POP_JUMP_IF_NOT
 _Line = list[dis.Instruction]
 
 
+def accumulators_in(thing: object, called: frozenset[str] = frozenset({"forward"}), depth: int = 3) -> list[str]:
+    """The paths of those attributes in a module, such as "calls" and "warmup.calls"."""
+    kind: type = type(thing)
+    if not depth or not Program().defines(kind):
+        return []
+    paths = list(_accumulators_of(kind))
+    used = _names_used(kind, called)
+    for name, part in attributes_of(thing).items():
+        if name in used and is_generator(part):
+            paths.append(name)
+        elif name in used and hasattr(part, "__dict__") and not isinstance(part, (nn.Module, type)):
+            paths += [f"{name}.{path}" for path in accumulators_in(part, used | {"__call__"}, depth - 1)]
+    return paths
+
+
 @cache
-def accumulators_of(kind: type) -> tuple[str, ...]:
-    """The names of those attributes in a class of modules."""
+def _names_used(kind: type, called: frozenset[str]) -> frozenset[str]:
+    """The names in `called`, and in the methods to which they lead."""
+    methods = [code for code in methods_of(kind) if code.co_name != "__init__"]
+    first = [code for code in methods if code.co_name in called]
+    running = reachable(first, lambda caller: [code for code in methods if code.co_name in caller.co_names])
+    return called.union(*(code.co_names for code in running))
+
+
+@cache
+def _accumulators_of(kind: type) -> tuple[str, ...]:
     names: set[str] = set()
     forward = getattr(getattr(kind, "forward", None), "__code__", None)
     for base in filter(Program().defines, kind.__mro__):

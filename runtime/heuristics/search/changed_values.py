@@ -250,7 +250,7 @@ def _is_plain(value: object) -> bool:
 
 
 def _is_restored(inventory: Inventory, place: Place) -> bool:
-    return _is_plain(place.value) and inventory.is_restored(place)
+    return (_is_plain(place.value) or place.kind == "generator") and inventory.is_restored(place)
 
 
 def _is_slot(place: Place) -> bool:

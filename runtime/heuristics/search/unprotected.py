@@ -348,6 +348,7 @@ class UnprotectedState(Findings):
         if place.kind in ("stateful", "generator", "iterator"):
             is_users = place.own or inventory.protection.program.defines(type(place.value))
             is_users |= in_module and place.kind == "generator"
+            is_users &= place.kind != "generator" or not inventory.is_restored(place)
             if not is_users or is_of(place.value, GradScaler) or declares_state(place.holder):
                 return 0
             return 1 if self._is_comparable(place) else 0

@@ -23,6 +23,7 @@ from ...base.rank.session import Session
 from ...base.state.trial_run import restorers
 from ..comm.group import allgather_json
 from ..engine import Engine
+from ..layers.attributes import with_helpers
 from ..parameters.placeholders import is_absent
 from ..recovery.trial import extra_pass
 from ..weight_sync import digest_of_tensors
@@ -115,5 +116,5 @@ def _restorers(engine: Engine) -> Iterator[Callable[[], object]]:
 def attribute_restorers(engine: Engine) -> Iterator[Callable[[], object]]:
     """Functions that restore the attributes of the modules, the loss and the metrics."""
     roots = [*engine.state.modules.values(), engine.config.model, engine.config.loss, engine.config.metrics]
-    modules = {part for root in roots if isinstance(root, nn.Module) for part in root.modules()}
+    modules = with_helpers({part for root in roots if isinstance(root, nn.Module) for part in root.modules()})
     return restorers([*map(vars, modules), *(getattr(function, "__dict__", None) for function in roots[-2:])])

@@ -5,7 +5,7 @@ Invariant: a restore leaves an attribute that training has not changed, so a lat
 
 import copy
 from collections import Counter, defaultdict, deque
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
@@ -13,8 +13,10 @@ import torch
 from torch import nn
 
 from ... import registry
+from ...base.data.generators import Generators
 from ...base.state import extra_state
 from ...base.state.digest import hash_of, host_bytes
+from ...base.state.plain_data import is_generator
 
 _ATTRIBUTES: Final = "holdfast_attributes"
 _INITIAL: Final = "holdfast_initial"
@@ -22,6 +24,7 @@ _PLAIN: Final = (type(None), bool, int, float, torch.Tensor)
 _SEQUENCES: Final = (list, deque)
 _MAPPINGS: Final = (dict, defaultdict, Counter)
 _initial: WeakKeyDictionary[nn.Module, dict[str, str]] = WeakKeyDictionary()
+_paths: WeakKeyDictionary[nn.Module, list[str]] = WeakKeyDictionary()
 
 
 def declares_state(module: nn.Module) -> bool:
@@ -40,11 +43,32 @@ def has_extra_state(module: nn.Module) -> bool:
     if declares_state(module):
         return True
     registered = module._parameters.keys() | module._buffers.keys() | module._modules.keys()
-    if registered.issuperset(registry.accumulators(type(module))):
+    if registered.issuperset(_paths_of(module)):
         return False
     if module not in _initial:
         _initial[module] = {name: _described(value) for name, value in _attributes_of(module).items()}
     return True
+
+
+def _paths_of(module: nn.Module) -> list[str]:
+    if module not in _paths:
+        _paths[module] = registry.accumulators(module)
+    return _paths[module]
+
+
+def _place_of(module: nn.Module, path: str) -> tuple[object, dict[str, Any], str]:
+    """The object that has this attribute, its attributes, and the name. The attributes are empty if it is missing."""
+    holder: object = module
+    *outer, name = path.split(".")
+    for key in outer:
+        holder = getattr(holder, "__dict__", {}).get(key)
+    return holder, getattr(holder, "__dict__", {}), name
+
+
+def with_helpers(modules: Collection[nn.Module]) -> list[Any]:
+    """The modules, and the other objects in whose attributes they accumulate."""
+    holders = (_place_of(module, path)[0] for module in modules for path in _paths_of(module) if "." in path)
+    return [*modules, *(holder for holder in holders if hasattr(holder, "__dict__"))]
 
 
 def _described(value: Any) -> str:
@@ -74,20 +98,24 @@ def _is_plain(value: Any) -> bool:
 
 
 def _stored(value: Any) -> Any:
-    """A container as one of the types that a snapshot has."""
+    """A container or a generator as one of the types that a snapshot has."""
+    if is_generator(value):
+        return torch.frombuffer(bytearray(Generators({"": value}).get()[""]), dtype=torch.uint8)
     if type(value) in _MAPPINGS:
         return {key: _stored(item) for key, item in value.items()}
     return [_stored(item) for item in value] if type(value) in _SEQUENCES else value
 
 
 def _attributes_of(module: nn.Module) -> dict[str, Any]:
-    values = {name: vars(module).get(name, ...) for name in registry.accumulators(type(module))}
-    return {name: _stored(value) for name, value in values.items() if _is_plain(value)}
+    places = {path: _place_of(module, path) for path in _paths_of(module)}
+    values = {path: held.get(name, ...) for path, (_, held, name) in places.items()}
+    return {path: _stored(value) for path, value in values.items() if _is_plain(value) or is_generator(value)}
 
 
 def copied_attributes(module: nn.Module) -> dict[str, Any]:
     """All of a module's attributes, with copies of those that it accumulates."""
-    return vars(module) | {name: copy.deepcopy(vars(module)[name]) for name in _attributes_of(module)}
+    held = vars(module)
+    return held | {name: copy.deepcopy(held[name]) for name in _paths_of(module) if _is_plain(held.get(name, ...))}
 
 
 def extra_state_of(module: nn.Module) -> Any:
@@ -98,9 +126,10 @@ def extra_state_of(module: nn.Module) -> Any:
 
 
 def restored_attributes(modules: Iterable[nn.Module]) -> set[tuple[int, str]]:
-    """The attributes in the extra state of these modules and their parts, each with the id of its module."""
+    """The attributes in the extra state of these modules and their parts, each with the id of its holder."""
     parts = [part for module in modules for part in module.modules() if not declares_state(part)]
-    return {(id(part), name) for part in parts for name in _attributes_of(part)}
+    places = [_place_of(part, path) for part in parts for path in _attributes_of(part)]
+    return {(id(holder), name) for holder, _, name in places}
 
 
 def load_extra_state(module: nn.Module, state: Any) -> None:
@@ -112,18 +141,21 @@ def load_extra_state(module: nn.Module, state: Any) -> None:
     module = real_module(module)
     ours = _initial.get(module, {})
     theirs = state.get(_INITIAL, {})
-    for name, value in state[_ATTRIBUTES].items():
-        there = vars(module).get(name)
-        if _is_unchanged(value, theirs.get(name)) and _is_unchanged(there, ours.get(name)):
+    for path, value in state[_ATTRIBUTES].items():
+        _, held, name = _place_of(module, path)
+        there = held.get(name)
+        if _is_unchanged(value, theirs.get(path)) and _is_unchanged(there, ours.get(path)):
             continue
-        if (
+        if is_generator(there):
+            Generators({"": there}).put({"": value.cpu().numpy().tobytes()})
+        elif (
             torch.is_tensor(value)
             and torch.is_tensor(there)
             and (there.shape, there.dtype) == (value.shape, value.dtype)
         ):
             there.copy_(value)  # A counter or a CUDA graph may refer to it.
         else:
-            vars(module)[name] = _loaded(value, there, module)
+            held[name] = _loaded(value, there, module)
 
 
 def _loaded(value: Any, there: Any, module: nn.Module) -> Any:

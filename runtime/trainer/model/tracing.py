@@ -20,6 +20,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 from ...base.device import rng
 from ...base.state.trial_run import left_unchanged
 from ...base.torch_compat import checkpoint_region, saving_through
+from ..layers.attributes import with_helpers
 from .loss_terms import MeanEntropy, is_only_term
 from .nested_tensors import container_types, tensors_in
 from .partial_forward import Recording, autograd_clock, memory_of, operands, operation_name, version
@@ -52,7 +53,7 @@ def trace_model(
     Raises:
         ConfigError: The forward cannot be split; the message names the reason.
     """
-    restoring = left_unchanged(parts.modules.values())
+    restoring = left_unchanged(with_helpers(parts.modules.values()))
     with restoring, _constant_weights(parts, device), rng.seeded(device, _SEED), uncompiled(), _saving_nothing(), check:
         return _Tracer(parts, device, watch, recomputes=recomputes).run(forward)
 
