@@ -128,6 +128,8 @@ class SnapshotMetadata(TypedDict):
     """The state_dict() of the learning rate scheduler."""
     data: NotRequired[Any]
     """Position in the training data."""
+    validated: NotRequired[bool]
+    """Whether a Trainer's state includes what this step's validation has changed."""
     by_hand: NotRequired[int]
     """The last committed step for which the script set optimizer settings itself, or NO_STEP."""
     lossy: NotRequired[InexactHistory]

@@ -117,6 +117,8 @@ class Engine:
             make_repeatable(self.device.device)
         self.unrepeatable: str | None = None if identity.agent and is_repeatable(self.device.device) else ""
         """How a repeated computation differed. None until guard/repeatability.py has checked, if it has to."""
+        self.validated = NO_STEP
+        """The newest step whose validation has had its effects on the state, such as on a layer's counter."""
         self.model: SplitModel | None = None
         self.layout = layout or self._split_model()
         self._coded_description = _coded(self.model.description if self.model is not None else {})
@@ -428,6 +430,8 @@ class Engine:
             **_topics(self.loop.metadata(self.step)),
             **_topics(description if lists is None else self._coded_description),
         }
+        if self.validated == self.step:
+            metadata["validated"] = True
         return with_devices(metadata, self.device.devices)
 
     def load(self, step: int, tensors: Tensors, metadata: Mapping[str, Any], *, moments: bool = True) -> None:
@@ -440,6 +444,7 @@ class Engine:
         self.state.load(tensors, metadata, moments=moments)
         self.adjustments.captured()
         self.adjustments.newest = saved.get("by_hand", NO_STEP)
+        self.validated = step if saved.get("validated") else NO_STEP
         self.replicas_differ |= saved.get("separate", False)
         self.scaler.load_state_dict(saved["scaler"])
         self.prefetcher.load(step, metadata)

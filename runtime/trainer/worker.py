@@ -12,7 +12,8 @@ import itertools
 import logging
 import os
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import NoReturn
@@ -69,6 +70,7 @@ from .recovery.roll_forward import Gradients
 from .recovery.survey import Survivor
 from .recovery.trial import check_swap
 from .retention import BarrierRetention
+from .rollback import Undo
 from .saved_slices import with_saved_slices
 from .session import TrainerSession
 from .shard_room import fewest_ranks
@@ -163,6 +165,7 @@ class Worker:
         """Compute and commit the next step. After Fenced or PeerLost, the state is unchanged or marked invalid."""
         engine, session, lease, snapshots = self.engine, self.session, self.session.lease, self.snapshots
         session.check()
+        engine.validated = min(engine.validated, self.step)  # The job may have started over.
         if engine.state.shards is not None:
             engine.state.shards.adopt_assigned(snapshots.wait_before_update)
         engine.state.share_tied_memory()  # The script may have assigned `weight.data`.
@@ -315,10 +318,25 @@ class Worker:
     def _validate(self) -> None:
         validation = self.engine.validation
         if validation is not None and not self.session.solo and validation.is_due(self.step):
-            step, loss = validation.run(self.engine.group, self.step)
+            with self._counted_once():
+                step, loss = validation.run(self.engine.group, self.step)
             if self.engine.rank == 0:
                 self.snapshots.saver.validated(step, loss, self.session.trainer)
                 self.session.lease.measured(step, validation.scalars, self.session.trainer)
+
+    @contextmanager
+    def _counted_once(self) -> Iterator[None]:
+        """Take back the effects of a validation that is interrupted or repeated."""
+        engine = self.engine
+        before = Undo(engine.state, engine.device.device)
+        try:
+            yield
+        except Fenced, PeerLost:
+            before.restore()
+            raise
+        if engine.validated == self.step:
+            before.restore()
+        engine.validated = self.step
 
     # ---- generations --------------------------------------------------------------------------------
 

@@ -27,6 +27,7 @@ BOOKKEEPING: Final = frozenset(
         "signature",
         "origin",
         "outside",
+        "validated",
         "early",
         "separate",
         "shared",

@@ -300,6 +300,52 @@ def test_changes_that_a_replacement_would_miss_are_rejected(change: Any, behind:
         train()
 
 
+class Tempered(nn.Linear):
+    def __init__(self) -> None:
+        super().__init__(DIM, CLASSES)
+        self.register_buffer("temperature", torch.ones(()))
+        self.rows = 0
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        self.rows += len(x)
+        return super().forward(x) / self.temperature
+
+
+class Shadow:
+    def __init__(self) -> None:
+        self.value = torch.zeros(CLASSES)
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"value": self.value.clone()}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.value = state["value"]
+
+
+@pytest.mark.parametrize(
+    ("change", "behind", "changed"),
+    [
+        (lambda layer, average: average.value.add_(1), True, ["state['average']"]),
+        (lambda layer, average: layer.temperature.mul_(0.9), True, ["layer 0.temperature"]),
+        (lambda layer, average: setattr(layer, "rows", 2 * layer.rows), True, ["layer 0"]),
+        (lambda layer, average: setattr(layer, "rows", 0), True, []),
+        (lambda layer, average: layer.temperature.mul_(0.9), False, []),
+    ],
+)
+def test_state_that_the_loop_advances_after_a_step_is_known_to_be_lost(change: Any, behind: bool, changed: Any) -> None:
+    average = Shadow()
+    given: dict[str, Any] = {"loss": functional.cross_entropy, "data": Samples(DIM), "optimizer": rates}
+    trainer = Trainer(layers=[Tempered], microbatch_size=2, microbatches=1, state={"average": average}, **given)
+    engine = trainer._worker.engine
+    for step in trainer.steps(until=4):
+        if behind:
+            step.run()
+        change(engine.state.modules[0], average)
+        if not behind:
+            step.run()
+    assert engine.outside.essential == [f"what the loop changes in {name} after step.run()" for name in changed]
+
+
 @pytest.mark.parametrize(
     "write", [lambda weight: weight.data[0].zero_(), lambda weight: setattr(weight, "data", weight.data * 0.9)]
 )

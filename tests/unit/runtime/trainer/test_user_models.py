@@ -3,6 +3,7 @@
 import copy
 import functools
 import math
+import random
 import threading
 from collections import deque
 from collections.abc import Callable
@@ -470,6 +471,16 @@ def test_a_modules_extra_state_is_restored(lost: int) -> None:
     assert broken.losses == whole.losses
 
 
+class Warmup:
+    def __init__(self) -> None:
+        self.calls = 0
+        self.jitter = random.Random(0)
+
+    def __call__(self) -> float:
+        self.calls += 1
+        return self.calls / 100 + self.jitter.random()
+
+
 class Centered(nn.Module):
     """Keeps counts, a running mean and recent values in plain attributes."""
 
@@ -495,6 +506,16 @@ class Centered(nn.Module):
         return self.linear(x - self.mean + self.total / 100 + recent) * 0.99**self.calls
 
 
+class Noisy(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.noise = torch.Generator().manual_seed(0)
+        self.warmup = Warmup()
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        return x + self.warmup() * torch.randn(DIM, generator=self.noise)
+
+
 class SlowingDown(torch.optim.SGD):
     def __init__(self, parameters: Any) -> None:
         super().__init__(parameters, lr=0.1)
@@ -512,7 +533,7 @@ class SlowingDown(torch.optim.SGD):
 def test_what_layers_and_optimizers_accumulate_in_attributes_is_restored(
     lost: int, caplog: pytest.LogCaptureFixture
 ) -> None:
-    layers = [nn.Embedding(WORDS, DIM), block(), Centered(), nn.Linear(DIM, WORDS)]
+    layers = [nn.Embedding(WORDS, DIM), block(), Centered(), Noisy(), nn.Linear(DIM, WORDS)]
     whole, broken = (threaded(layers, {"stages": 2}, keep_every=1, optimizer=SlowingDown) for _ in range(2))
     whole.train(9)
     broken.train(9, [f"rank={lost},step=6,at=backward"])

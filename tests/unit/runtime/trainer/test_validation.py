@@ -2,6 +2,7 @@
 
 import itertools
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -9,7 +10,7 @@ from torch import nn
 from torch.nn import functional
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset, SubsetRandomSampler
 
-from holdfast.proto.errors import ConfigError
+from holdfast.proto.errors import ConfigError, PeerLost
 from holdfast.proto.messages.rank import Form, Participant, Source
 from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition, Stage
 from holdfast.runtime.base.data import single_pass
@@ -139,6 +140,33 @@ def test_every_layout_scores_each_sample_once_with_the_bits_of_one_rank(ranks, l
     assert found == plain(data, metrics=metrics)
     if "tensor_parallel" not in layout:
         assert found == validate(job_of(1, data, metrics=metrics))
+
+
+class Counting(Block):
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("rows", torch.zeros(()))
+
+    def forward(self, hidden):
+        self.rows += len(hidden)
+        return super().forward(hidden)
+
+
+def test_a_validation_that_a_recovery_repeats_or_interrupts_changes_the_state_once(monkeypatch):
+    model = Model()
+    model.blocks[0] = Counting()
+    job = job_of(1, samples(6), model=model)
+    job.train(1)
+    (worker,) = job.workers
+    validation = worker.engine.validation
+    with monkeypatch.context() as patch:
+        patch.setattr(validation, "_add", Mock(side_effect=PeerLost("validation")))
+        with pytest.raises(PeerLost):
+            worker.advance(1)
+    for _ in range(2):
+        validation.attach(job.groups[0])
+        worker.advance(1)
+        assert worker.engine.state.modules[1].rows == 8 + 6
 
 
 def test_each_named_set_is_scored_as_if_it_were_the_only_one():

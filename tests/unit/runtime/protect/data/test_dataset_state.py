@@ -439,7 +439,13 @@ def test_a_cursor_but_no_switch_comes_back_beside_a_cache_that_takes_too_long_to
 
 @pytest.mark.parametrize(
     ("first", "assigned", "at_restart", "known"),
-    [(repeat(1), None, repeat(1), ["helper"]), (abs, round, abs, ["helper"]), (abs, round, round, [])],
+    [
+        (repeat(1), None, repeat(1), ["helper"]),
+        (abs, round, abs, ["helper"]),
+        (abs, round, round, []),
+        (torch.nn.Upsample((4, 4)), torch.nn.Upsample((4, 8)), torch.nn.Upsample((4, 4)), ["helper"]),
+        (torch.nn.Upsample((4, 4)), torch.nn.Upsample((4, 8)), torch.nn.Upsample((4, 8)), []),
+    ],
 )
 def test_an_iterator_and_an_object_that_only_the_earlier_process_assigned_are_known_losses(
     first, assigned, at_restart, known
