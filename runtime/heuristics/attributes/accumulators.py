@@ -17,29 +17,35 @@ from typing import Final
 from torch import nn
 
 from ...base.compat.library import methods_of
-from ...base.objects.ownership import Program, assigned_in
+from ...base.objects.ownership import Program, assigned_in, packages_of
 from ...base.objects.walk import reachable
 from ...base.state.inspection import attributes_of
 from ...base.state.plain_data import is_generator
 
+_DEPTH: Final = 3
 _ADDITIONS: Final = frozenset({"append", "appendleft", "extend", "insert"})
 _ITEM_STORES: Final = frozenset({"STORE_SUBSCR", "STORE_SLICE"})
 _LOOKUPS: Final = frozenset({"CONTAINS_OP", "POP_JUMP_IF_NONE", "POP_JUMP_IF_NOT_NONE"})
 _Line = list[dis.Instruction]
 
 
-def accumulators_in(thing: object, called: frozenset[str] = frozenset({"forward"}), depth: int = 3) -> list[str]:
-    """The paths of those attributes in a module, such as "calls" and "warmup.calls"."""
+def accumulators_in(module: object) -> list[str]:
+    """The paths of those attributes, such as "calls" and "warmup.calls". A framework's layers have only caches."""
+    program = Program(frozenset(packages_of(type(module))))
+    return _paths_below(module, program, frozenset({"forward"}), _DEPTH)
+
+
+def _paths_below(thing: object, program: Program, called: frozenset[str], depth: int) -> list[str]:
     kind: type = type(thing)
-    if not depth or not Program().defines(kind):
+    if not depth or not program.defines(kind):
         return []
-    paths = list(_accumulators_of(kind))
+    paths = list(_accumulators_of(kind, program))
     used = _names_used(kind, called)
     for name, part in attributes_of(thing).items():
         if name in used and is_generator(part):
             paths.append(name)
         elif name in used and hasattr(part, "__dict__") and not isinstance(part, (nn.Module, type)):
-            paths += [f"{name}.{path}" for path in accumulators_in(part, used | {"__call__"}, depth - 1)]
+            paths += [f"{name}.{path}" for path in _paths_below(part, program, used | {"__call__"}, depth - 1)]
     return paths
 
 
@@ -53,10 +59,10 @@ def _names_used(kind: type, called: frozenset[str]) -> frozenset[str]:
 
 
 @cache
-def _accumulators_of(kind: type) -> tuple[str, ...]:
+def _accumulators_of(kind: type, program: Program) -> tuple[str, ...]:
     names: set[str] = set()
     forward = getattr(getattr(kind, "forward", None), "__code__", None)
-    for base in filter(Program().defines, kind.__mro__):
+    for base in filter(program.defines, kind.__mro__):
         for method in vars(base).values():
             while type(method) is FunctionType:
                 names |= _carried_by(method.__code__, forward)

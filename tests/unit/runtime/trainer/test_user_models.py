@@ -555,6 +555,11 @@ def test_neither_a_log_nor_a_cache_is_a_layers_state() -> None:
     assert not attributes.has_extra_state(Logging())
 
 
+def test_the_layers_of_an_installed_package_accumulate_too() -> None:
+    installed = type("Installed", (nn.Module,), {"forward": Centered.forward, "__module__": "numpy.layers"})
+    assert attributes.has_extra_state(installed())
+
+
 def test_recomputing_activations_changes_no_state() -> None:
     layers = [nn.Embedding(WORDS, DIM), nn.Sequential(Centered(), nn.BatchNorm1d(5)), nn.Linear(DIM, WORDS)]
     stored, recomputed = (threaded(layers, {}, checkpoint_activations=wanted) for wanted in (False, True))
