@@ -556,7 +556,7 @@ def test_neither_a_log_nor_a_cache_is_a_layers_state() -> None:
 
 
 def test_the_layers_of_an_installed_package_accumulate_too() -> None:
-    installed = type("Installed", (nn.Module,), {"forward": Centered.forward, "__module__": "numpy.layers"})
+    installed = type("Installed", (nn.Module,), {"forward": Centered.forward, "__module__": "numpy"})
     assert attributes.has_extra_state(installed())
 
 
