@@ -121,6 +121,9 @@ class LoopObserver:
         """The script has created its variables. Return the names of the values that a restart has lost."""
         return ()
 
+    def step_runs(self) -> None:
+        """A Trainer's loop has called step.run(), so its body has prepared the layers."""
+
     def restarted_data(self) -> Sequence[str]:
         """The first step after a restore has read its data. Return the names of the sources that have started over."""
         return ()

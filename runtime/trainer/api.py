@@ -592,6 +592,8 @@ class Trainer:
                     "would be lost: do that in the optimizer's register_step_post_hook()"
                 )
             )
+        for observer in self._worker.observers:
+            observer.step_runs()
         self._worker.early_end.requested(number)
         self._session.stopping.border()
         started = time.monotonic()

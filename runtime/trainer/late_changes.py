@@ -1,7 +1,8 @@
 """Finds the protected state that the loop's body advances after step.run(), such as an average or a temperature.
 
 A step's snapshot precedes that code, and no recovery repeats it. A statistic that is reset to one value does not count.
-Invariant: a tensor is read only if it has been written or replaced.
+Invariant: a tensor is read only if it has been written or replaced, except for the weights in a few steps: torch
+does not count a write through `.data`.
 """
 
 from collections.abc import Callable, Iterator
@@ -11,16 +12,20 @@ from typing import Any, Final
 import torch
 
 from ..base.rank.session import Session
-from ..base.state.digest import digest
+from ..base.snapshot.mutation_check import PERIOD_STEPS
+from ..base.state.digest import checksum, digest
 from ..base.state.extra_state import is_transformer_engines
 from ..base.state.plain_data import SCALARS, write_count
 from .engine import Engine
 from .layers.attributes import extra_state_of, has_extra_state, real_module
 from .layers.state import ModelState
+from .parameters.placeholders import is_absent
 from .parameters.registered import buffer_places
 
 ITEMS_MAX: Final = 1024
 """Of a longer container, only the length is compared."""
+FIRST_STEPS: Final = 3
+CHANGE: Final = "what the loop changes in {} after step.run()"
 WARNING: Final = (
     "no snapshot includes {}, so a failure will stop the job. Make that change in the optimizer's "
     "register_step_post_hook(), or keep the value in trainer.memory"
@@ -30,7 +35,7 @@ Path = tuple[Any, ...]
 
 
 class LateChanges:
-    """Compares the objects in `state=`, and the layers' extra state and buffers. Main thread only."""
+    """Compares the objects in `state=`, and the layers' weights, buffers and extra state. Main thread only."""
 
     def __init__(self, engine: Engine, session: Session) -> None:
         self._engine = engine
@@ -39,9 +44,11 @@ class LateChanges:
         self._readers: dict[str, Callable[[], Any]] = {}
         self._after_run: dict[Path, tuple[Any, int | None]] = {}
         self._results: dict[Path, int] = {}
+        self._steps = 0
 
     def step_ended(self) -> None:
         """Call when step.run() returns."""
+        self._steps += 1
         if self._generation != self._session.generation:  # The rank may have other layers.
             self._generation = self._session.generation
             self._readers = dict(_readers_of(self._engine.state))
@@ -63,10 +70,14 @@ class LateChanges:
         for name, read in self._readers.items():
             if name not in self._engine.outside.names:
                 yield from _leaves_of(read(), (name,))
+        name = CHANGE.format("the weights")
+        if (self._steps <= FIRST_STEPS or not self._steps % PERIOD_STEPS) and name not in self._engine.outside.names:
+            weights = [weight.detach() for weight in self._engine.state.weights.values() if not is_absent(weight)]
+            yield (name,), int(sum(checksum(weight).long() for weight in weights))
 
 
 def _readers_of(state: ModelState) -> Iterator[tuple[str, Callable[[], Any]]]:
-    name = "what the loop changes in {} after step.run()".format
+    name = CHANGE.format
     for key, value in state.user.items():
         yield name(f"state[{key!r}]"), value.state_dict
     for number, layer in state.modules.items():

@@ -8,7 +8,7 @@ counts if the code changes it and reads it again, so that neither a log nor a ca
 
 import dis
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import cache
 from itertools import takewhile
 from types import CodeType, FunctionType
@@ -23,6 +23,7 @@ from ...base.state.inspection import attributes_of
 from ...base.state.plain_data import is_generator
 
 _DEPTH: Final = 3
+_FORWARD: Final = frozenset({"forward"})
 _ADDITIONS: Final = frozenset({"append", "appendleft", "extend", "insert"})
 _ITEM_STORES: Final = frozenset({"STORE_SUBSCR", "STORE_SLICE"})
 _LOOKUPS: Final = frozenset({"CONTAINS_OP", "POP_JUMP_IF_NONE", "POP_JUMP_IF_NOT_NONE"})
@@ -32,7 +33,19 @@ _Line = list[dis.Instruction]
 def accumulators_in(module: object) -> list[str]:
     """The paths of those attributes, such as "calls" and "warmup.calls". A framework's layers have only caches."""
     program = Program(frozenset(packages_of(type(module))))
-    return _paths_below(module, program, frozenset({"forward"}), _DEPTH)
+    return _paths_below(module, program, _FORWARD, _DEPTH)
+
+
+def set_for_layers(script: Iterable[CodeType]) -> dict[str, bool]:
+    """The attributes that this code assigns, and whether it computes each from its earlier value."""
+    lines = [line for code in script for line in _lines_of(code)]
+    updated = set[str]().union(*map(_updated_in, lines))
+    return {step.argval: step.argval in updated for line in lines for step in line if step.opname == "STORE_ATTR"}
+
+
+def is_used_by_forward(kind: type, name: str) -> bool:
+    """Whether the forward pass of this class of modules names that attribute."""
+    return name in _names_used(kind, _FORWARD)
 
 
 def _paths_below(thing: object, program: Program, called: frozenset[str], depth: int) -> list[str]:

@@ -94,6 +94,11 @@ def compared_variables() -> set[str]:
     return found
 
 
+def running_code() -> list[CodeType]:
+    """The code of the script's frames."""
+    return [frame.f_code for frame in _own_frames()]
+
+
 def _own_frames() -> Iterator[FrameType]:
     return (frame for frame in script_frames() if is_own(frame.f_globals.get("__name__")))
 

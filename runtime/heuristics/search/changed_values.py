@@ -12,7 +12,7 @@ import json
 import re
 import time
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import astuple, dataclass, replace
 from enum import Enum
 from typing import Final
@@ -28,6 +28,7 @@ from ...base.objects.parts import contents, parts_of
 from ...base.objects.walk import SCALARS, Place
 from ...base.state.inspection import is_of
 from ...base.state.plain_data import ARRAYS, CONTAINERS, MUTABLE_CONTAINERS, write_count
+from ..attributes.accumulators import is_used_by_forward
 from ..limits import REPORTED_CHANGES_MAX
 from .digests import combined, identity_digest, simple_digest
 from .places import Inventory
@@ -109,6 +110,18 @@ class ChangedValues:
             if change.root not in self.roots or (followed is None and change.place in protected):
                 del self.changes[change.place]  # The script has been changed, or creates the variable in its loop.
             elif is_lost(initial=change.first, trained=change.last, resumed=now, may_differ=is_derived):
+                lost.append(change.name)
+        return lost
+
+    def lost_settings(self, inventory: Inventory, places: Iterable[Place], assigned: Mapping[str, bool]) -> list[str]:
+        """The layers' attributes that the script has not set again. `assigned` is a result of set_for_layers()."""
+        lost = []
+        for place in places:
+            change = self.changes.get(place.name)
+            if change is None or change.last == change.first or place.key not in assigned:
+                continue
+            is_read = is_of(place.holder, torch.nn.Module) and is_used_by_forward(type(place.holder), place.key)
+            if is_read and (assigned[place.key] or _digest(inventory, place) == change.first):
                 lost.append(change.name)
         return lost
 

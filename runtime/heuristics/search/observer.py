@@ -40,6 +40,7 @@ class StateSearch(LoopObserver):
     def __init__(self, loop: ObservedLoop) -> None:
         self._loop = loop
         self._advice = ADVICE[loop.api]
+        self._lost: list[str] = []
 
     def joined(self) -> None:
         if self._loop.api == "loop":
@@ -58,7 +59,16 @@ class StateSearch(LoopObserver):
         scores = search_of(loop).lost_floats(lost) if lost and loop.state.step else set()
         if names := sorted(map(variable_name, scores & compared_variables())) if scores else ():
             loop.rank.require(loop.state.step, f"a restart loses {listed(names)} ({self._advice.values})")
+        self._lost += lost if loop.state.step else ()
         return lost
+
+    def step_runs(self) -> None:
+        loop = self._loop
+        lost = self._lost
+        self._lost = []
+        if lost and (names := search_of(loop).lost_settings(loop.protection, lost)):
+            advice = "set it from step.number or trainer.memory before each step.run()"
+            loop.rank.require(loop.state.step, f"a restart loses {listed(names)} ({advice})")
 
     def updated(self, step: int) -> None:
         loop = self._loop

@@ -40,7 +40,8 @@ from ...base.objects.protection import Protection
 from ...base.objects.walk import Place
 from ...base.observer import ObservedRank
 from ...base.state.inspection import attributes_of, is_of, living
-from ..experiment.program import loop_targets
+from ..attributes.accumulators import set_for_layers
+from ..experiment.program import loop_targets, running_code
 from ..limits import STATISTIC_ELEMENTS
 from .changed_values import Change, ChangedValues
 from .not_given import NotGiven
@@ -180,6 +181,14 @@ class UnprotectedState(Findings):
     def lost_floats(self, lost: Collection[str]) -> set[str]:
         """The places of those of the `lost` values that were floats."""
         return {one.place for one in self._values.changes.values() if one.name in lost and _FLOAT.fullmatch(one.last)}
+
+    def lost_settings(self, protection: Callable[[], Protection], lost: Collection[str]) -> list[str]:
+        """Those of the `lost` values that the script's loop sets for a forward pass, and has not set again."""
+        with Contained():
+            inventory = Inventory(protection(), self._modules)
+            found = self._values.lost_settings(inventory, inventory.places(), set_for_layers(running_code()))
+            return [name for name in found if name in lost]
+        return []
 
     def take_lost(self) -> list[str]:
         """The result of begin(), for a loop that has not called it before its first search."""
