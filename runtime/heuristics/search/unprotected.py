@@ -40,7 +40,7 @@ from ...base.objects.protection import Protection
 from ...base.objects.walk import Place
 from ...base.observer import ObservedRank
 from ...base.state.inspection import attributes_of, is_of, living
-from ..attributes.accumulators import set_for_layers
+from ..attributes.accumulators import is_used_by_forward, set_for_layers
 from ..experiment.program import loop_targets, running_code
 from ..limits import STATISTIC_ELEMENTS
 from .changed_values import Change, ChangedValues
@@ -419,6 +419,9 @@ def _tensors_of_optimizers(protection: Protection) -> list[Place]:
 def _is_essential(place: Place, places: Sequence[Place]) -> bool:
     """Whether it is a module, an optimizer or a scheduler, a part of one, or an object that does the job of one."""
     if place.kind in ("weights", "optimizer", "scheduler") or is_of(place.holder, Optimizer):
+        return True
+    is_input = is_of(place.holder, nn.Module) and is_used_by_forward(type(place.holder), place.key)
+    if is_input and set_for_layers(running_code()).get(place.key):  # as in `layer.temperature *= 0.99`
         return True
     if place.kind != "stateful":
         return place.key in transient_buffers(attributes_of(place.holder))
