@@ -1,8 +1,8 @@
 """Finds the protected state that the loop's body advances after step.run(), such as an average or a temperature.
 
 A step's snapshot precedes that code, and no recovery repeats it. A statistic that is reset to one value does not count.
-Invariant: a tensor is read only if it has been written or replaced, except for the weights in a few steps: torch
-does not count a write through `.data`.
+Invariant: a tensor is read only if it has been written or replaced, except in a few steps, because torch does not
+count a write through `.data`.
 """
 
 from collections.abc import Callable, Iterator
@@ -45,10 +45,12 @@ class LateChanges:
         self._after_run: dict[Path, tuple[Any, int | None]] = {}
         self._results: dict[Path, int] = {}
         self._steps = 0
+        self._is_thorough = False
 
     def step_ended(self) -> None:
         """Call when step.run() returns."""
         self._steps += 1
+        self._is_thorough = self._steps <= FIRST_STEPS or not self._steps % PERIOD_STEPS
         if self._generation != self._session.generation:  # The rank may have other layers.
             self._generation = self._session.generation
             self._readers = dict(_readers_of(self._engine.state))
@@ -60,18 +62,21 @@ class LateChanges:
         self._after_run = {}
         if self._generation != self._session.generation:
             return
-        changed = {path: digest(now) for path, now in self._leaves() if path in before and _differs(*before[path], now)}
+        changed = {path: now for path, now in self._leaves() if path in before and _differs(*before[path], now)}
+        changed = changed if self._is_thorough else {path: digest(now) for path, now in changed.items()}
         advanced = {path[0] for path, result in changed.items() if self._results.setdefault(path, result) != result}
         for name in sorted(advanced):
             self._engine.outside.load([name])
             self._session.unprotected(WARNING.format(name), resumed_from=0)
 
     def _leaves(self) -> Iterator[tuple[Path, Any]]:
+        """A thorough step gets their digests."""
         for name, read in self._readers.items():
             if name not in self._engine.outside.names:
-                yield from _leaves_of(read(), (name,))
+                leaves = _leaves_of(read(), (name,))
+                yield from ((path, digest(leaf)) for path, leaf in leaves) if self._is_thorough else leaves
         name = CHANGE.format("the weights")
-        if (self._steps <= FIRST_STEPS or not self._steps % PERIOD_STEPS) and name not in self._engine.outside.names:
+        if self._is_thorough and name not in self._engine.outside.names:
             weights = [weight.detach() for weight in self._engine.state.weights.values() if not is_absent(weight)]
             yield (name,), int(sum(checksum(weight).long() for weight in weights))
 

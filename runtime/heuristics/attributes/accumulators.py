@@ -24,6 +24,7 @@ from ...base.state.plain_data import is_generator
 
 _DEPTH: Final = 3
 _FORWARD: Final = frozenset({"forward"})
+_RUNNING_VALUES: Final = frozenset({"max", "min", "maximum", "minimum", "lerp"})
 _ADDITIONS: Final = frozenset({"append", "appendleft", "extend", "insert"})
 _ITEM_STORES: Final = frozenset({"STORE_SUBSCR", "STORE_SLICE"})
 _LOOKUPS: Final = frozenset({"CONTAINS_OP", "POP_JUMP_IF_NONE", "POP_JUMP_IF_NOT_NONE"})
@@ -112,8 +113,12 @@ def _updated_in(line: _Line) -> set[str]:
     """The attributes that a line computes from themselves, or changes with a method such as `add_()`."""
     read = {step.argval for step in line if step.opname == "LOAD_ATTR"}
     computes = any(step.opname == "BINARY_OP" and step.argrepr != "[]" for step in line)
-    updated = {step.argval for step in line if step.opname == "STORE_ATTR" and step.argval in read and computes}
+    computes |= any(step.argval in _RUNNING_VALUES for step in line if type(step.argval) is str)
+    stored = {step.argval for step in line if step.opname == "STORE_ATTR" and step.argval in read and computes}
+    updated = set(stored)
     for path in _paths_in(line):
+        if path[0].argval not in stored and (len(path) == 1 or path[1].argval in stored):  # `self.stats.calls += 1`
+            updated |= {f"{path[0].argval}.{name}" for name in stored}
         if len(path) > 1 and path[-1].argval.endswith("_") and path[-1].argval[0] != "_":
             updated.add(path[0].argval)
     return updated

@@ -423,6 +423,8 @@ def _is_essential(place: Place, places: Sequence[Place]) -> bool:
     is_input = is_of(place.holder, nn.Module) and is_used_by_forward(type(place.holder), place.key)
     if is_input and set_for_layers(running_code()).get(place.key):  # as in `layer.temperature *= 0.99`
         return True
+    if place.kind == "generator" and is_of(place.root.value, nn.Module) and place.root.covered:
+        return True
     if place.kind != "stateful":
         return place.key in transient_buffers(attributes_of(place.holder))
     if any(is_of(part, Optimizer) for part in parts_of(place.value).values()):

@@ -97,6 +97,10 @@ def _is_plain(value: Any) -> bool:
     return type(value) in _PLAIN and not getattr(value, "requires_grad", False)
 
 
+def _is_carried(value: Any) -> bool:
+    return _is_plain(value) or is_generator(value)
+
+
 def _stored(value: Any) -> Any:
     """A container or a generator as one of the types that a snapshot has."""
     if is_generator(value):
@@ -109,13 +113,17 @@ def _stored(value: Any) -> Any:
 def _attributes_of(module: nn.Module) -> dict[str, Any]:
     places = {path: _place_of(module, path) for path in _paths_of(module)}
     values = {path: held.get(name, ...) for path, (_, held, name) in places.items()}
-    return {path: _stored(value) for path, value in values.items() if _is_plain(value) or is_generator(value)}
+    return {path: _stored(value) for path, value in values.items() if _is_carried(value)}
 
 
-def copied_attributes(module: nn.Module) -> dict[str, Any]:
-    """All of a module's attributes, with copies of those that it accumulates."""
-    held = vars(module)
-    return held | {name: copy.deepcopy(held[name]) for name in _paths_of(module) if _is_plain(held.get(name, ...))}
+def copied_attributes(modules: Collection[nn.Module]) -> list[tuple[Any, dict[str, Any]]]:
+    """The modules and their helpers, each with all its attributes. Those that accumulate are copies."""
+    copies = {id(holder): (holder, dict(vars(holder))) for holder in with_helpers(modules)}
+    shared: dict[int, Any] = {}
+    for holder, held, name in (_place_of(module, path) for module in modules for path in _paths_of(module)):
+        if _is_carried(held.get(name, ...)):
+            copies[id(holder)][1][name] = copy.deepcopy(held[name], shared)
+    return list(copies.values())
 
 
 def extra_state_of(module: nn.Module) -> Any:

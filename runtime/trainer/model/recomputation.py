@@ -51,17 +51,17 @@ def recomputation_contexts(
     keeps_buffers: bool = True,
 ) -> tuple[Any, Any]:
     """Give a recomputation the module attributes of its original forward, which later microbatches may have changed."""
-    seen = [copied_attributes(module) for module in modules]
+    seen = copied_attributes(modules)
 
     @contextmanager
     def as_in_forward() -> Iterator[None]:
-        now = [dict(vars(module)) for module in modules]
+        now = [(holder, dict(vars(holder))) for holder, _ in seen]
         with _buffers_unchanged(modules, counters().values()) if keeps_buffers else nullcontext():
             try:
-                _set_attributes(modules, seen)
+                _set_attributes(seen)
                 yield
             finally:
-                _set_attributes(modules, now)
+                _set_attributes(now)
 
     return nullcontext(), as_in_forward()
 
@@ -85,10 +85,10 @@ def _buffers_unchanged(modules: Sequence[nn.Module], counters: Iterable[torch.Te
                 tensor.data.copy_(value)
 
 
-def _set_attributes(modules: Sequence[nn.Module], attributes: Sequence[Mapping[str, Any]]) -> None:
-    for module, values in zip(modules, attributes, strict=True):
-        vars(module).clear()
-        vars(module).update(values)
+def _set_attributes(attributes: Iterable[tuple[object, Mapping[str, Any]]]) -> None:
+    for holder, values in attributes:
+        vars(holder).clear()
+        vars(holder).update(values)
 
 
 def _unchanged(tensor: torch.Tensor) -> torch.Tensor:

@@ -13,6 +13,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from itertools import islice
 from operator import is_
+from pathlib import PurePath
 from types import FunctionType
 from typing import Any, Final
 
@@ -24,7 +25,7 @@ from holdfast.proto.trace import IN_LIBRARY
 from ....base.data.generators import Generators, States, changed
 from ....base.objects.contained import Contained
 from ....base.objects.ownership import Program
-from ....base.objects.parts import has_method
+from ....base.objects.parts import has_method, parts_of
 from ....base.objects.walk import reachable
 from ....base.state.digest import hash_of
 from ....base.state.inspection import all_items, attributes_of, is_of, set_attribute
@@ -42,6 +43,7 @@ from ....protect.data.encoded_values import (
 )
 from ....protect.data.introspection import SAMPLERS, DatasetObjects, is_handle, is_hidden_position
 from ...limits import COST_MAX, EPOCH_CHANGES_MAX
+from ...search.digests import combined, simple_digest
 from ..plain_values import kind_of
 from .caches import Caches, Update
 from .changes import Change, changes_in, gains_data, keeps_class, stamp_of, value_of
@@ -91,8 +93,8 @@ class DatasetAttributes:
         """These change in ways that their stamps do not show."""
         self.lost: dict[str, str] = {}
         """Those that change and cannot be stored, with their titles. A handle has no title."""
-        self.replaced: set[str] = set()
-        """Those of them that the script has assigned between two reads."""
+        self.replaced: dict[str, str] = {}
+        """Those of them that the script has assigned between two reads, with the outline that each value had then."""
         self._attributes: dict[str, _Attribute] = {}
         self._probes: list[tuple[str, Probe, list[str]]] = []
         self._looks = 0
@@ -197,6 +199,9 @@ class DatasetAttributes:
             absent.discard(name)
             attribute = self._attributes.get(name) or self._attributes.setdefault(name, _Attribute(holder, key))
             stamp = attribute.stamp[0]
+            if name in self.replaced and value is not attribute.value:
+                attribute.value = value
+                self.replaced[name] = _outline_of(value)
             if name in self.lost or (stamp is None and value is attribute.value):
                 continue
             if name in self.caches.left and _is_passed_over(attribute, value, is_due=thoroughly or is_due):
@@ -244,7 +249,7 @@ class DatasetAttributes:
                 self.lost[name] = "" if was_unset and is_handle(value) else self.objects.title(name)
                 self.caches.note_progress(name)
                 if self.lost[name] and not (in_read or is_same_object):
-                    self.replaced.add(name)
+                    self.replaced[name] = _outline_of(value)
             return None
         changes = self._changes(name, value, has_gained=has_gained) if may_fill else {Change.OVERWRITTEN}
         if in_read and is_same_object and Change.OVERWRITTEN not in changes and not is_of(value, (dict, set)):
@@ -343,17 +348,13 @@ class DatasetAttributes:
         own = {name for name in own if not name.startswith(SAMPLERS)}  # Their earlier epochs are repeated instead.
         return titles(names | own | (self.lost.keys() if names else set()))
 
-    def replacements(self) -> dict[str, str]:
-        """What each replaced attribute has now."""
-        return {name: _outline_of(value) for name, _, _, value in self._current() if name in self.replaced}
-
     def known_losses(self, replacements: Mapping[str, str]) -> list[str]:
-        """The titles of the user's iterators, and of the attributes that lack an earlier process's replacements()."""
+        """The titles of the user's iterators, and of the attributes that lack what an earlier process assigned."""
         names = [
             name
             for name, holder, _, value in self._current()
             if (is_hidden_position(value) and Program().owns(holder))
-            or replacements.get(name) not in (None, _outline_of(value))
+            or (name in replacements and replacements[name] != _outline_of(value))
         ]
         return self.objects.titles(name for name in names if not name.startswith(SAMPLERS))
 
@@ -387,18 +388,20 @@ class DatasetAttributes:
 
 
 def _outline_of(value: object) -> str:
-    """The class or function, and a digest of the classes and numbers in it, such as the size of a transform's crop."""
-    found = list(islice(reachable([value], _public_parts, depth=OUTLINE_DEPTH), OUTLINE_PARTS))
-    parts = [repr(part) if type(part) in (bool, int, float) else kind_of(part) for part in found]
-    return f"{kind_of(value)} {hash_of([repr(parts).encode()])}"
+    """A digest of the classes and settings in a value, such as the size of a transform's crop."""
+    found = islice(reachable([value], _settings_in, depth=OUTLINE_DEPTH), OUTLINE_PARTS)
+    return combined(simple_digest(part, sampled=True) or kind_of(part) for part in found)
 
 
-def _public_parts(value: object) -> list[object]:
-    """A dictionary may be a cache, and a handle describes its process."""
-    if is_of(value, (list, tuple)):
-        return [item for _, item in islice(all_items(value), OUTLINE_PARTS)]
-    held = {} if is_handle(value) else attributes_of(value)
-    return [part for key, part in held.items() if not key.startswith("_")]
+def _settings_in(value: object) -> list[object]:
+    """Weights are trained. A path, and any text but a word, may describe the process."""
+    if simple_digest(value, sampled=True) is not None:
+        return []
+    items = all_items(value) if is_of(value, (dict, list, tuple)) else parts_of(value).items()
+    parts = [part for _, part in islice(items, OUTLINE_PARTS) if not is_of(part, (torch.nn.Parameter, PurePath))]
+    if type(value) is FunctionType:  # Its closure may lead to the entire program.
+        parts = [part for part in parts if simple_digest(part, sampled=True)]
+    return [part for part in parts if type(part) is not str or part.isalpha()]
 
 
 def _can_be_loaded(value: object) -> bool:

@@ -172,7 +172,7 @@ class AttributeObserver(DatasetObserver):
             "lost": dict(attributes.lost),
             "unrestored": [*self._unrestored(), *sorted(self._lost_in_workers)],
             "asked": sorted(self._asked),
-            **({"replaced": attributes.replacements()} if attributes.replaced else {}),
+            **({"replaced": dict(attributes.replaced)} if attributes.replaced else {}),
         }
 
     def load(self, stored: Mapping[str, Any], now: States, records: Mapping[int, States] | None) -> list[str]:
@@ -183,7 +183,7 @@ class AttributeObserver(DatasetObserver):
         if records is None:
             return []
         attributes.busy = set(stored["busy"])
-        attributes.replaced.update(stored.get("replaced", ()))
+        attributes.replaced.update(stored.get("replaced", {}))
         self.known_losses = attributes.known_losses(stored.get("replaced", {}))
         for record in records.values():  # No copy of a large value was kept, but this process has its first.
             for name in now.keys() - record.keys():

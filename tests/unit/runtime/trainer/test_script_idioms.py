@@ -327,6 +327,9 @@ class Shadow:
     [
         (lambda layer, average: average.value.add_(1), True, ["state['average']"]),
         (lambda layer, average: layer.temperature.mul_(0.9), True, ["layer 0.temperature"]),
+        (lambda layer, average: layer.temperature.data.mul_(0.9), True, ["layer 0.temperature"]),
+        (lambda layer, average: layer.weight.data.mul_(0.9), True, ["the weights"]),
+        (lambda layer, average: layer.temperature.zero_().add_(2), True, []),
         (lambda layer, average: setattr(layer, "rows", 2 * layer.rows), True, ["layer 0"]),
         (lambda layer, average: setattr(layer, "rows", 0), True, []),
         (lambda layer, average: layer.temperature.mul_(0.9), False, []),

@@ -7,6 +7,7 @@ import random
 import threading
 from collections import deque
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -511,9 +512,13 @@ class Noisy(nn.Module):
         super().__init__()
         self.noise = torch.Generator().manual_seed(0)
         self.warmup = Warmup()
+        self.stats = SimpleNamespace(rows=0)
+        self.largest = 0.0
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
-        return x + self.warmup() * torch.randn(DIM, generator=self.noise)
+        self.stats.rows += len(x)
+        self.largest = max(self.largest, x.max().item())
+        return x / self.largest + self.warmup() * torch.randn(DIM, generator=self.noise) / self.stats.rows
 
 
 class SlowingDown(torch.optim.SGD):
@@ -561,7 +566,7 @@ def test_the_layers_of_an_installed_package_accumulate_too() -> None:
 
 
 def test_recomputing_activations_changes_no_state() -> None:
-    layers = [nn.Embedding(WORDS, DIM), nn.Sequential(Centered(), nn.BatchNorm1d(5)), nn.Linear(DIM, WORDS)]
+    layers = [nn.Embedding(WORDS, DIM), nn.Sequential(Centered(), Noisy(), nn.BatchNorm1d(5)), nn.Linear(DIM, WORDS)]
     stored, recomputed = (threaded(layers, {}, checkpoint_activations=wanted) for wanted in (False, True))
     stored.train(2)
     recomputed.train(2)

@@ -443,6 +443,7 @@ def test_a_cursor_but_no_switch_comes_back_beside_a_cache_that_takes_too_long_to
         (repeat(1), None, repeat(1), ["helper"]),
         (abs, round, abs, ["helper"]),
         (abs, round, round, []),
+        (partial(max, 1), partial(max, 2), partial(max, 1), ["helper"]),
         (torch.nn.Upsample((4, 4)), torch.nn.Upsample((4, 8)), torch.nn.Upsample((4, 4)), ["helper"]),
         (torch.nn.Upsample((4, 4)), torch.nn.Upsample((4, 8)), torch.nn.Upsample((4, 8)), []),
     ],
