@@ -16,7 +16,7 @@ from support.patch_sites import parsed
 from support.torch_stubs import Release
 
 PACKAGES = ("ckpt", "examples", "launcher", "proto", "runtime")
-COMMON_WORDS = {"abort", "check", "clone", "index", "name", "names", "rename", "timeout"}
+COMMON_WORDS = {"abort", "check", "clone", "index", "name", "names", "rename", "split", "timeout"}
 """A device class has gained or lost each of these, but so many other objects have them that they are not checked."""
 NOT_IN_STUBS = {"torch._C._cuda_hasPrimaryContext", "torch._C._distributed_c10d._create_work_from_future"}
 """Some stubs omit these functions. `make test-versions` imports each release and finds them."""

@@ -36,7 +36,6 @@ NOT_PATCHES = {
     "runtime/protect/restart/groups/rebuildable.py": {ANY},
     "runtime/protect/state/forms/megatron/parts.py": {ANY},
     "runtime/protect/state/module_flags.py": {ANY},
-    "runtime/trainer/layers/attributes.py": {ANY},
     "runtime/trainer/layers/tied_weights.py": {ANY},
     "runtime/trainer/model/partial_model_guard.py": {ANY},
     "runtime/trainer/model/weight_residency.py": {ANY},
