@@ -38,10 +38,9 @@ def ckpt(*words):
 def test_deepspeed_continues_muon_and_universal_checkpoints_on_other_ranks(lab, tmp_path):
     saved = {f"{kind}{stage}": (kind, {"stage": stage}) for kind in ("Muon", "Adam") for stage in (2, 3)}
     saved["reordered"] = ("Muon", {"stage": 2, "round_robin_gradients": True})
-    if not (has_muon := minor_version(version("deepspeed")) >= (0, 18)):
-        saved = {name: case for name, case in saved.items() if case[0] != "Muon"}
     conversions = [(source, stage) for source in saved for stage in (2, 3)]
-    if version("deepspeed") == "0.19.0":  # Its own ZeRO-3 update for Muon gathers unequal shapes, which gloo refuses.
+    # ZeRO-3 has Muon from 0.19.0 on, whose update gathers unequal shapes, which gloo refuses.
+    if minor_version(version("deepspeed")) < (0, 19) or version("deepspeed") == "0.19.0":
         del saved["Muon3"]
         conversions = [(source, stage) for source, stage in conversions if source in saved]
         conversions = [(source, stage) for source, stage in conversions if (saved[source][0], stage) != ("Muon", 3)]
@@ -54,8 +53,7 @@ def test_deepspeed_continues_muon_and_universal_checkpoints_on_other_ranks(lab, 
         assert ckpt("diff", tmp_path / source, tmp_path / f"{source}-{stage}", "--common", "--tensors-only") == 0
         loaded[f"{source}-{stage}"] = (kind, {"stage": stage})
     lab.deepspeed_cases(3, cases=loaded, load=tmp_path)
-    if has_muon:
-        assert ckpt("convert", tmp_path / "Muon2", tmp_path / "out", "--to", "deepspeed-universal") == 2
+    assert ckpt("convert", tmp_path / "Muon2", tmp_path / "out", "--to", "deepspeed-universal") == 2
 
 
 def titan_llama(monkeypatch):
