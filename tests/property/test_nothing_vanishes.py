@@ -297,6 +297,9 @@ def test_a_program_resumes_from_its_reshard_like_an_unbroken_run(capsys: Capture
     cases = cases_of_round_trip()
     if setup.endswith("deepspeed") and pytest.importorskip("deepspeed").__version__ == "0.19.0":
         cases = [case for case in cases if case["stage"] == 2]  # On CPUs, its unbroken ZeRO-3 runs sometimes give NaNs.
+    if setup == "transformers-deepspeed" and pytest.importorskip("deepspeed").__version__.startswith("0.18."):
+        # It drops LoRA's empty group without decay, and the scheduler then fails in the unbroken run.
+        cases = [case for case in cases if not case["lora"]]
     if setup in ("transformers-fsdp2", "accelerate-fsdp2"):
         # 1.4 has no FSDP2, and 1.6 fails its own resume. So does 1.11, with adapters or with tied weights in shards.
         pytest.importorskip("accelerate", minversion="1.12")
