@@ -39,7 +39,7 @@ def test_deepspeed_continues_muon_and_universal_checkpoints_on_other_ranks(lab, 
     saved = {f"{kind}{stage}": (kind, {"stage": stage}) for kind in ("Muon", "Adam") for stage in (2, 3)}
     saved["reordered"] = ("Muon", {"stage": 2, "round_robin_gradients": True})
     conversions = [(source, stage) for source in saved for stage in (2, 3)]
-    # ZeRO-3 has Muon from 0.19.0 on, whose update gathers unequal shapes, which gloo refuses.
+    # Before 0.19, ZeRO-3 has no Muon. In 0.19.0, its update gathers unequal shapes, which gloo refuses.
     if minor_version(version("deepspeed")) < (0, 19) or version("deepspeed") == "0.19.0":
         del saved["Muon3"]
         conversions = [(source, stage) for source, stage in conversions if source in saved]

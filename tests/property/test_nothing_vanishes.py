@@ -298,7 +298,7 @@ def test_a_program_resumes_from_its_reshard_like_an_unbroken_run(capsys: Capture
     if setup.endswith("deepspeed") and pytest.importorskip("deepspeed").__version__ == "0.19.0":
         cases = [case for case in cases if case["stage"] == 2]  # On CPUs, its unbroken ZeRO-3 runs sometimes give NaNs.
     if setup == "transformers-deepspeed" and pytest.importorskip("deepspeed").__version__.startswith("0.18."):
-        # It drops LoRA's empty group without decay, and the scheduler then fails in the unbroken run.
+        # With LoRA, one parameter group is empty. DeepSpeed drops it, so the scheduler fails even without Holdfast.
         cases = [case for case in cases if not case["lora"]]
     if setup in ("transformers-fsdp2", "accelerate-fsdp2"):
         # 1.4 has no FSDP2, and 1.6 fails its own resume. So does 1.11, with adapters or with tied weights in shards.
