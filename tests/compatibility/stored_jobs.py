@@ -18,12 +18,12 @@ def expected(release):
     return json.loads((release / "expected.json").read_text())
 
 
-def resume(checkpoint, folder, *arguments, ranks=2):
+def resume(checkpoint, folder, *arguments, ranks=2, exit_code=0):
     options = ["--nproc-per-node", str(ranks), "--job-id", f"stored-{uuid.uuid4().hex}", "--no-keep-global-batch"]
     argv = [sys.executable, "-m", "holdfast.launcher.cli", "run", *options, "--resume", checkpoint, *arguments]
     with warm.Popen(argv, cwd=folder, env=clean_environment()) as job:
         try:
-            assert job.wait(300) == 0
+            assert job.wait(300) == exit_code
         finally:
             job.kill()
 

@@ -6,7 +6,8 @@ stored/towers.py, and e2393a22-protect from stored/frameworks.py, stored/preempt
 tests/interop/test_stream_anchors.py resumes the last. e9cb65c7-protect comes from stored/frameworks.py and
 stored/attributes.py, and e9cb65c7-experts from stored/experts.py. `soup` is a greedy soup of two equal checkpoints.
 `bucket` holds the objects that it wrote to S3. 19e7d9b2-protect comes from stored/frameworks.py, and 19e7d9b2-stages
-from stored/stages.py. 1f8f99f6-experiment comes from stored/experiment.py, and its page lacks plotly.js. Only the host
+from stored/stages.py. 1f8f99f6-experiment comes from stored/experiment.py, and its page lacks plotly.js.
+6bae4c50-experiment comes from stored/steered.py, whose text is part of its identity, and has no page. Only the host
 name and absolute paths in the event records were replaced. Never regenerate them; add a folder instead.
 """
 
@@ -23,7 +24,9 @@ from compatibility.stored_jobs import PROTECTED, STORED, assert_continues, expec
 from support import warm
 from support.object_store import copy_folder, s3  # noqa: F401
 
-COMMITS = ("b113258", "39506fa", "a6affdf6", "526d1601", "e2393a22", "e9cb65c7", "19e7d9b2")
+COMMITS = ("b113258", "39506fa", "a6affdf6", "526d1601", "e2393a22", "e9cb65c7", "19e7d9b2", "6bae4c50")
+IN_OTHER_JOBS = ("526d1601", "e2393a22", "e9cb65c7")
+"""Other tests in CI resume checkpoints of these releases."""
 RELEASES = [STORED / name for name in COMMITS]
 DIVIDED = [STORED / "526d1601-divided" / kind for kind in ("zero3", "slices", "parts")]
 CHECKPOINTS = [
@@ -32,6 +35,7 @@ CHECKPOINTS = [
 CHECKPOINTS += sorted(STORED.glob("*-protect/*/step-*"))
 EXPERTS = STORED / "e9cb65c7-experts"
 STAGES = STORED / "19e7d9b2-stages"
+ROLLED_BACK = STORED / "6bae4c50-experiment"
 CHECKPOINTS += [EXPERTS / "step-00000004", STAGES / "step-00000004"]
 each_release = pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
 
@@ -54,9 +58,12 @@ def test_a_stored_checkpoint_in_object_storage_verifies_and_has_the_weights_of_i
     assert_intact(str(copy_folder(release / "bucket", s3.root / "job")), release)
 
 
-@each_release
 @pytest.mark.job
-def test_a_job_resumes_from_a_stored_checkpoint_as_the_old_release_continued(release, tmp_path):
+@pytest.mark.parametrize(
+    "commit", [pytest.param(name, marks=pytest.mark.long) if name in IN_OTHER_JOBS else name for name in COMMITS]
+)
+def test_a_job_resumes_from_a_stored_checkpoint_as_the_old_release_continued(commit, tmp_path):
+    release = STORED / commit
     resume(release / "checkpoints" / "step-00000004", tmp_path, "--checkpoint-dir", "new", STORED / "train.py", "6")
     ranks = [json.loads((tmp_path / f"expected-{rank}.json").read_text()) for rank in (0, 1)]
     then = expected(release)
@@ -158,6 +165,31 @@ def test_a_stored_experiment_continues_in_another_place_and_keeps_its_model_fold
         assert weights["bias"].tolist() == pytest.approx(then[str(step)]["bias"], abs=1e-6)
     code, output = call("report", tmp_path / "run", "--json")
     assert (code, json.loads(output)["checkpoints"]) == (0, 4)
+
+
+@pytest.mark.job
+def test_a_rolled_back_experiment_continues_with_its_scripts_variables_and_skipped_step(tmp_path):
+    """The old release has trained six steps, and rolled back to step 4 with --skip-steps 6:6."""
+    shutil.copytree(ROLLED_BACK / "run", tmp_path / "run")
+    resume("latest", tmp_path, "--experiment", "run", STORED / "steered.py", "--steps", "8", ranks=1)
+    then = expected(ROLLED_BACK)
+    weights = [json.loads(line) for line in (tmp_path / "weights.jsonl").read_text().splitlines()]
+    assert weights == [[step, pytest.approx(then["weights"][str(step)], abs=1e-6)] for step in (5, 6, 7, 8)]
+    variables = json.loads((tmp_path / "variables.json").read_text())
+    assert variables == {name: pytest.approx(value, abs=1e-6) for name, value in then["variables"].items()}
+    code, output = call("report", tmp_path / "run", "--json")
+    assert code == 0
+    assert [entry["step"] for entry in json.loads(output)["story"] if entry["kind"] == "rollback"] == [4]
+
+
+@pytest.mark.job
+def test_a_stored_rollback_is_undone_and_the_finished_experiment_refuses_only_what_has_changed(tmp_path, capfd):
+    run = shutil.copytree(ROLLED_BACK / "run", tmp_path / "run")
+    assert call("ckpt", "rollback", run, "--undo")[0] == 0
+    assert call("ckpt", "verify", run / "step-00000006")[0] == 0
+    script = (STORED / "steered.py", "--steps", "6", "--pause", "0.5", "--decay", "0.1")
+    resume("latest", tmp_path, "--experiment", "run", *script, ranks=1, exit_code=2)
+    assert "holds a finished training that differs from this one in --decay. " in capfd.readouterr().err
 
 
 @each_release
