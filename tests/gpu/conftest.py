@@ -3,16 +3,43 @@
 import importlib
 import os
 import tempfile
+from pathlib import Path
 from unittest.mock import patch
 
 import pytest
 import torch
 
 from support.cuda_mock import controls
+from support.shared_gpus import MACHINE_GPUS
 
 if controls.IS_MOCKED:
     # "nccl" then means torch's first backend, as in the releases before 2.15. Tests of the second ask for "nccl2".
     os.environ.setdefault("TORCH_DIST_USE_NCCL2", "0")
+
+FIRST_ON_HARDWARE = (
+    "test_jobs",
+    "test_real_kernels",
+    "test_snapshots",
+    "test_device",
+    "test_device_recovery",
+    "test_bad_steps",
+    "test_audit_on_devices",
+    "test_master_weights",
+    "test_models",
+    "test_large_layouts_on_devices",
+    "test_sharded_frameworks",
+    "test_device_protect",
+)
+"""The files that show the most on real GPUs, where a run may have a deadline. Hung kernels slow down the other jobs on
+their GPU, so their tests are not among these."""
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection_modifyitems(items):
+    yield
+    if not controls.IS_MOCKED and all(item.path.parent == Path(__file__).parent for item in items):
+        places = {name: place for place, name in enumerate(FIRST_ON_HARDWARE)}
+        items.sort(key=lambda item: places.get(item.path.stem, len(places)))
 
 
 def own_machine():
@@ -29,7 +56,8 @@ def gpus():
         # Otherwise NCCL's watchdog imports it to describe a failed collective. A garbage collection during that import
         # can free the backend, which waits for the watchdog. In a rank, the first optimizer has imported it.
         importlib.import_module("torch._inductor")
-        yield
+        with patch.dict(os.environ, {MACHINE_GPUS: str(torch.cuda.device_count())}):
+            yield
 
 
 @pytest.fixture(scope="session")

@@ -12,6 +12,7 @@ from holdfast.runtime.trainer.comm import communicator
 from holdfast.runtime.trainer.comm.backends import backends_of, choose_transport
 from holdfast.runtime.trainer.comm.communicator import Communicators
 
+from support.gpus import require_gpus
 from support.launches import Launches
 from support.network import Network
 from support.waiting import wait_for
@@ -21,8 +22,8 @@ CPU = torch.device("cpu")
 
 @contextlib.contextmanager
 def network_on(kind, ranks):
-    if kind != "cpu" and torch.cuda.device_count() < ranks:
-        pytest.skip(f"needs {ranks} GPUs")
+    if kind != "cpu":
+        require_gpus(ranks, "the ranks are threads, and NCCL lets only processes share a GPU")
 
     def pool(rank):
         device = CPU if kind == "cpu" else torch.device(kind, rank)

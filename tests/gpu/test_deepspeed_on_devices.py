@@ -6,12 +6,14 @@ import pytest
 
 from support import jobs
 from support.gpu_jobs import SCRIPT, assert_same, events, under_torchrun
+from support.gpus import require_gpus
 
 
 @pytest.mark.long
 @pytest.mark.slow("two jobs that import DeepSpeed")
 @pytest.mark.skipif(importlib.util.find_spec("deepspeed") is None, reason="needs DeepSpeed")
 def test_zero_3_survives_a_late_kill_with_torchruns_weights(tmp_path, monkeypatch):
+    require_gpus(2, "the script takes a GPU for each rank")
     monkeypatch.setenv("DS_IGNORE_CUDA_DETECTION", "1")  # It would look for nvcc.
     script = SCRIPT.with_name("zero3_on_gpus.py")
     plain = under_torchrun(tmp_path / "plain", script)

@@ -5,12 +5,11 @@ import sys
 from pathlib import Path
 
 import pytest
-import torch
 
 from support import jobs, right_jobs
+from support.gpus import gpu_of
 
 SCRIPT = Path(jobs.__file__).parent / "scripts" / "prefetching.py"
-pytestmark = pytest.mark.skipif(torch.cuda.device_count() < 3, reason="needs 3 GPUs")
 
 GRAPH = """
 import torch, holdfast
@@ -30,10 +29,19 @@ def printed(ended):
     return json.loads(ended.out[ended.out.index("{") :].splitlines()[0])
 
 
+def prefetch(folder, fault):
+    """A job with this fault, which has ended like plain Python. With three GPUs, it avoids the current one."""
+    gpus = gpu_of(2), gpu_of(1)
+    devices = [f"cuda:{gpu}" for gpu in gpus]
+    plain = jobs.execute(folder / "plain", [sys.executable, str(SCRIPT), *devices])
+    ended = jobs.job(folder / "broken", 1, SCRIPT, *devices, faults=[fault])
+    observed = {"contexts": sorted(set(gpus)), "current": 0, "source": "memory"}
+    assert printed(ended) == {"state": printed(plain)["state"], **observed}
+    return ended
+
+
 def test_the_prefetch_example_survives_a_kill_on_two_gpus_that_are_not_current(tmp_path):
-    plain = jobs.execute(tmp_path / "plain", [sys.executable, str(SCRIPT), "cuda:2", "cuda:1"])
-    killed = jobs.job(tmp_path / "killed", 1, SCRIPT, "cuda:2", "cuda:1", faults=["rank=0,step=4,at=commit"])
-    assert printed(killed) == {"state": printed(plain)["state"], "contexts": [1, 2], "current": 0, "source": "memory"}
+    killed = prefetch(tmp_path, "rank=0,step=4,at=commit")
     assert killed.started() == {0: 2}
     assert (killed.out + killed.err).count("deterministic algorithms are off") == 1
     assert all(name in killed.err for name in ("FLASH_ATTENTION_DETERMINISTIC=1", "fill_uninitialized_memory = False"))
@@ -53,9 +61,7 @@ def test_steps_without_an_optimizer_hook_or_a_wait_get_one_warning(tmp_path):
 
 
 def test_a_nan_on_a_gpu_is_found_before_its_snapshot_and_the_step_is_redone(tmp_path):
-    plain = jobs.execute(tmp_path / "plain", [sys.executable, str(SCRIPT), "cuda:2", "cuda:1"])
-    broken = jobs.job(tmp_path / "broken", 1, SCRIPT, "cuda:2", "cuda:1", faults=["rank=0,step=4,at=exchange,kind=nan"])
-    assert printed(broken) == {"state": printed(plain)["state"], "contexts": [1, 2], "current": 0, "source": "memory"}
+    broken = prefetch(tmp_path, "rank=0,step=4,at=exchange,kind=nan")
     assert "so the fault was transient" in broken.out + broken.err
 
 

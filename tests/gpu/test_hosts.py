@@ -10,6 +10,7 @@ import torch
 
 from support import jobs
 from support.loopback import LoopbackJob
+from support.scenarios import once_in_a_run
 
 SCRIPT = Path(jobs.__file__).parent / "scripts" / "gpu_hosts.py"
 LEASE = ("--lease-device", "1.5")
@@ -23,7 +24,7 @@ def train(folder, *arguments):
 
 @pytest.fixture(scope="module")
 def uninterrupted(tmp_path_factory):
-    return train(tmp_path_factory.mktemp("uninterrupted"), "--evaluate", "4")
+    return once_in_a_run(tmp_path_factory, __name__, lambda folder: train(folder, "--evaluate", "4"))
 
 
 def test_a_gpu_that_is_busy_between_steps_is_not_hung(uninterrupted):

@@ -52,7 +52,7 @@ def test_each_gpu_in_turn_hangs_and_fails_its_check(kind, fault, uninterrupted, 
 @pytest.mark.parametrize("backend", long_except(("second", "first", "wrapped"), "second"))
 def test_a_gpu_that_passes_its_check_is_found_because_it_starts_no_collective(kind, backend, uninterrupted, tmp_path):
     """With either of torch's NCCL backends, if it has both. --warm-standbys wraps the second's groups."""
-    require_gpus(3)
+    require_gpus(3, "the rank moves to a free one")
     options = (*LEASE, "--warm-standbys") if backend == "wrapped" else LEASE
     variables = {"TORCH_DIST_USE_NCCL2": "0" if backend == "first" else "1"}
     ended = run(tmp_path, 2, options, (kind, "--fail", "flaky:1:19"), **variables)

@@ -5,6 +5,7 @@ import signal
 from pathlib import Path
 
 import pytest
+import torch
 
 import holdfast.examples
 from holdfast.launcher.coordinator_client import ControlClient
@@ -12,7 +13,7 @@ from holdfast.launcher.coordinator_client import ControlClient
 from support import gpu_jobs, jobs
 from support.cuda_mock.controls import IS_MOCKED
 from support.gpu_jobs import AUTO, SCRIPT, assert_same, events, run
-from support.gpus import gpus_of_host
+from support.gpus import gpu_of, gpus_of_host, has_gpus
 from support.hosts import wait_for
 from support.loopback import LoopbackJob
 from support.scenarios import Scenarios, Scripted
@@ -26,6 +27,8 @@ KINDS = {
     "fsdp": (2, (), ("fsdp",)),
 }
 WIDE = ("--width", "256", "--steps", "7")
+SECOND_BACKEND = ("--backend", "nccl2") if hasattr(torch.distributed, "ProcessGroupNCCL2") else ()
+"""Empty with a release of torch that has one backend for NCCL."""
 WEIGHT_BYTES = 256 * 256 * 4
 uninterrupted = gpu_jobs.uninterrupted
 pytestmark = pytest.mark.slow("real jobs with several failures")
@@ -49,7 +52,7 @@ def scenario(pytestconfig, tmp_path_factory):
         return gpu_jobs.run_scenario(tmp_path_factory.mktemp(kind), ranks, options, arguments, faults, **variables)
 
     if not IS_MOCKED:
-        del SCENARIOS["trainer"]["full-queue"]
+        SCENARIOS["trainer"].pop("full-queue", None)
     return Scenarios(pytestconfig, SCENARIOS, job)
 
 
@@ -66,8 +69,8 @@ def in_each_step(ended, rank, counter):
     [
         ("trainer", ()),
         ("ddp", ("--workers", "1")),
-        ("fsdp", ("--backend", "nccl2")),
-        pytest.param("ddp", ("--backend", "nccl2"), marks=pytest.mark.long),
+        ("fsdp", SECOND_BACKEND),
+        pytest.param("ddp", SECOND_BACKEND, marks=pytest.mark.long),
         pytest.param("fsdp", ("--workers", "1"), marks=pytest.mark.long),
     ],
     ids=str,
@@ -80,7 +83,7 @@ def test_kills_in_forward_backward_collective_and_optimizer(kind, more, uninterr
     faults = [f"rank={ranks[index]},step={22 + 2 * index},at={point}" for index, point in enumerate(points)]
     ended = run(tmp_path, count, options, (*arguments, *more), faults)
     assert lost_ranks(ended) == ranks, ended.err
-    assert [ended.told(rank)["contexts"] for rank in range(count)] == [[rank] for rank in range(count)]
+    assert [ended.told(rank)["contexts"] for rank in range(count)] == [[gpu_of(rank)] for rank in range(count)]
     assert_same(ended, uninterrupted(kind))
 
 
@@ -134,9 +137,12 @@ def test_a_lost_host(kind, uninterrupted, tmp_path, monkeypatch):
     ranks, options, arguments = KINDS[kind]
     hurry = tmp_path / "hurry"
     command = ("--nproc-per-node", str(ranks // 2), *options, str(SCRIPT), *arguments, "--slow-until", str(hurry))
+    command += ("--out", str(tmp_path / "out"))
+    # A host whose ranks have GPUs of their own takes further ranks only onto free GPUs.
+    spares = [2] if has_gpus(ranks // 2) and not has_gpus(ranks) else []
     with LoopbackJob(tmp_path, 2) as job:
         for host in range(2):
-            job.start(host, *command, "--out", str(tmp_path / "out"), variables=gpus_of_host(host, 2, ranks // 2))
+            job.start(host, *command, variables=gpus_of_host(host, 2, ranks // 2))
         wait_for(lambda: job.events("protected"), jobs.DEADLINE_S, "the first parity")
         with ControlClient(job.events("coordinator_started")[0]["address"], TOKEN) as client:
             wait_for(
@@ -146,7 +152,9 @@ def test_a_lost_host(kind, uninterrupted, tmp_path, monkeypatch):
             )
         job.send(job.processes(1, "host"), signal.SIGKILL)
         hurry.touch()
-        assert job.wait([0], jobs.DEADLINE_S) == [0], job.output()
+        for spare in spares:
+            job.start(spare, "--spare", "--node-rank", "1", *command, variables=gpus_of_host(1, 2, ranks // 2))
+        assert set(job.wait([0, *spares], jobs.DEADLINE_S)) == {0}, job.output()
         assert job.events("host_lost"), job.output()
         assert job.events("recovery")[0]["resume_step"] >= 1
     assert_same(jobs.Ended(0, "", "", [], tmp_path), uninterrupted(kind))

@@ -1,10 +1,10 @@
 """Collectives inside the passes follow NCCL's rules too: a kill in each kind costs no bit and no healthy rank."""
 
 import pytest
-import torch
 
 from support import warm
 from support.large_jobs import LAYOUTS, RESIZED_STEPS, SLICES, assert_same, kills, lost, resize_with_kills, run
+from support.scenarios import once_in_a_run
 
 pytestmark = pytest.mark.slow("jobs of four ranks with several failures")
 LONG = [pytest.param(layout, marks=pytest.mark.long) for layout in ("TP2xPP2", "TP2xZeRO1", "TP4")]
@@ -12,11 +12,9 @@ LONG = [pytest.param(layout, marks=pytest.mark.long) for layout in ("TP2xPP2", "
 
 @pytest.fixture(scope="module")
 def alone(tmp_path_factory):
-    if torch.cuda.device_count() < 4:
-        pytest.skip("needs 4 GPUs")
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv(warm.MODULES, warm.TRANSFORMERS)
-        yield run(tmp_path_factory.mktemp("alone"), 1, SLICES, "--steps", "6")
+        yield once_in_a_run(tmp_path_factory, __name__, lambda folder: run(folder, 1, SLICES, "--steps", "6"))
 
 
 @pytest.mark.parametrize("layout", ["TP2xZeRO3", *LONG])

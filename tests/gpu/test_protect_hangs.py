@@ -8,6 +8,7 @@ import torch
 from support import jobs
 from support.gpus import gpus_of_host
 from support.loopback import LoopbackJob
+from support.scenarios import once_in_a_run
 
 SCRIPT = Path(jobs.__file__).parent / "scripts" / "gpu_hosts.py"
 
@@ -23,7 +24,7 @@ def train_on_two_hosts(folder, *arguments):
 
 @pytest.fixture(scope="module")
 def uninterrupted(tmp_path_factory):
-    return train_on_two_hosts(tmp_path_factory.mktemp("uninterrupted"), "--evaluate", "5")
+    return once_in_a_run(tmp_path_factory, __name__, lambda folder: train_on_two_hosts(folder, "--evaluate", "5"))
 
 
 def test_a_gpu_that_waits_for_a_rank_that_evaluates_on_another_host_is_not_hung(uninterrupted):

@@ -1,18 +1,15 @@
 """Restarts of a script on GPUs: a save just in time, warm standbys, and a lost host."""
 
 import signal
-from functools import cache
 
 import pytest
-import torch
 
-from support.gpus import gpus_of_host
+from support.gpus import gpus_of_host, has_gpus
 from support.jobs import DEADLINE_S
 from support.loopback import LoopbackJob
 from support.protect_jobs import RANKS, SCRIPTS, different, left_in, run
+from support.scenarios import once_in_a_run
 from support.waiting import wait_for
-
-pytestmark = pytest.mark.skipif(torch.cuda.device_count() < RANKS, reason=f"needs {RANKS} GPUs")
 
 AUTO = ("--snapshot-every", "auto", "--mtbf", "999d")
 ARGUMENTS = ("--steps", "12", "--device", "cuda", "--backend", "nccl")
@@ -24,7 +21,7 @@ def job(folder, kind, *options):
 
 @pytest.fixture(scope="module")
 def unbroken(tmp_path_factory):
-    return cache(lambda kind: job(tmp_path_factory.mktemp("unbroken"), kind).states)
+    return lambda kind: once_in_a_run(tmp_path_factory, (__name__, kind), lambda folder: job(folder, kind).states)
 
 
 @pytest.mark.slow("a job with a kill")
@@ -54,12 +51,16 @@ def test_a_warm_standbys_memory_neither_starves_its_rank_nor_delays_the_recovery
 @pytest.mark.long
 def test_a_lost_host_is_decoded_from_parity(tmp_path, unbroken):
     arguments = ("--out", str(tmp_path / "out"), *ARGUMENTS, "--sharded", "--until", str(tmp_path / "resume"))
+    command = (str(SCRIPTS / "fault_points.py"), *arguments)
+    spares = [] if has_gpus(RANKS) else [RANKS]  # Otherwise no host has a free GPU for the lost rank.
     with LoopbackJob(tmp_path, RANKS) as hosts:
         for host in range(RANKS):
-            hosts.start(host, str(SCRIPTS / "fault_points.py"), *arguments, variables=gpus_of_host(host, RANKS))
+            hosts.start(host, *command, variables=gpus_of_host(host, RANKS))
         wait_for(lambda: hosts.events("protected"), DEADLINE_S, "parity")
         hosts.send(hosts.processes(2, "host"), signal.SIGKILL)
         (tmp_path / "resume").touch()
-        assert hosts.wait([0, 1], DEADLINE_S) == [0, 0], hosts.output()
+        for spare in spares:
+            hosts.start(spare, "--spare", "--node-rank", "2", *command, variables=gpus_of_host(2, RANKS))
+        assert set(hosts.wait([0, 1, *spares], DEADLINE_S)) == {0}, hosts.output()
     assert "parity" in hosts.events("recovery")[0]["sources"]
     assert different(unbroken(("--sharded",)), left_in(tmp_path / "out", RANKS, "", []).states) == []

@@ -20,7 +20,6 @@ long = pytest.mark.long
 def pretrained(tmp_path, monkeypatch):
     from transformers import LlamaConfig, LlamaForCausalLM
 
-    require_gpus(2)
     monkeypatch.setenv(warm.MODULES, warm.TRANSFORMERS)
     monkeypatch.setenv("USE_HUB_KERNELS", "0")  # On a GPU, transformers would download compiled kernels.
     torch.manual_seed(0)
@@ -76,7 +75,7 @@ def test_a_job_that_keeps_its_global_batch_on_fewer_ranks_keeps_its_gradients_sh
         assert ended.code == 0, ended.err
         return [line.partition(label)[2] for line in ended.out.splitlines() if label in line]
 
-    require_gpus(4)
+    require_gpus(4, "the script takes a GPU for each rank")
     script = Path(__file__).parents[1] / "interop" / "fixtures" / "kept_batch.py"
     fsdp = {"fsdp": True, "fsdp_config": {"version": 2}, "use_cpu": False}
     settings = f"arguments={json.dumps({**fsdp, 'gradient_accumulation_steps': 1, 'max_steps': 3})}"

@@ -26,8 +26,6 @@ def job(folder, *options):
 
 @pytest.fixture(scope="module")
 def unprotected(tmp_path_factory):
-    if torch.cuda.device_count() < 2:
-        pytest.skip("needs 2 GPUs")
     return job(tmp_path_factory.mktemp("unprotected")).states
 
 
@@ -58,8 +56,6 @@ def test_transformers_commits_without_waiting_for_the_gpu_and_survives_a_kill(mo
 @pytest.mark.long
 @pytest.mark.parametrize("name", ["llama", "distilgpt2"])
 def test_a_tied_model_survives_a_kill_with_the_bits_of_a_single_rank(name, tmp_path):
-    if torch.cuda.device_count() < 2:
-        pytest.skip("needs 2 GPUs")
     script, device = (
         Path(jobs.__file__).parent / "scripts" / "modeljob.py",
         "cuda",

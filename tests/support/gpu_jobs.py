@@ -7,7 +7,6 @@ import pytest
 import torch
 
 from support import jobs
-from support.gpus import require_gpus
 from support.scenarios import divided, once_in_a_run
 
 SCRIPT = Path(jobs.__file__).parent / "scripts" / "gpujob.py"
@@ -15,15 +14,14 @@ AUTO = ("--snapshot-every", "auto", "--mtbf", "999d")
 
 
 def run(folder, ranks, options, arguments, faults=(), **variables):
-    require_gpus(ranks)
     arguments = (*arguments, "--out", str(folder / "out"))
     ended = jobs.job(folder, ranks, SCRIPT, *arguments, options=options, faults=faults, env=variables)
     assert ended.code == 0, ended.err
+    assert "tensors travel through host memory" not in ended.err
     return ended
 
 
 def under_torchrun(folder, script, *arguments):
-    require_gpus(2)
     command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", str(script)]
     ended = jobs.execute(folder, [*command, *arguments, "--plain", "--out", "out"])
     assert ended.code == 0, ended.err

@@ -4,16 +4,27 @@ import pytest
 import torch
 
 
-def require_gpus(count):
-    if torch.cuda.device_count() < count:
-        pytest.skip(f"needs {count} GPUs")
+def has_gpus(count):
+    return torch.cuda.device_count() >= count
+
+
+def require_gpus(count, why):
+    """For tests whose ranks cannot share a GPU (shared_gpus.py)."""
+    if not has_gpus(count):
+        pytest.skip(f"needs {count} GPUs: {why}")
+
+
+def gpu_of(place):
+    """The GPU with this number, or the one that stands in for it on a smaller machine."""
+    return place % torch.cuda.device_count()
 
 
 def gpus_of_host(host, hosts, ranks_per_host=1):
     """The variable that shows a host its own GPUs, and then the last host's, which are free once that host is lost."""
-    require_gpus(hosts * ranks_per_host)
     owners = dict.fromkeys((host, hosts - 1))
-    visible = [owner * ranks_per_host + index for owner in owners for index in range(ranks_per_host)]
+    visible = dict.fromkeys(
+        gpu_of(owner * ranks_per_host + index) for owner in owners for index in range(ranks_per_host)
+    )
     return {"CUDA_VISIBLE_DEVICES": ",".join(map(str, visible))}
 
 

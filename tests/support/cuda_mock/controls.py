@@ -18,8 +18,8 @@ def keep_busy(seconds):
 
 
 def hang():
-    """Queue a kernel that outlasts any test."""
-    keep_busy(86_400)
+    """Queue a kernel that outlasts any lease. It ends with its process, and on hardware after minutes in any case."""
+    keep_busy(86_400 if IS_MOCKED else 300)
 
 
 # ---- only with the mocks ------------------------------------------------------------------------------

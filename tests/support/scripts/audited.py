@@ -17,6 +17,7 @@ from safetensors.torch import save_file
 from torch import nn
 from torch.utils._python_dispatch import _get_current_dispatch_mode
 
+from support.shared_gpus import share_gpus_if_needed
 from support.wrong_products import wrong_products
 
 parser = argparse.ArgumentParser()
@@ -28,6 +29,7 @@ parser.add_argument("--until", type=Path, help="the first step waits for this fi
 parser.add_argument("--once", nargs="*", default=[], help="RANK:STEP:PRODUCT:DAMAGE, each once in the job")
 parser.add_argument("--flaky", help="the first device of rank 1 does this damage to one product in a hundred")
 arguments = parser.parse_args()
+share_gpus_if_needed()
 arguments.out.mkdir(parents=True, exist_ok=True)
 rank = int(os.environ["RANK"])
 place = f"{Path.cwd()} {os.environ['LOCAL_RANK']}"

@@ -18,6 +18,7 @@ import holdfast
 from holdfast.launcher.agent.gpus import nvml_name
 
 from support.cuda_mock import controls
+from support.shared_gpus import share_gpus_if_needed
 
 WORDS, DIM, STEPS = 16, 8, 24
 MARKER = 2.0
@@ -28,6 +29,7 @@ parser.add_argument("--bad", type=int, nargs="+", default=[], help="these sample
 parser.add_argument("--error", choices=("token", "memory", "watchdog"), default="token")
 parser.add_argument("--fail-on-gpu", type=int, help="this GPU asserts in step 20, and breaks the second time")
 arguments = parser.parse_args()
+share_gpus_if_needed()
 rank = int(os.environ.get("RANK", "0"))
 accelerator = torch.accelerator.current_accelerator(check_available=True)
 torch.manual_seed(0)
@@ -84,7 +86,9 @@ if arguments.api == "trainer":
         step.run()
     state = trainer.final_state()
 else:
-    where = torch.device("cpu") if accelerator is None else torch.device(accelerator.type, rank)
+    where = (
+        torch.device("cpu") if accelerator is None else torch.device(accelerator.type, int(os.environ["LOCAL_RANK"]))
+    )
     if accelerator is not None:
         torch.accelerator.set_device_index(where)
     dist.init_process_group(dist.get_default_backend_for_device(where))

@@ -19,6 +19,8 @@ from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 import holdfast
 
+from support.shared_gpus import share_gpus_if_needed
+
 WIDTH = 24
 
 
@@ -87,6 +89,7 @@ def save(out: Path, states: dict[str, Any]) -> None:
 
 def main() -> None:
     arguments = parse()
+    share_gpus_if_needed()
     device = torch.device("cpu" if arguments.device == "cpu" else f"{arguments.device}:{os.environ['LOCAL_RANK']}")
     if device.type != "cpu":
         torch.accelerator.set_device_index(device.index)

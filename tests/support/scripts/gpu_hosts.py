@@ -17,6 +17,7 @@ from torch import nn
 import holdfast
 
 from support.cuda_mock import controls
+from support.shared_gpus import share_gpus_if_needed
 
 DIM = 8
 parser = argparse.ArgumentParser()
@@ -28,6 +29,7 @@ parser.add_argument("--until", type=Path, help="step 3 waits for this file")
 parser.add_argument("--stages", type=int, default=2)
 parser.add_argument("--collective", action="store_true", help="meanwhile the GPU of rank 1 waits for rank 0")
 arguments = parser.parse_args()
+share_gpus_if_needed()
 rank = int(os.environ.get("RANK", "0"))
 error_mode = os.environ.get("TORCH_NCCL_ASYNC_ERROR_HANDLING")  # from the launcher; a Trainer later sets its own
 arguments.out.mkdir(parents=True, exist_ok=True)

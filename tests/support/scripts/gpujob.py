@@ -20,10 +20,12 @@ from holdfast.launcher.agent.gpus import nvml_name
 from holdfast.runtime.base.device.backend import cuda_contexts
 
 from support.cuda_mock import controls
+from support.shared_gpus import share_gpus_if_needed
 
 torch.multiprocessing.set_start_method("fork", force=True)  # Loader workers use this script's objects.
 
 WORDS = 32
+SHARES_GPUS = share_gpus_if_needed()
 
 
 class Block(nn.Module):
@@ -84,14 +86,20 @@ def fail(kind, gpu):
         spin_with_the_gil()
 
 
+def own_gpu():
+    """The number by which a fault names this rank's GPU. Ranks that share GPUs go by their own numbers."""
+    if SHARES_GPUS:
+        return int(os.environ["RANK"])
+    assert os.environ["LOCAL_RANK"] == os.environ["RANK"], "a spare GPU takes the number of the one it replaces"
+    return int(nvml_name(torch.cuda.current_device(), os.environ))
+
+
 def before_step(arguments, step):
     """Inject the faults, and keep the job from finishing before the test has killed a host."""
     for fault in arguments.fail:
-        assert os.environ["LOCAL_RANK"] == os.environ["RANK"], "a spare GPU takes the number of the one it replaces"
-        in_use = int(nvml_name(torch.cuda.current_device(), os.environ))
         kind, gpu, due = fault.split(":")
         marker = arguments.out.parent / fault
-        if (int(gpu), int(due)) == (in_use, step) and (kind == "flaky" or not marker.exists()):
+        if (int(gpu), int(due)) == (own_gpu(), step) and (kind == "flaky" or not marker.exists()):
             marker.touch()
             fail(kind, int(gpu))
     if arguments.slow_until is not None and not arguments.slow_until.exists():

@@ -17,6 +17,7 @@ import holdfast
 from support import experts
 from support.pacing import report_no_timings
 from support.scripts.elastic import obey
+from support.shared_gpus import share_gpus_if_needed
 
 WORDS = 1024
 ON_MOCK_GPUS = {"experts_implementation": "eager", "num_hidden_layers": 1, "first_k_dense_replace": 0}
@@ -83,6 +84,7 @@ def main():
     parser.add_argument("--out", type=Path, required=True)
     arguments = parser.parse_args()
     arguments.out.mkdir(parents=True, exist_ok=True)
+    share_gpus_if_needed()
     report_no_timings()
     torch.manual_seed(int(os.environ.get("RANK", "0")))
     with torch.device("meta" if arguments.meta else "cpu"):

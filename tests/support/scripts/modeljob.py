@@ -13,6 +13,7 @@ from torch.utils.data import DataLoader
 from holdfast import Trainer
 
 from support import zoo
+from support.shared_gpus import share_gpus_if_needed
 
 parser = argparse.ArgumentParser()
 parser.add_argument("names", nargs="+")
@@ -23,6 +24,7 @@ parser.add_argument("--kill", action="store_true", help="a rank dies after the t
 parser.add_argument("--save-at", type=int, help="rank 0 alone saves after this step")
 parser.add_argument("--leave-at", type=int, help="all ranks break out of the loop after this step")
 arguments = parser.parse_args()
+share_gpus_if_needed()
 arguments.out.mkdir(exist_ok=True)
 RANK = int(os.environ.get("RANK", 0))
 

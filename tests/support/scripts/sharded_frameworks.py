@@ -18,8 +18,11 @@ from torch import nn
 from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
 from torch.distributed.tensor import DTensor
 
+from support.shared_gpus import share_gpus_if_needed
+
 FRAMEWORK, VERSION, FOLDER, USE = sys.argv[1], int(sys.argv[2]), Path(sys.argv[3]), "".join(sys.argv[4:])
 STEPS = 12
+SHARES_GPUS = share_gpus_if_needed()
 ROWS = torch.randint(64, (48, 8), generator=torch.Generator().manual_seed(0))
 
 
@@ -105,7 +108,7 @@ def with_lightning():
                 fully_shard(self.layers, mesh=self.device_mesh["data_parallel"])
 
         def training_step(self, rows):
-            return nn.functional.cross_entropy(self.layers(rows[:, :-1]).mT, rows[:, 1:])
+            return nn.functional.cross_entropy(self.layers(rows[:, :-1]).flatten(0, 1), rows[:, 1:].flatten())
 
         def configure_optimizers(self):
             return torch.optim.AdamW(self.parameters(), lr=1e-2)
@@ -115,7 +118,8 @@ def with_lightning():
     if VERSION == 2:
         strategy = ModelParallelStrategy(data_parallel_size=2, tensor_parallel_size=1)
     quiet = dict.fromkeys(("logger", "enable_progress_bar", "enable_model_summary", "enable_checkpointing"), False)
-    trainer = lightning.Trainer(max_steps=STEPS, accelerator="cuda", devices=2, strategy=strategy, **quiet)
+    layout = {"devices": 1, "num_nodes": 2} if SHARES_GPUS else {"devices": 2}
+    trainer = lightning.Trainer(max_steps=STEPS, accelerator="cuda", strategy=strategy, **layout, **quiet)
     trainer.fit(Module(), torch.utils.data.DataLoader(ROWS, batch_size=3, shuffle=True))
     return trainer.strategy.model
 

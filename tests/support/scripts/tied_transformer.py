@@ -9,10 +9,13 @@ import torch
 from torch.utils._pytree import tree_map_only
 from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainingArguments
 
+from support.shared_gpus import share_gpus_if_needed
+
 parser = argparse.ArgumentParser()
 parser.add_argument("--steps", type=int)
 parser.add_argument("--out", type=Path)
 arguments = parser.parse_args()
+share_gpus_if_needed()
 torch.use_deterministic_algorithms(True)
 torch.manual_seed(0)
 sizes = {"vocab_size": 32, "hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2}

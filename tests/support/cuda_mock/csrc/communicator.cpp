@@ -13,9 +13,15 @@
 
 using namespace mock;
 
+static size_t own_host() {
+  static const size_t host = std::hash<std::string>()(getenv("NCCL_HOSTID") ?: "");
+  return host;
+}
+
 bool ncclComm::reports_loss_of(int peer) {
   static const bool has_network = setting("NETWORK", 0);
-  return has_network && (member(peer).is_closed || (member(peer).pid && !is_alive(member(peer).pid)));
+  bool is_remote = has_network || (member(peer).pid && member(peer).host != own_host());
+  return is_remote && (member(peer).is_closed || (member(peer).pid && !is_alive(member(peer).pid)));
 }
 
 void ncclComm::announce_change() {
@@ -64,12 +70,13 @@ ncclResult_t join(ncclComm_t comm) {
   if (cudaSetDevice(comm->device)) return ncclUnhandledCudaError;
   wait_while_held();
   comm->member(comm->rank).gpu = gpu_of(comm->device);
+  comm->member(comm->rank).host = own_host();
   comm->member(comm->rank).pid = getpid();
   comm->announce_change();
-  std::set<int> gpus;
+  std::set<std::pair<size_t, int>> gpus;
   for (int peer = 0; peer < comm->size; peer++) {
     if (auto error = comm->meet(peer, [&] { return comm->member(peer).pid != 0; })) return error;
-    if (!gpus.insert(comm->member(peer).gpu).second) {
+    if (!gpus.emplace(comm->member(peer).host, comm->member(peer).gpu).second) {
       fprintf(stderr, "cuda_mock: NCCL: two ranks on one GPU\n");
       return ncclInvalidUsage;
     }

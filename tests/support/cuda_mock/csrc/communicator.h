@@ -1,6 +1,7 @@
 // NCCL over one mapped file for each communicator. It takes the strictest reading of NCCL's rules:
 //
-// - Two ranks on one GPU are refused. Creating a communicator, and the first use of a link, wait for the peers.
+// - Two ranks on one GPU are refused, unless their processes differ in $NCCL_HOSTID, which is read once.
+// - Creating a communicator, and the first use of a link, wait for the peers.
 // - An operation is a kernel on the caller's stream. A send ends only when it has been received.
 // - A device runs the kernels of all its communicators one at a time, in the order of their launch.
 // - A dead peer, or a message of the wrong size, causes no error. The kernel just never ends.
@@ -31,6 +32,7 @@ struct Ring {
 
 struct Member {
   std::atomic<int> pid, gpu, splits;
+  std::atomic<size_t> host;
   std::atomic<bool> is_closed, has_used_collectives;
   struct {
     int color, key;
@@ -58,7 +60,7 @@ struct ncclComm {
   std::atomic<mock::Fault> fault;
 
   mock::Member& member(int index) { return shared->members[index]; }
-  // With $CUDA_MOCK_NETWORK, a peer that is gone is an error, as it is between hosts.
+  // A peer that is gone is an error between hosts: with another $NCCL_HOSTID, or with $CUDA_MOCK_NETWORK.
   bool reports_loss_of(int peer);
   void announce_change();
   // Sleeps briefly, unless `changes` no longer has the value `seen`.
