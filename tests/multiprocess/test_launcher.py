@@ -449,7 +449,8 @@ def test_a_script_in_a_fork_sees_what_a_fresh_process_sees(job: Job) -> None:
     seen = [json.loads(line) for line in job.out.splitlines()]
     assert [one.pop("incarnation") for one in seen] == [0, 1, 0, 1]
     assert [bool(one["environment"].pop("HOLDFAST_TRAINING_SINCE", "")) for one in seen] == [False, True] * 2
-    assert [one["environment"].pop("TORCH_GLOO_LAZY_INIT", None) for one in seen] == [None, "1"] * 2
+    for name in ("TORCH_GLOO_LAZY_INIT", "HOLDFAST_REPLACES_ONE"):
+        assert [one["environment"].pop(name, None) for one in seen] == [None, "1"] * 2
     for one in seen:
         # These values differ between runs, so only their presence is compared.
         one["environment"] |= dict.fromkeys(one["environment"].keys() & PER_RUN)

@@ -38,6 +38,7 @@ from holdfast.runtime.base.repeat import code as own_code
 from holdfast.runtime.base.repeat import setup
 
 from .early_children import watch_children
+from .lazy_groups import connect_groups_lazily
 from .own_store import allow_own_store
 from .recorded_imports import repeat_effects
 
@@ -109,6 +110,7 @@ def become(assignment: Assignment, await_promotion: Callable[[], None] | None = 
     setup.begin(waits=assignment.waits)
     if env.AGENT in os.environ:
         watch_children()
+        connect_groups_lazily()
         if env.SETUP_ALONE not in os.environ:
             allow_own_store()
     options = options_in(os.environ)

@@ -41,6 +41,12 @@ _LAUNCHER: Final = (
         "multiprocess/test_fresh.py",
     ),
     Patch(
+        "launcher/agent/forkserver/lazy_groups.py",
+        "distributed_c10d._new_process_group_helper distributed_c10d._nccl2_options",
+        "In a Trainer's replacement, keep the script's own groups from waiting for the other ranks.",
+        "gpu/test_own_groups.py",
+    ),
+    Patch(
         "launcher/cli/launcher_probe.py",
         "torch.distributed.run.run launch.simple_launcher launch.tpu_launcher launch.tpu_pod_launcher "
         "launch.sagemaker_launcher",

@@ -21,6 +21,7 @@ from .features import (
     RUN,
     SKIPPED_WEIGHTS,
     TRAINER,
+    TRAINER_WITH_GROUP,
     WRAPPERS,
 )
 from .library import Library, Use
@@ -176,6 +177,8 @@ _PROCESS_GROUPS: Final = (
     ),
     Use((REBUILDABLE_GROUPS,), "torch._C:_distributed_c10d", "_create_work_from_future"),
     Use((REBUILDABLE_GROUPS,), "torch.distributed.utils", "_sync_params_and_buffers"),
+    Use((TRAINER,), _C10D, "_new_process_group_helper"),
+    Use((TRAINER_WITH_GROUP,), _C10D, "_nccl2_options>=2.15"),
     Use(_BOTH, _C10D, "_world"),
     Use(_BOTH, f"{_C10D}:_World", "pg_map"),
     Use(_BOTH, "torch.distributed:ProcessGroup", "_get_backend _device_types"),
