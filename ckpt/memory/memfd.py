@@ -45,6 +45,8 @@ def room(root: str = "/") -> Room:
     """Return the tightest of the host's available memory and the limits of this process's cgroups."""
     kib = _fields(os.path.join(root, "proc/meminfo")).get("MemAvailable:")
     found = [] if kib is None else [Room(kib * 1024, "host")]
+    if (near_kib := _available_near_cpus_kib(root)) is not None:
+        found.append(Room(near_kib * 1024, "host"))
     for path in _cgroups(root):
         for limit_name, used_name in (
             ("memory.max", "memory.current"),
@@ -58,6 +60,22 @@ def room(root: str = "/") -> Room:
             if limit < _UNLIMITED:
                 found.append(Room(max(0, limit - used + min(_reclaimable(stat), used)), f"cgroup {limit_name}"))
     return min(found, key=lambda one: one.available_bytes, default=Room(_UNLIMITED, "unknown"))
+
+
+def _available_near_cpus_kib(root: str) -> int | None:
+    """Return the free and reclaimable memory of the NUMA nodes with CPUs, or None if no other node has memory.
+
+    On Grace, Linux counts each GPU's memory as a node without CPUs. Training needs that memory.
+    """
+    folder = os.path.join(root, "sys/devices/system/node")
+    with_cpus, with_memory = set(_listed(f"{folder}/has_cpu")), set(_listed(f"{folder}/has_memory"))
+    if with_memory <= with_cpus:
+        return None
+    nodes = [_fields(f"{folder}/node{node}/meminfo", skip=2) for node in with_cpus & with_memory]
+    if not nodes or not all(nodes):
+        return None
+    names = ("MemFree:", "Active(file):", "Inactive(file):", "SReclaimable:")
+    return sum(fields.get(name, 0) for fields in nodes for name in names)
 
 
 def _reclaimable(stat: Mapping[str, int]) -> int:
@@ -236,6 +254,7 @@ def _number(path: str) -> int | None:
     return int(lines[0]) if lines and lines[0].isdigit() else None
 
 
-def _fields(path: str) -> dict[str, int]:
-    """Return the numbers in a file whose lines start with a name and a number."""
-    return {words[0]: int(words[1]) for words in map(str.split, _lines(path)) if words[1:] and words[1].isdigit()}
+def _fields(path: str, *, skip: int = 0) -> dict[str, int]:
+    """Return the numbers in a file whose lines have a name and a number after `skip` other words."""
+    rows = (line.split()[skip:] for line in _lines(path))
+    return {words[0]: int(words[1]) for words in rows if words[1:] and words[1].isdigit()}

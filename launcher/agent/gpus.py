@@ -12,6 +12,10 @@ from holdfast.runtime.base.compat.accelerator import accelerator_type
 from holdfast.runtime.base.compat.torch_table import TORCH
 
 VISIBLE: Final = "CUDA_VISIBLE_DEVICES"
+HIP_VISIBLE: Final = "HIP_VISIBLE_DEVICES"
+"""On ROCm, it takes precedence over VISIBLE."""
+ROCR_VISIBLE: Final = "ROCR_VISIBLE_DEVICES"
+"""On ROCm, the GPUs among which the other two variables choose."""
 UUID_PREFIXES: Final = ("GPU-", "MIG-")
 
 
@@ -39,8 +43,27 @@ def gpu_count() -> int:
 
 
 def nvml_name(index: int, environment: Mapping[str, str]) -> str:
-    """NVML's index or UUID of the GPU that is number `index` for a process with this environment."""
-    visible = environment[VISIBLE].split(",") if VISIBLE in environment else []
+    """The host's index or UUID of the GPU that is number `index` for a process with this environment."""
+    name = _entry(index, environment.get(_selectors(environment)[0]))
+    if _is_rocm() and name.isdecimal():
+        return _entry(int(name), environment.get(ROCR_VISIBLE))
+    return name
+
+
+def _is_rocm() -> bool:
+    import torch
+
+    return bool(torch.version.hip)
+
+
+def _selectors(environment: Mapping[str, str]) -> tuple[str, ...]:
+    """The variables that choose a process's GPUs. The first one decides, and the others must agree with it."""
+    return (HIP_VISIBLE, VISIBLE) if environment.get(HIP_VISIBLE) and _is_rocm() else (VISIBLE,)
+
+
+def _entry(index: int, listed: str | None) -> str:
+    """The name at `index` in the value of such a variable, or else the index itself."""
+    visible = [] if listed is None else listed.split(",")
     return visible[index].strip() if index < len(visible) else str(index)
 
 
@@ -62,17 +85,20 @@ def place_variables(local_rank: int, agent_environment: Mapping[str, str], *, vi
     """
     if not virtual:
         return {"LOCAL_RANK": str(local_rank)}
-    if VISIBLE not in agent_environment:
+    # torchrun prefers HIP's variable with any build of torch.
+    selectors = (HIP_VISIBLE, VISIBLE) if agent_environment.get(HIP_VISIBLE) else (VISIBLE,)
+    if selectors[0] not in agent_environment:
         return {"LOCAL_RANK": "0", VISIBLE: str(local_rank)}
-    visible = agent_environment[VISIBLE].split(",")
-    return {"LOCAL_RANK": "0", VISIBLE: visible[local_rank % len(visible)].strip()}
+    visible = agent_environment[selectors[0]].split(",")
+    return {"LOCAL_RANK": "0", **dict.fromkeys(selectors, visible[local_rank % len(visible)].strip())}
 
 
 def renumbering_variables(place: int, number: int, count: int, agent_environment: Mapping[str, str]) -> dict[str, str]:
     """The variables with which a rank sees the GPU of `place` as its own under another `number`, among `count` GPUs."""
-    visible = [nvml_name(index, agent_environment) for index in range(count)]
+    selectors = _selectors(agent_environment)
     swapped = {place: number, number: place}
-    return {"LOCAL_RANK": str(number), VISIBLE: ",".join(visible[swapped.get(index, index)] for index in range(count))}
+    visible = [_entry(swapped.get(index, index), agent_environment.get(selectors[0])) for index in range(count)]
+    return {"LOCAL_RANK": str(number), **dict.fromkeys(selectors, ",".join(visible))}
 
 
 def nccl_variables(agent_environment: Mapping[str, str]) -> dict[str, str]:

@@ -24,9 +24,11 @@ from holdfast.ckpt.util.gc_pause import uncollected
 from holdfast.proto.log import job_log
 from holdfast.runtime.base.compat.accelerator import accelerator_type
 
-from ..gpus import VISIBLE
+from ..gpus import HIP_VISIBLE, VISIBLE
 
-PER_RANK: Final = frozenset(("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_RANK", VISIBLE))
+PER_RANK: Final = frozenset(
+    ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_RANK", VISIBLE, HIP_VISIBLE)
+)
 """Variables whose values differ between ranks."""
 DRIVER_FILES: Final = ("/dev/nvidia-uvm", "/dev/kfd")
 """Files that stay open once the driver of CUDA or ROCm is initialised."""

@@ -53,16 +53,23 @@ class TensorGroup:
         return replace(plan, world_size=plan.world_size * self.degree, paths=tuple(paths))
 
     def total(self, parts: Sequence[torch.Tensor]) -> torch.Tensor:
-        """Sum over all slices, given the local ones' `parts`. Collective. Raises Fenced or PeerLost."""
-        parts = [part.to(torch.promote_types(part.dtype, torch.float32)).contiguous() for part in parts]
+        """Sum over all slices, given the local ones' `parts`, and round once to their dtype.
+
+        Collective. Raises Fenced or PeerLost.
+        """
+        dtype = parts[0].dtype
+        parts = [part.contiguous() for part in parts]
         if self.degree == 1:
-            return _tree(parts)
+            return _tree(parts).to(dtype)
         size = self.count & -self.count  # so many consecutive slices form a node of the tree
         nodes = [_tree(parts[at : at + size]).view(-1) for at in range(0, self.count, size)]
-        return self._all_reduce(nodes).view(parts[0].shape)
+        return self._all_reduce(nodes, dtype).view(parts[0].shape)
 
-    def _all_reduce(self, nodes: list[torch.Tensor]) -> torch.Tensor:
-        """Each member sums a share of the elements. Two members each sum all of them, which saves the second hop."""
+    def _all_reduce(self, nodes: list[torch.Tensor], dtype: torch.dtype) -> torch.Tensor:
+        """Each member sums a share of the elements. Two members each sum all of them, which saves the second hop.
+
+        Only partial sums need float32. A single slice and the finished sum travel in `dtype`, which changes no bit.
+        """
         assert self.running is not None
         running, members = self.running, self.members(self.rank)
         point = "slices-backward" if running.lease.page.phase is Phase.BACKWARD else "slices-forward"
@@ -74,10 +81,10 @@ class TensorGroup:
         own = outgoing.pop(self.rank)
         incoming = {peer: [torch.empty_like(share) for share in own] for peer in outgoing}
         running.wait(running.group.tensors.all_to_all(outgoing, incoming), point)
-        summed = _tree([share for member in members for share in incoming.get(member, own)])
+        summed = _tree([share for member in members for share in incoming.get(member, own)]).to(dtype)
         if self.degree == 2:
             return summed
-        total = torch.empty_like(nodes[0])
+        total = torch.empty_like(nodes[0], dtype=dtype)
         places = {member: [share] for member, share in zip(members, shares(total), strict=True)}
         places.pop(self.rank)[0].copy_(summed)
         running.wait(running.group.tensors.all_gather([summed], places), point)
@@ -85,4 +92,8 @@ class TensorGroup:
 
 
 def _tree(parts: Sequence[torch.Tensor]) -> torch.Tensor:
-    return tree_total({(0, index): part for index, part in enumerate(parts)}, len(parts), torch.add)
+    """Add in at least float32. A single part keeps its dtype."""
+    if len(parts) == 1:
+        return parts[0]
+    wide = torch.promote_types(parts[0].dtype, torch.float32)
+    return tree_total({(0, index): part.to(wide) for index, part in enumerate(parts)}, len(parts), torch.add)

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from holdfast.launcher.agent.gpus import nvml_name, place_variables
+from holdfast.launcher.agent.gpus import nvml_name, place_variables, renumbering_variables
 from holdfast.launcher.agent.ranks.failure_detector import Health, Sample, judge
 from holdfast.launcher.agent.ranks.gpu_reclaim import GpuMemory, GpuReclaim
 from holdfast.launcher.coordinator.state.hosts import assign
@@ -48,6 +48,32 @@ def test_each_place_gets_its_own_gpu():
     assert place_variables(1, visible, virtual=False) == {"LOCAL_RANK": "1"}
     assert place_variables(1, visible, virtual=True) == {"LOCAL_RANK": "0", "CUDA_VISIBLE_DEVICES": "GPU-ab"}
     assert place_variables(3, {}, virtual=True) == {"LOCAL_RANK": "0", "CUDA_VISIBLE_DEVICES": "3"}
+
+
+@pytest.mark.parametrize("others", [{}, {"CUDA_VISIBLE_DEVICES": "0,1,2"}])
+def test_a_moved_rank_gets_its_gpu_in_the_variable_that_rocm_prefers(others, monkeypatch):
+    monkeypatch.setattr("torch.version.hip", "7.0")
+    agent = {"HIP_VISIBLE_DEVICES": "4, 5,6"} | others
+    placed = place_variables(1, agent, virtual=True)
+    assert placed == {"LOCAL_RANK": "0", "HIP_VISIBLE_DEVICES": "5", "CUDA_VISIBLE_DEVICES": "5"}
+    renumbered = renumbering_variables(2, 0, 3, agent)
+    assert renumbered == {"LOCAL_RANK": "0", "HIP_VISIBLE_DEVICES": "6,5,4", "CUDA_VISIBLE_DEVICES": "6,5,4"}
+    assert [nvml_name(0, agent | changed) for changed in ({}, placed, renumbered)] == ["4", "5", "6"]
+
+
+def test_on_rocm_a_gpu_is_chosen_among_those_of_rocr_and_named_as_on_its_host(monkeypatch):
+    monkeypatch.setattr("torch.version.hip", "7.0")
+    agent = {"ROCR_VISIBLE_DEVICES": "6,GPU-ab"}
+    renumbered = renumbering_variables(1, 0, 2, agent)
+    assert renumbered == {"LOCAL_RANK": "0", "CUDA_VISIBLE_DEVICES": "1,0"}
+    assert [nvml_name(0, agent), nvml_name(0, agent | renumbered)] == ["6", "GPU-ab"]
+
+
+def test_the_variables_of_rocm_do_not_rename_nvidias_gpus(monkeypatch):
+    monkeypatch.setattr("torch.version.hip", None)
+    agent = {"CUDA_VISIBLE_DEVICES": "1,0", "HIP_VISIBLE_DEVICES": "4,5", "ROCR_VISIBLE_DEVICES": "6,7"}
+    assert nvml_name(0, agent) == "1"
+    assert renumbering_variables(1, 0, 2, agent) == {"LOCAL_RANK": "0", "CUDA_VISIBLE_DEVICES": "0,1"}
 
 
 @pytest.fixture

@@ -72,7 +72,7 @@ class _Fork(torch.autograd.Function):
             for at, flat in zip(used, flats, strict=True):
                 sums[at] = flat.view_as(gradients[at]).to(gradients[at].dtype, copy=True)
         else:
-            sums = {at: ctx.group.total(parts).to(parts[0].dtype) for at, parts in used.items()}
+            sums = {at: ctx.group.total(parts) for at, parts in used.items()}
         return None, *map(sums.get, range(ctx.width))
 
 
@@ -80,7 +80,7 @@ class _Join(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, group: TensorGroup, *parts: torch.Tensor) -> torch.Tensor:
         ctx.count = len(parts)
-        return group.total(parts).to(parts[0].dtype).detach()  # The model could not modify a view in place.
+        return group.total(parts).detach()  # The model could not modify a view in place.
 
     @staticmethod
     def backward(ctx: Any, *gradients: Any) -> Any:

@@ -456,6 +456,29 @@ def _host(root: Path, *, available_kib: int, cgroup: str, files: dict[str, str])
     return str(root)
 
 
+@pytest.mark.parametrize(
+    ("has_cpu", "has_memory", "available_kib"),
+    [
+        pytest.param("0-1", "0-2", 2 * 1111, id="the memory of a GPU"),
+        pytest.param("0,3", "0,2", 1111, id="also a node without memory"),
+        pytest.param("0-2", "0-2", 9000, id="an ordinary host"),
+        pytest.param("", "0-2", 9000, id="unknown CPUs"),
+        pytest.param("0,4", "0,2,4", 9000, id="an unreadable node"),
+    ],
+)
+def test_only_numa_nodes_with_cpus_have_room(has_cpu: str, has_memory: str, available_kib: int, tmp_path: Path) -> None:
+    root = _host(tmp_path, available_kib=9000, cgroup="", files={})
+    nodes = tmp_path / "sys/devices/system/node"
+    sizes = {"MemTotal": 5000, "MemFree": 1000, "Active(file)": 100, "Inactive(file)": 10, "SReclaimable": 1}
+    for node in range(3):
+        (nodes / f"node{node}").mkdir(parents=True)
+        lines = [f"Node {node} {name}:   {kib} kB\n" for name, kib in sizes.items()]
+        (nodes / f"node{node}/meminfo").write_text("".join(lines))
+    (nodes / "has_cpu").write_text(f"{has_cpu}\n")
+    (nodes / "has_memory").write_text(f"{has_memory}\n")
+    assert room(root) == Room(available_kib * 1024, "host")
+
+
 def test_available_memory_is_limited_by_the_tightest_cgroup(tmp_path: Path) -> None:
     files = {
         "memory.max": "max\n",
