@@ -1,4 +1,7 @@
-"""Tests of device code. `make test-cuda` runs them on mock GPUs, and `make gpu` on real ones."""
+"""Tests of device code. `make test-cuda` runs them on mock GPUs, and `make gpu` on real ones.
+
+One real GPU is enough (support/shared_gpus.py). With CUDA_MOCK_GPUS=1, the mocks run the tests that it would.
+"""
 
 import importlib
 import os
@@ -10,6 +13,7 @@ import pytest
 import torch
 
 from support.cuda_mock import controls
+from support.gpus import require_gpus
 from support.shared_gpus import MACHINE_GPUS
 
 if controls.IS_MOCKED:
@@ -65,6 +69,7 @@ def mock(gpus):
     """The controls of the mock GPUs. Tests that use them are skipped on hardware."""
     if not controls.IS_MOCKED:
         pytest.skip("needs the mock GPUs")
+    require_gpus(4, "the tests of the mocks expect their default number")
     return controls
 
 

@@ -5,7 +5,7 @@ import pytest
 from support import gpu_jobs
 from support.cuda_mock.controls import IS_MOCKED
 from support.gpu_jobs import assert_same, events, run
-from support.gpus import require_gpus, uuid_of
+from support.gpus import has_gpus, has_idle_gpus, require_gpus, uuid_of
 from support.scenarios import Scenarios, Scripted
 from support.variants import LONG, long_except
 
@@ -15,7 +15,8 @@ uninterrupted = gpu_jobs.uninterrupted
 pytestmark = pytest.mark.slow("each hang lasts for a lease, and each probe imports torch")
 
 
-GIL = Scripted(arguments=("slow_c_call:0:5", "spin:1:19"))
+SPIN = "spin:1:19"
+GIL = Scripted(arguments=("slow_c_call:0:5", SPIN))
 RESET = Scripted(arguments=("reset:1:23", "reset:0:27"), recoveries=2)
 SCENARIOS = {
     "ddp": {"gil": GIL, "reset": RESET},
@@ -27,8 +28,10 @@ SCENARIOS = {
 @pytest.fixture(scope="module")
 def scenario(pytestconfig, tmp_path_factory):
     def job(kind, faults):
-        if not IS_MOCKED:  # Only a mock can ask for a reset.
+        if not IS_MOCKED or not has_gpus(4):  # Only a mock can ask for a reset, and each uses up a GPU.
             faults.pop("reset", None)
+        if "gil" in faults and not has_idle_gpus(2):  # NVML counts the work of all processes.
+            faults["gil"] = Scripted(arguments=(SPIN,))
         return gpu_jobs.run_scenario(tmp_path_factory.mktemp(kind), 2, LEASE, (kind,), faults)
 
     pytest.importorskip("pynvml")
@@ -64,6 +67,8 @@ def test_a_gpu_that_passes_its_check_is_found_because_it_starts_no_collective(ki
 @pytest.mark.parametrize("kind", long_except(KINDS, "ddp"))
 def test_a_rank_that_holds_the_gil_is_hung_only_if_its_gpu_has_work(kind, uninterrupted, scenario):
     episode, ended = scenario(kind, "gil")
-    assert [step > 10 for step in episode.of("hang", "step")] == [True], ended.err
+    # The hang's own step is the last that the rank's monitor saw before it lost the GIL, which may be much earlier.
+    assert len(episode.of("hang")) == 1, ended.err
+    assert [step > 10 for step in episode.of("recovery", "resume_step")] == [True], ended.err
     assert episode.of("device_excluded") == []
     assert_same(ended, uninterrupted(kind))

@@ -10,6 +10,7 @@ import torch
 import torch.distributed as dist
 
 from support import jobs
+from support.shared_gpus import MACHINE_GPUS
 
 pytestmark = pytest.mark.usefixtures("mock")
 
@@ -122,6 +123,26 @@ def on_two_ranks(work):
 
     with ThreadPoolExecutor(2) as threads:
         return list(threads.map(run, range(2)))
+
+
+SHARING = """
+import torch, torch.distributed as dist
+from support.shared_gpus import share_gpus_if_needed
+share_gpus_if_needed()
+dist.init_process_group("nccl", device_id=0)
+dist.all_reduce(total := torch.ones(1, device="cuda:0"))
+assert total.item() == 2
+dist.destroy_process_group()
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("as_hosts", [True, False])
+def test_two_ranks_share_a_gpu_only_as_different_hosts(tmp_path, as_hosts):
+    (tmp_path / "script.py").write_text(SHARING)
+    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
+    ended = jobs.execute(tmp_path, [*torchrun, "script.py"], env={MACHINE_GPUS: "1" if as_hosts else "2"})
+    assert (ended.code == 0, "two ranks on one GPU" in ended.err) == (as_hosts, not as_hosts), ended.err
 
 
 def test_messages_match_by_order_and_not_by_tag():

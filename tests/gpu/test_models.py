@@ -6,6 +6,7 @@ import pytest
 import torch
 from torch.utils.data import default_collate
 
+from holdfast.runtime.base.device.determinism import make_repeatable
 from holdfast.runtime.base.device.placement import upload
 from holdfast.runtime.trainer.model.split import SplitModel
 
@@ -59,6 +60,7 @@ def test_a_step_waits_for_the_device_once_with_any_number_of_microbatches(mock, 
 @pytest.mark.parametrize("kind", ["qwen3_moe", pytest.param("lora", marks=pytest.mark.long)])
 def test_slices_draw_the_same_dropout_on_the_device_at_every_degree(kind):
     device = torch.device("cuda", torch.cuda.device_count() - 1)
+    make_repeatable(device)  # as a Trainer does
     alone, pair = (run_group(decoder(kind, 0.2, experts_implementation="eager"), size, 2, device) for size in (1, 2))
     assert_same_bits(pair, alone)
     assert alone["collectives"] == 8

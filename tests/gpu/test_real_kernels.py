@@ -1,5 +1,7 @@
 """Jobs with two kills on one real GPU, compared with plain PyTorch."""
 
+import importlib.util
+import shutil
 import sys
 from pathlib import Path
 
@@ -13,13 +15,17 @@ pytestmark = pytest.mark.skipif(IS_MOCKED, reason="the mock GPUs compute with th
 
 SCRIPT = Path(jobs.__file__).parent / "scripts" / "real_kernels.py"
 FRAMEWORKS = ("transformers", "lightning")
-KINDS = ("loop", "ddp", "fsdp", "gloo", "convolutions", "compiled", "graph", *FRAMEWORKS)
+CAN_COMPILE = importlib.util.find_spec("triton") and any(map(shutil.which, ("gcc", "clang")))
+COMPILED = pytest.param(
+    "compiled", marks=pytest.mark.skipif(not CAN_COMPILE, reason="needs a GPU, Triton and a C compiler")
+)
+KINDS = ("loop", "ddp", "fsdp", "gloo", "convolutions", COMPILED, "graph", *FRAMEWORKS)
 KILLS = ["rank=0,step=8", "rank=0,step=17,at=snapshot"]
 NO_DOWNLOADS = {"USE_HUB_KERNELS": "0"}  # On a GPU, transformers would download compiled kernels.
 
 
 def ranks_of(kind):
-    return 2 if kind == "gloo" else 1  # NCCL refuses two ranks on one GPU.
+    return 2 if kind == "gloo" else 1  # test_jobs.py has NCCL between ranks.
 
 
 def plain(folder, kind, *more):

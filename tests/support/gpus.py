@@ -1,11 +1,20 @@
 """Divides this machine's GPUs among the ranks and the emulated hosts of a test."""
 
+import os
+
 import pytest
 import torch
+
+from support.cuda_mock.controls import IS_MOCKED
 
 
 def has_gpus(count):
     return torch.cuda.device_count() >= count
+
+
+def has_idle_gpus(count):
+    """Whether no other rank and no other test uses the GPU of each of this many ranks. Each test has its own mocks."""
+    return has_gpus(count) and (IS_MOCKED or os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1") == "1")
 
 
 def require_gpus(count, why):

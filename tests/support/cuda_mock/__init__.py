@@ -14,5 +14,5 @@ controls.py injects faults and reads counters. These variables, each after `CUDA
     CONTEXT_MIB   the size of a context: 500
     QUEUE         the entries of a stream at which a launch blocks: 1024
     LAZY_LOADING  if 1, the first launch of each operator waits for the device
-    NETWORK       if 1, NCCL reports a dead peer as an error
+    NETWORK       if 1, NCCL reports a dead peer as an error, as it always does for one with another NCCL_HOSTID
 """
