@@ -1,4 +1,4 @@
-"""Delays a slot's next process until the previous one has released its GPU. It has never run on hardware.
+"""Delays a slot's next process until the previous one has released its GPU.
 
 A rank counts as lost as soon as it begins to exit, but the driver frees its memory later, sometimes even after the
 process is gone. A replacement that starts before that runs out of memory. Reading the memory needs the extra
@@ -14,6 +14,8 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
+
+import psutil
 
 from holdfast.proto.log import job_log
 
@@ -45,8 +47,9 @@ class GpuMemory:
     def is_freed(self, name: str, pid: int = 0, *, shared: bool = False) -> bool:
         """Whether the GPU with this index or UUID is as empty as at the start. Also true if NVML cannot tell.
 
-        On a `shared` GPU, the memory of all processes but `pid` is left out. The others are not looked up by their ids,
-        because NVML may list a container's processes under the ids that they have on the host.
+        The memory of other processes that are running here, such as another job's, is left out. NVML may list a
+        container's processes under the ids that they have on the host, so on a `shared` GPU any id but `pid` counts as
+        another process.
         """
         if not self._used_at_start:
             return True
@@ -56,8 +59,9 @@ class GpuMemory:
             memory, before = nvml.nvmlDeviceGetMemoryInfo(handle), self._used_at_start[nvml.nvmlDeviceGetIndex(handle)]
         except nvml.NVMLError, KeyError:
             return True
-        held = self._by_process(handle) if shared else {}
-        others = sum(nbytes for other, nbytes in held.items() if other != pid and other not in self._foreign)
+        held = self._by_process(handle)
+        newer = held.keys() - self._foreign - {pid}
+        others = sum(held[other] for other in newer if shared or psutil.pid_exists(other))
         return (shared and not held) or bool(memory.used - others <= before + TOLERANCE * memory.total)
 
     def _by_process(self, handle: Any) -> dict[int, int]:
