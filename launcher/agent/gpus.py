@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from holdfast.runtime.base.compat import features
-from holdfast.runtime.base.compat.accelerator import accelerator_type
+from holdfast.runtime.base.compat.accelerator import accelerator_type, has_one_queue
 from holdfast.runtime.base.compat.torch_table import TORCH
 
 VISIBLE: Final = "CUDA_VISIBLE_DEVICES"
@@ -101,12 +101,14 @@ def renumbering_variables(place: int, number: int, count: int, agent_environment
     return {"LOCAL_RANK": str(number), **dict.fromkeys(selectors, ",".join(visible))}
 
 
-def nccl_variables(agent_environment: Mapping[str, str]) -> dict[str, str]:
-    """The settings of torch's NCCL watchdog whose defaults differ from torchrun's."""
+def gpu_variables(agent_environment: Mapping[str, str]) -> dict[str, str]:
+    """The settings of torch's NCCL watchdog and of CUDA whose defaults differ from torchrun's."""
     # Exit without an abort, after which the GPU would continue with garbage that might be snapshotted.
     defaults = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "3"}
     if agent_environment.get("TORCH_NCCL_DUMP_ON_TIMEOUT", "0") == "0":
         # The watchdog sleeps four times this long before it exits, with or without a dump: a minute by default. A dump
         # also makes torch end the process eight minutes later, although a Trainer has recovered by then.
         defaults |= {"TORCH_NCCL_DUMP_ON_TIMEOUT": "0", "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "500"}
+    if has_one_queue(agent_environment):  # That limit also applies to copies, so snapshots would queue with training.
+        defaults["CUDA_DEVICE_MAX_COPY_CONNECTIONS"] = "8"
     return {name: agent_environment.get(name, value) for name, value in defaults.items()}

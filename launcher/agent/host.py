@@ -39,7 +39,7 @@ from .control.protocol import OwnWait
 from .event_loop import Loop
 from .forkserver.standby_pool import StandbyPool
 from .forkserver.warm_standbys import WarmStandbys
-from .gpus import gpu_names, nccl_variables
+from .gpus import gpu_names, gpu_variables
 from .host_daemons import HostDaemons
 from .host_spec import Site, own_release
 from .interfaces import interface_of
@@ -167,7 +167,7 @@ class HostServices:
         variables = {
             env.JOB: self.job,
             env.SEED: self.run.seed,
-            **nccl_variables(os.environ),
+            **gpu_variables(os.environ),
             env.TOKEN: self.token,
             env.AGENT: self._agent_socket,
             env.COORDINATOR: self.supervisor.spawner.coordinator,

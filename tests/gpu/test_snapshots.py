@@ -10,6 +10,7 @@ from holdfast.runtime.base.snapshot import replica_check
 from holdfast.runtime.base.state.owner import Entry
 
 from support import jobs
+from support.launches import Launches
 from support.loss_terms import Net, one_step, samples
 from support.snapshot_rank import Rank
 
@@ -69,6 +70,18 @@ def test_a_synchronization_waits_for_only_a_few_pieces_of_a_snapshot(mock, monke
             device.copy_to_host(copies, weights, device.mark())
     assert backlog.most_bytes == devices * backend.QUEUED_PIECES * piece_bytes
     assert all(copy.min() == copy.max() == 7 for copy in copies)
+
+
+@pytest.mark.parametrize(("queues", "has_kernels"), [("8", True), ("1", False)])
+def test_a_copy_launches_no_kernel_into_a_queue_that_it_shares_with_training(monkeypatch, queues, has_kernels):
+    monkeypatch.setenv("CUDA_DEVICE_MAX_CONNECTIONS", queues)
+    monkeypatch.setattr(backend, "PIECE_BYTES", 1024)
+    weight = torch.arange(5000.0, device="cuda")
+    device, copy = backend.device_of([weight]), backend.pinned_like(weight)
+    with Launches() as launches:
+        device.copy_to_host([copy], [weight], device.mark())
+    assert bool(set(launches.operators) - {"aten::copy_"}) == has_kernels
+    assert copy.tolist() == weight.tolist()
 
 
 def on_gpu(host, weight, **options):

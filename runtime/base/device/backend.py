@@ -27,7 +27,7 @@ from holdfast.ckpt.util.madvise import enlarge
 from holdfast.proto.errors import ConfigError
 
 from ..compat import features
-from ..compat.accelerator import accelerator_type
+from ..compat.accelerator import accelerator_type, has_one_queue
 from ..compat.torch_table import TORCH
 from . import streams
 from .determinism import is_repeatable
@@ -159,19 +159,23 @@ def _queue_copies(
 ) -> Iterator[None]:
     """Queue copies on `stream`, which is current, with at most QUEUED_PIECES unfinished. Yields between pieces.
 
-    A copy engine serves one stream until that has no copy ready, so a tiny kernel between pieces lets others in.
+    A copy engine serves one stream until that has no copy ready, so a tiny kernel between pieces lets others in. If all
+    kernels share one queue, that kernel would wait behind training's, so the stream is left to run empty instead.
     """
+    separates = not has_one_queue(os.environ)
     ends: deque[torch.Event] = deque()
     queued_bytes = 0
     for destination, source in pairs:
         for target, piece in zip(pieces_of(destination), pieces_of(source), strict=True):
             if queued_bytes + piece.nbytes > PIECE_BYTES:
-                scratch.fill_(1)
+                if separates:
+                    scratch.fill_(1)
                 ends.append(stream.record_event())
                 queued_bytes = 0
                 yield
                 if len(ends) == QUEUED_PIECES:
-                    ends.popleft().synchronize()
+                    for _ in range(1 if separates else QUEUED_PIECES):
+                        ends.popleft().synchronize()
             _queue_copy(target, piece)
             queued_bytes += piece.nbytes
 

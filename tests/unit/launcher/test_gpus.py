@@ -1,12 +1,13 @@
 """The decisions of the agent and the coordinator that concern GPUs."""
 
+import os
 import sys
 from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 
-from holdfast.launcher.agent.gpus import nvml_name, place_variables, renumbering_variables
+from holdfast.launcher.agent.gpus import gpu_variables, nvml_name, place_variables, renumbering_variables
 from holdfast.launcher.agent.ranks.failure_detector import Health, Sample, judge
 from holdfast.launcher.agent.ranks.gpu_reclaim import GpuMemory, GpuReclaim
 from holdfast.launcher.coordinator.state.hosts import assign
@@ -127,6 +128,32 @@ def test_a_standbys_memory_is_not_waited_for(used, total, listed, freed):
     used[0] = total
     processes += [SimpleNamespace(pid=pid, usedGpuMemory=nbytes) for pid, nbytes in listed.items()]
     assert memory.is_freed("0", 7, shared=True) is freed
+
+
+@pytest.mark.parametrize(
+    ("listed", "freed"),
+    [(os.getpid(), True), (7, False), (1 << 30, False)],
+    ids=["another job", "the rank itself", "an id of the container's host"],
+)
+def test_the_memory_of_a_job_that_has_started_later_is_not_waited_for(used, listed, freed):
+    memory = GpuMemory()
+    used[1] = 60
+    process = SimpleNamespace(pid=listed, usedGpuMemory=60)
+    sys.modules["pynvml"].nvmlDeviceGetComputeRunningProcesses = lambda handle: [process]
+    assert memory.is_freed("1", 7) is freed
+
+
+@pytest.mark.parametrize(
+    ("agent", "copy_queues"),
+    [
+        ({}, None),
+        ({"CUDA_DEVICE_MAX_CONNECTIONS": "32"}, None),
+        ({"CUDA_DEVICE_MAX_CONNECTIONS": "1"}, "8"),
+        ({"CUDA_DEVICE_MAX_CONNECTIONS": "1", "CUDA_DEVICE_MAX_COPY_CONNECTIONS": "1"}, "1"),
+    ],
+)
+def test_copies_keep_their_own_queues_if_kernels_get_only_one(agent, copy_queues):
+    assert gpu_variables(agent).get("CUDA_DEVICE_MAX_COPY_CONNECTIONS") == copy_queues
 
 
 def test_a_replacement_starts_at_the_deadline_even_if_the_gpu_is_in_use(used, capfd):
