@@ -56,6 +56,9 @@ class Gate:
 class Job(LoggedJob):
     """Launchers and their ranks. Methods raise RuntimeError, with the job's output, if it ends or stalls."""
 
+    ending_s = 8.0
+    """The time in which the ranks may end by themselves."""
+
     def __init__(
         self, command: Sequence[str], ranks: int, *others: Sequence[str], env: Mapping[str, str] | None = None
     ) -> None:
@@ -130,7 +133,7 @@ class Job(LoggedJob):
         for key in list(self._selector.get_map().values()):
             key.fileobj.close()
         self._selector.close()
-        for process in psutil.wait_procs(tree, timeout=8)[1]:
+        for process in psutil.wait_procs(tree, timeout=self.ending_s)[1]:
             with contextlib.suppress(psutil.NoSuchProcess):
                 process.kill()
 
@@ -188,11 +191,13 @@ class Job(LoggedJob):
     def _receive(self, connection: Any) -> None:
         with contextlib.suppress(ConnectionResetError):
             if message := connection.recv(4096):
-                report = json.loads(message)
-                self._reports.setdefault(report["step"], {})[report["rank"]] = report
+                self._record(json.loads(message))
                 return
         self._selector.unregister(connection)
         connection.close()
+
+    def _record(self, report: dict[str, Any]) -> None:
+        self._reports.setdefault(report["step"], {})[report["rank"]] = report
 
 
 def cpu_s(processes: Sequence[psutil.Process]) -> float:

@@ -11,8 +11,9 @@ from pathlib import Path
 import pytest
 import torch
 
-from holdfast.benchmarks import gpu, published
+from holdfast.benchmarks import published
 from holdfast.benchmarks.__main__ import main as run_row
+from holdfast.benchmarks.gpu import command as gpu
 from holdfast.benchmarks.harness.launch import script_path
 from holdfast.launcher.cli import bench
 from holdfast.proto.errors import ConfigError
@@ -89,6 +90,6 @@ def test_only_changes_to_the_source_make_a_checkout_unfit_for_publishing(tmp_pat
 def test_the_gpu_benchmark_passes_without_a_gpu(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(torch.accelerator, "is_available", lambda: False)
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     assert gpu.main() == 0
     assert capsys.readouterr().out == "no GPU here that torch can use: nothing was run\n"

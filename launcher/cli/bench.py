@@ -53,7 +53,7 @@ BENCHMARKS: Final = {
         "compare": Row("compare:main", "Holdfast against torchrun, torchft, lm-resiliency and DeepSpeed"),
     },
     "gpu": {
-        "gpu": Row("gpu:main", "GPU-to-host copy rates and, in a checkout, the tests that need a GPU"),
+        "gpu": Row("gpu.command:main", "a 1B model on one GPU, against torchrun with DCP; the tests that need a GPU"),
     },
     "campaign": {
         "campaign": Row("campaigns.kills:main", "faults at every point of a step; runs must end bit-identical"),

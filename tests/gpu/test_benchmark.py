@@ -1,19 +1,36 @@
-"""`make gpu` runs and writes its result file, so that its first run on hardware does not fail on a typing error."""
+"""`holdfast bench gpu` runs all its parts at a tiny size, so that a GPU's minutes are not spent on its own faults."""
 
-import json
 import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 
-def test_the_gpu_benchmark_writes_one_result_file(tmp_path, mock):
+from holdfast.benchmarks.gpu.figures import WINDOW
+from holdfast.benchmarks.gpu.training import APIS
+from holdfast.benchmarks.testing.report import lines
+
+
+@pytest.mark.slow("nine jobs that import transformers")
+def test_the_gpu_benchmark_writes_all_its_figures_to_one_file(tmp_path, mock):
     results = tmp_path / "gpu.jsonl"
-    command = [sys.executable, "-m", "holdfast.benchmarks.gpu", "--mib", "1", "--results", results]
-    command += ["--tokens", "8", "--heads", "1", "-k", "test_the_transport_follows_the_device"]
-    subprocess.run(command, cwd=Path(__file__).parents[2], check=True, timeout=300)
-    found = {key: value for line in results.read_text().splitlines() for key, value in json.loads(line).items()}
-    assert [test["outcome"] for test in found["tests"].values()] == ["passed"]
-    assert found["copies"]["page_lock_s"] > 0
-    assert found["communicator"]["first_message_s"] > 0
-    assert found["machine"]["gpu"] == "Mock GPU"
-    assert found["determinism"]["ratio"] > 0
+    command = [sys.executable, "-m", "holdfast.benchmarks", "gpu", "--size", "tiny", "--results", results]
+    command += ["--rounds", "2", "--snapshots", "1", "--snapshot-every", "10"]
+    command += ["-k", "test_the_transport_follows_the_device"]
+    subprocess.run(command, cwd=Path(__file__).parents[2], check=True, timeout=1100)
+    written = lines(results)
+    found = {(line["figure"], line.get("system", line.get("queues"))): line for line in written if "figure" in line}
+    assert written[1]["machine"]["gpu"] == "Mock GPU"
+    assert [line["outcome"] for line in written if "test" in line] == ["passed"]
+    assert found.keys() == {
+        *(("step", api) for api in APIS),
+        *((figure, system) for figure in ("stall", "recovery") for system in (*APIS, "dcp")),
+        *(("overlap", queues) for queues in ("default", "one")),
+        *((figure, None) for figure in ("determinism", "exactness", "copies", "communicator", "freeing")),
+    }
+    for system in (*APIS, "dcp"):
+        recovery = found["recovery", system]
+        assert recovery["steps"] >= WINDOW
+        assert min(recovery["parts_s"].values()) >= 0
+    exactness = found["exactness", None]
+    assert (exactness["resumed_from"], exactness["weights"]["holdfast"]) == (8, exactness["weights"]["torchrun"])
