@@ -67,8 +67,7 @@ def test_a_gpu_that_passes_its_check_is_found_because_it_starts_no_collective(ki
 @pytest.mark.parametrize("kind", long_except(KINDS, "ddp"))
 def test_a_rank_that_holds_the_gil_is_hung_only_if_its_gpu_has_work(kind, uninterrupted, scenario):
     episode, ended = scenario(kind, "gil")
-    # The hang's own step is the last that the rank's monitor saw before it lost the GIL, which may be much earlier.
-    assert len(episode.of("hang")) == 1, ended.err
+    assert [step > 10 for step in episode.of("hang", "step")] == [True], ended.err
     assert [step > 10 for step in episode.of("recovery", "resume_step")] == [True], ended.err
     assert episode.of("device_excluded") == []
     assert_same(ended, uninterrupted(kind))

@@ -509,7 +509,8 @@ class Watcher:
                 # The limits use the watcher's clock, which lags on a busy host. The user is shown the real time.
                 real_ns = time.monotonic_ns() - slot.marks.progress[0]
                 stall = replace(stall, silent_ns=max(stall.silent_ns, real_ns))
-                step = slot.page.lease.get(Word.DEVICE_STEP if stall.gpu_stalled else Word.STEP) - 1
+                knows_device = stall.gpu_stalled and not stall.holds_gil  # The rank's monitor thread needs the GIL.
+                step = slot.page.lease.get(Word.DEVICE_STEP if knows_device else Word.STEP) - 1
                 found.append(replace(stall, rank=slot.rank, incarnation=slot.incarnation, step=step))
         return Stalls(tuple(found))
 
