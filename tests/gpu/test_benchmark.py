@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.benchmarks.gpu.figures import WINDOW
-from holdfast.benchmarks.gpu.training import APIS
 from holdfast.benchmarks.testing.report import lines
+
+APIS = ("protect", "transformers", "trainer")
 
 
 @pytest.mark.slow("nine jobs that import transformers")
@@ -30,7 +30,7 @@ def test_the_gpu_benchmark_writes_all_its_figures_to_one_file(tmp_path, mock):
     }
     for system in (*APIS, "dcp"):
         recovery = found["recovery", system]
-        assert recovery["steps"] >= WINDOW
+        assert recovery["steps"] >= 6  # five are repeated
         assert min(recovery["parts_s"].values()) >= 0
     exactness = found["exactness", None]
     assert (exactness["resumed_from"], exactness["weights"]["holdfast"]) == (8, exactness["weights"]["torchrun"])

@@ -69,7 +69,7 @@ def test_a_refused_page_lock_is_a_warning_and_is_not_undone(caplog):
 
 
 @pytest.mark.parametrize(("text", "node"), [("1\n", 1), ("-1\n", None), (None, None)])
-def test_the_numa_node_of_a_gpu_comes_from_sysfs(mock, tmp_path, monkeypatch, text, node):
+def test_the_numa_node_of_a_gpu_comes_from_sysfs(tmp_path, monkeypatch, text, node):
     gpu = SimpleNamespace(pci_domain_id=0, pci_bus_id=0x9B, pci_device_id=0)
     monkeypatch.setattr(torch.cuda, "get_device_properties", lambda device: gpu, raising=False)
     monkeypatch.setattr(backend, "PCI_DEVICES", tmp_path)

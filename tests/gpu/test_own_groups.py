@@ -4,7 +4,6 @@ import json
 from pathlib import Path
 
 import pytest
-import torch
 
 from support import jobs
 from support.gpu_jobs import events
@@ -15,8 +14,6 @@ SCRIPT = Path(jobs.__file__).parent / "scripts" / "own_groups.py"
 
 @pytest.mark.parametrize("use_nccl2", long_except(["1", "0"], "1"))
 def test_a_replacement_passes_the_scripts_own_groups_and_the_first_ranks_keep_torchs(use_nccl2, tmp_path):
-    if torch.cuda.device_count() < 2:
-        pytest.skip("needs 2 GPUs")
     ended = jobs.job(tmp_path, 2, SCRIPT, faults=["rank=1,step=3"], env={"TORCH_DIST_USE_NCCL2": use_nccl2})
     assert ended.code == 0, ended.err
     assert (ended.started(), events(ended, "recovery", "exact")) == ({0: 1, 1: 2}, [True])

@@ -145,7 +145,7 @@ def test_a_trainer_copies_frozen_weights_once_for_each_buffer_and_restores_a_lat
     assert torch.equal(job.engines[0].model.module.classes.weight.cpu(), -model.classes.weight)
 
 
-def test_a_write_that_is_undone_after_the_copy_does_not_stay_in_the_snapshots(mock, host, monkeypatch):
+def test_a_write_that_is_undone_after_the_copy_does_not_stay_in_the_snapshots(host, monkeypatch):
     rank = on_gpu(host, weight := WEIGHTS["dense"]())
     copy = rank.device.copy_to_host
 

@@ -10,6 +10,9 @@ from torch.distributed.device_mesh import init_device_mesh
 
 import holdfast
 
+from support.shared_gpus import share_gpus_if_needed
+
+share_gpus_if_needed()
 store, rank, ranks = next(dist.rendezvous("env://"))
 device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
 ways = [{"backend": "nccl"}, {"backend": "cpu:gloo,cuda:nccl"}, {}]
