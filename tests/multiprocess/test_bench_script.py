@@ -5,27 +5,49 @@ import sys
 
 import pytest
 
-from support import jobs, manual
+from holdfast.launcher import cli
+
+from support import jobs, manual, warm
 from support.scripts import planted
 
 HOLDFAST = (sys.executable, "-m", "holdfast.launcher.cli")
 LONG = pytest.mark.long
 
 
-def bench(folder, options, *job):
-    command = [*HOLDFAST, "bench", "script", "--json", "result.json", "--out", "out", *options.split(), "--", *job]
-    ended = jobs.execute(folder, command, deadline_s=4 * jobs.DEADLINE_S)
+def words_of(options, job):
+    return ["bench", "script", "--json", "result.json", "--out", "out", *options.split(), "--", *job]
+
+
+def with_result(ended):
     assert ended.code in (0, 1), ended.err
-    return ended, json.loads((folder / "result.json").read_text())
+    return ended, json.loads((ended.folder / "result.json").read_text())
+
+
+def bench(folder, options, *job):
+    return with_result(jobs.execute(folder, [*HOLDFAST, *words_of(options, job)], deadline_s=4 * jobs.DEADLINE_S))
+
+
+@pytest.fixture
+def warm_bench(tmp_path, monkeypatch, capsys):
+    """Run the command in this process, and its jobs as forks of a warm process."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path))
+    monkeypatch.setattr("holdfast.launcher.trial.runner.Popen", warm.Popen)
+
+    def run(options, *job):
+        code = cli.main(words_of(options, job))
+        return with_result(jobs.Ended(code, *capsys.readouterr(), [], tmp_path))
+
+    return run
 
 
 @pytest.mark.slow("runs three jobs")
 @pytest.mark.parametrize(
     "mistake", [mistake if mistake == "no loss" else pytest.param(mistake, marks=LONG) for mistake in planted.MISTAKES]
 )
-def test_a_mistake_fails_the_benchmark(tmp_path, mistake):
+def test_a_mistake_fails_the_benchmark(warm_bench, tmp_path, mistake):
     (tmp_path / "own.pt").write_text("the real job's")
-    ended, result = bench(tmp_path, "--steps 20", "--experiment", "real", planted.__file__, mistake, "0")
+    ended, result = warm_bench("--steps 20", "--experiment", "real", planted.__file__, mistake, "0")
     assert not (tmp_path / "real").exists()
     assert (ended.code, result["passed"], result["steps"]) == (1, False, 20), ended.out
     assert "FAILED: exact, kill: " in ended.out

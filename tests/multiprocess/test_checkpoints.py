@@ -121,7 +121,7 @@ def test_ranks_that_die_with_their_part_of_the_optimizers_state_change_no_bit(sh
     [
         pytest.param(1, (), "0", marks=pytest.mark.long),
         pytest.param(2, (), "0", marks=pytest.mark.long),
-        (3, ("--split", "1,5,2"), "0"),
+        pytest.param(3, ("--split", "1,5,2"), "0", marks=pytest.mark.long),
         pytest.param(2, ("--interleave", "2"), "0", marks=pytest.mark.long),
         pytest.param(4, ("--stages", "2", "--replicas", "2"), "0", marks=pytest.mark.long),
         (4, ("--stages", "2", "--replicas", "2"), "1"),

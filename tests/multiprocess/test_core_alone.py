@@ -31,7 +31,7 @@ def core(tmp_path_factory):
 def launch(folder, name, source, launcher, *, first_on_path=None, code=0):
     folder.mkdir(exist_ok=True)
     (folder / name).write_text(f"import os\n{source}{manual.SAVING[name]}\n")
-    variables = stacks.environment(stacks.TRANSFORMERS) if name == "finetune.py" else {**os.environ}
+    variables = stacks.environment(stacks.TRANSFORMERS if name == "finetune.py" else ())
     if first_on_path:
         variables["PYTHONPATH"] = os.pathsep.join([str(first_on_path), os.environ.get("PYTHONPATH", "")])
     command = [sys.executable, "-m", *launcher, "--standalone", "--nproc-per-node", "2", name]

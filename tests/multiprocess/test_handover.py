@@ -11,6 +11,7 @@ import pytest
 
 from support import stacks, warm
 from support.jobs import DEADLINE_S
+from support.variants import long_except
 
 LONG = pytest.mark.skipif(not os.environ.get("HOLDFAST_LONG"), reason="set HOLDFAST_LONG")
 PARENT = (str(stacks.SCRIPTS / "starts_torchrun.py"), "--out", "out")
@@ -32,7 +33,7 @@ def finish(job: subprocess.Popen[str], code: int = 0) -> str:
 
 
 @pytest.mark.slow("the program runs twice, then its job")
-@pytest.mark.parametrize("how", [(), ("--as-function",)], ids=["child", "function"])
+@pytest.mark.parametrize("how", long_except([(), ("--as-function",)], ("--as-function",)), ids=["child", "function"])
 def test_a_program_that_starts_torchrun_survives_a_kill_and_continues_after_its_job(
     how: tuple[str, ...], tmp_path: Path
 ) -> None:

@@ -20,7 +20,7 @@ HELPERS = Path(__file__).resolve().parents[1] / "support"
 
 
 SCRIPT = HELPERS / "scripts" / "modeljob.py"
-IN_CI = (*zoo.NAMES[:3], "qwen3_vl")
+IN_CI = ("llama", "gemma3", "qwen3_vl")
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -56,7 +56,7 @@ def assert_equal(found, expected):
     "names",
     [
         IN_CI,
-        pytest.param(zoo.NAMES[3:6], marks=pytest.mark.long),
+        pytest.param(("qwen3", *zoo.NAMES[3:6]), marks=pytest.mark.long),
         pytest.param(zoo.NAMES[6:], marks=pytest.mark.long),
     ],
     ids="-".join,

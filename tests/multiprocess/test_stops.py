@@ -34,7 +34,7 @@ def cases():
 @pytest.mark.slow("a job of up to two hosts")
 @pytest.mark.parametrize(("kind", "mode", "daemon", "hosts"), list(cases()))
 def test_a_stop_saves_the_last_step_just_after_a_daemon_has_died(kind, mode, daemon, hosts, tmp_path):
-    options = ("--experiment", str(tmp_path / "run"), "--nproc-per-node", str(2 // hosts), "--standbys", "0")
+    options = ("--experiment", str(tmp_path / "run"), "--nproc-per-node", str(2 // hosts))
     with LoopbackJob(tmp_path, hosts) as job:
         for host in range(hosts):
             job.start(host, *options, *MODES[mode], paced.__file__, kind, str(tmp_path))

@@ -10,7 +10,8 @@ The image is the launcher's own fork server module plus the agent's imports. A f
 standby becomes a rank. Other programs, and `python -c`, are started as by subprocess.Popen. Tests of the start-up
 itself use subprocess.Popen. /proc/PID/environ of a fork shows the environment of its image.
 
-Its agents assume that the script sets no variable for torch, so they also fork the first ranks.
+Its agents assume that the script sets no variable for torch, so they also fork the first ranks. As on a machine with a
+spare core, they never postpone their fork server, which could then no longer be a fork.
 The workers of a test run share their images, which exit with that run. An image with further modules is a fork of
 the one that lacks the last of them, so lists that begin alike share their imports. Snapshot managers and parity
 services that a test starts itself come from an image without torch, which is much cheaper to fork.
@@ -487,6 +488,8 @@ def _prepare_for_jobs() -> None:
     fork_server.preload([*AGENT, *SERVICES])
     fork_server.preload([*map(_main_of, SERVICES)])
     _import_installed(IMPORTED_AT_USE)
+    for name in ("holdfast.launcher.agent.forkserver.standby_pool", "holdfast.launcher.cli.run"):
+        vars(sys.modules[name])["is_postponed"] = lambda *_: False
     certificates.derive("")  # OpenSSL builds its tables at first use.
     # torch finds this name for its log with inspect.stack(), which takes half of an agent's CPU time.
     rendezvous: Any = sys.modules["torch.distributed.elastic.rendezvous.dynamic_rendezvous"]

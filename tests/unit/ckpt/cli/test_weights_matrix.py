@@ -57,7 +57,7 @@ def root(tmp_path_factory):
     folder = tmp_path_factory.mktemp("sources")
     model_sources.save_bases(folder)
     for job in TRAININGS:
-        run = [sys.executable, "-m", "holdfast.launcher.cli", "run", "--standbys", "0", "--checkpoint-dir", job]
+        run = [sys.executable, "-m", "holdfast.launcher.cli", "run", "--checkpoint-dir", job]
         ended = execute(folder, [*run, model_sources.__file__, job], env={warm.MODULES: warm.LIGHTNING})
         assert ended.code == 0, ended.err
     return folder

@@ -225,7 +225,7 @@ def test_microbatches_that_use_the_experts_differently_match_a_plain_loop_and_on
 @pytest.mark.parametrize(
     ("point", "arguments"),
     [
-        ("dispatch-forward", {"expert_slices": 2, "optimizer": torch.optim.AdamW}),
+        pytest.param("dispatch-forward", {"expert_slices": 2, "optimizer": torch.optim.AdamW}, marks=pytest.mark.long),
         ("combine-forward", {"checkpoint_activations": True, "zero": 3}),
         ("dispatch-backward", {"dtype": torch.bfloat16, "master_weights": True, "gradient_dtype": torch.float32}),
         ("combine-backward", {"autocast": torch.bfloat16, "expert_slices": 1, "zero": 3}),
@@ -365,8 +365,9 @@ def test_the_bytes_of_a_step_do_not_depend_on_the_size_of_the_experts(zero):
         return sum(group.sent for group in job.groups.values()) - before
 
     one_matrix = WIDTH * 2048 * 4
-    assert step_bytes(2048) == pytest.approx(step_bytes(8), abs=64)  # The requests have seeds of varying length.
-    assert step_bytes(2048) < one_matrix * 2
+    large = step_bytes(2048)
+    assert large == pytest.approx(step_bytes(8), abs=64)  # The requests have seeds of varying length.
+    assert large < one_matrix * 2
     assert step_bytes(2048, expert_slices=None) > one_matrix * 64
 
 
