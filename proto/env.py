@@ -32,6 +32,7 @@ TRAINING_SINCE: Final = "HOLDFAST_TRAINING_SINCE"  # in a repeated setup: files 
 OWNER: Final = "HOLDFAST_OWNER"  # PID[:SCRIPT]: only a child of PID, or a process that runs SCRIPT, can be the rank
 SETUP_ALONE: Final = "HOLDFAST_SETUP_ALONE"  # "1": this process runs the script's setup from its rank's record
 REPLACES_ONE: Final = "HOLDFAST_REPLACES_ONE"  # "1": this rank starts while the others keep running, as in a Trainer
+SETUP_WAS_COMPLETED: Final = "HOLDFAST_SETUP_WAS_COMPLETED"  # "1": and a rank of this host has finished the setup
 LOG_LEVEL: Final = "HOLDFAST_LOG_LEVEL"  # --log-level
 REPORT: Final = "HOLDFAST_REPORT"  # set by the user; "0": no report is written when a job ends
 VERIFY: Final = "HOLDFAST_VERIFY"  # set by the user; "on", "passive" or "off": how recoveries are verified
@@ -59,6 +60,6 @@ OF_RANK: Final = (
     *(JOB, TOKEN, AGENT, SNAPSHOT_MANAGER, PARITY_SERVICE, SAVER, COORDINATOR, RUN_DIR, ADDRESS, HOST),
     *(INCARNATION, PRELOADED, CHECKPOINTS, RESUME, HANDOVER, SETUP_RECORDS, SETUP_ALONE, SEED, TRAINING_SINCE),
     *(OWNER, TRACE, RESUME_NAMED, RESUME_STEP, RESUME_MAP, GLOBAL_BATCHES, IMPLIED, EXPORT_DIR, OPTIONS, COURSE),
-    REPLACES_ONE,
+    *(REPLACES_ONE, SETUP_WAS_COMPLETED),
 )
 """The variables that describe one rank of one job. A program that the rank starts must not act on them."""

@@ -12,12 +12,28 @@ from typing import Any
 
 from holdfast.proto import env
 from holdfast.runtime.base.compat.import_hooks import after_import
+from holdfast.runtime.base.repeat import setup
 
 
 def connect_groups_lazily() -> None:
     """In a replacement, make each group connect at its first collective. A job of one rank has nobody to wait for."""
     if env.REPLACES_ONE in os.environ and os.environ.get("WORLD_SIZE") != "1":
         after_import({"torch.distributed.distributed_c10d": _patch})
+        if env.SETUP_WAS_COMPLETED in os.environ:
+            after_import({"torch.distributed": _pass_barriers})
+
+
+def _pass_barriers(distributed: Any) -> None:
+    """The other ranks have passed the setup's barriers, and the work that those wait for has been done on this host."""
+    wait = distributed.barrier
+    signature = inspect.signature(wait)
+
+    @functools.wraps(wait)
+    def barrier(*given: Any, **named: Any) -> Any:
+        is_blocking = not signature.bind(*given, **named).arguments.get("async_op")
+        return None if is_blocking and setup.is_running() else wait(*given, **named)
+
+    distributed.barrier = barrier
 
 
 def _patch(c10d: Any) -> None:

@@ -168,6 +168,7 @@ class Spawner:
         if not self.store and not is_warm:
             # A Trainer's rank starts alone, so the script's own init_process_group() must not wait for the others.
             changed |= {"TORCH_GLOO_LAZY_INIT": "1", env.REPLACES_ONE: "1"}
+            changed |= {env.SETUP_WAS_COMPLETED: "1"} if self.first_hello else {}
         # A spare that does not know when the job began to train assumes that any file may be the job's.
         changed[env.TRAINING_SINCE] = repr(self.training_since or (0.0 if slot.adopted else math.inf))
         return {**self.programs[slot.local_rank].environment, **changed, **self._rendezvous(slot.incarnation + 1)}

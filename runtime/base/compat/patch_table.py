@@ -42,7 +42,7 @@ _LAUNCHER: Final = (
     ),
     Patch(
         "launcher/agent/forkserver/lazy_groups.py",
-        "distributed_c10d._new_process_group_helper distributed_c10d._nccl2_options",
+        "distributed_c10d._new_process_group_helper distributed_c10d._nccl2_options distributed.barrier",
         "In a Trainer's replacement, keep the script's own groups from waiting for the other ranks.",
         "gpu/test_own_groups.py",
     ),

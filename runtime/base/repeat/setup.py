@@ -34,7 +34,7 @@ class SetupRun:
         self._folder = folder
         self._repeats = since is not None
         self._pid = os.getpid()
-        self._in_setup = True
+        self.is_running = True
         self._at_resumed: list[Callable[[], None]] = []
         self.joined = False
         self.choices = Choices(os.environ)
@@ -66,9 +66,9 @@ class SetupRun:
 
     def resumed(self) -> None:
         """See resumed()."""
-        if not self._in_setup:
+        if not self.is_running:
             return
-        self._in_setup = False
+        self.is_running = False
         for hook in self.hooks:
             hook.resumed()
         while self._at_resumed:
@@ -76,14 +76,14 @@ class SetupRun:
 
     def with_earlier_files(self, call: Callable[[], None]) -> None:
         """See with_earlier_files()."""
-        if self._in_setup:
+        if self.is_running:
             self._at_resumed.append(call)
         else:
             call()
 
     def ended_by(self, error: BaseException) -> None:
         """See ended_by()."""
-        if self._repeats and self._in_setup and self.is_own_process:
+        if self._repeats and self.is_running and self.is_own_process:
             if not self.joined and not isinstance(error, KeyboardInterrupt):
                 # If another rank is lost, the agent ends this process meanwhile.
                 time.sleep(news_patience_s(error, os.environ))
@@ -152,6 +152,11 @@ def continues_outputs() -> None:
 def is_continued(folder: str) -> bool:
     """Whether an earlier launch is known to have created this folder for this job alone."""
     return any(hook.is_continued(folder) for hook in _hooks())
+
+
+def is_running() -> bool:
+    """Whether this is a rank that has not called resumed() yet."""
+    return _current is not None and _current.is_running
 
 
 def has_joined() -> bool:

@@ -1,4 +1,4 @@
-"""A Trainer whose setup creates process groups in each usual way. Each process writes groups-RANK-INCARNATION.json."""
+"""A Trainer whose setup creates groups in each usual way and has barriers. Processes write groups-RANK-NUMBER.json."""
 
 import json
 import os
@@ -18,6 +18,8 @@ device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
 ways = [{"backend": "nccl"}, {"backend": "cpu:gloo,cuda:nccl"}, {}]
 ways += [way | {"device_id": device} for way in ways]
 ways += [{"backend": "nccl", "pg_options": dist.ProcessGroupNCCL.Options()}]
+# torch 2.11 crashes if it splits a group with given options.
+options = dist.ProcessGroupNCCL.Options if hasattr(dist, "ProcessGroupNCCL2") else lambda: "nccl"
 seen = {"bound": []}
 for number, way in enumerate(ways):
     # The groups of successive calls have equal names, so each call needs its own keys.
@@ -28,7 +30,8 @@ for number, way in enumerate(ways):
     dist.new_group()
     dist.new_group([0])
     dist.new_group([1])
-    init_device_mesh("cuda", (1, ranks), backend_override={1: dist.ProcessGroupNCCL.Options()})
+    init_device_mesh("cuda", (1, ranks), backend_override={1: options()})
+    dist.barrier()
     dist.destroy_process_group()
 Path(f"groups-{rank}-{os.environ.get('HOLDFAST_INCARNATION', 0)}.json").write_text(json.dumps(seen))
 dist.init_process_group("nccl")
@@ -43,6 +46,7 @@ trainer = holdfast.Trainer(
     stages=2,
     device="cuda",
 )
+dist.barrier()
 for step in trainer.steps(until=4):
     step.run()
 dist.destroy_process_group()
