@@ -3,6 +3,7 @@
 import pkgutil
 import signal
 import sys
+from typing import NoReturn
 
 from holdfast.benchmarks.harness.rows import Row
 from holdfast.launcher.cli.bench import ROWS, command_of
@@ -21,6 +22,17 @@ def main(name: str, *options: str) -> int:
         parser.exit(1, f"holdfast: error: {error}\n")
 
 
+def _interrupt(*_: object) -> NoReturn:
+    """End the jobs. After Ctrl-C, `holdfast bench` also sends SIGTERM, which must not interrupt that."""
+    signal.signal(signal.SIGTERM, lambda *_: None)
+    raise KeyboardInterrupt
+
+
 if __name__ == "__main__":
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that SIGTERM also ends the jobs
-    sys.exit(main(*sys.argv[1:]))
+    signal.signal(signal.SIGINT, _interrupt)
+    signal.signal(signal.SIGTERM, _interrupt)
+    try:
+        sys.exit(main(*sys.argv[1:]))
+    except KeyboardInterrupt:
+        print("holdfast: the benchmark was interrupted", file=sys.stderr)
+        sys.exit(128 + signal.SIGINT)

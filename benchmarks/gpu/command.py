@@ -12,8 +12,8 @@ A Llama of 1.2 billion parameters trains with protect(), transformers and Traine
 This needs 80 GB of device memory, 64 GB of host memory, and 30 GB in TMPDIR; --size 135m needs an eighth of that. In a
 checkout, tests/gpu then runs until the time is up. Ranks share the GPU through NCCL if there is only one.
 
-Each result is written as it arrives: to gpu.jsonl in a checkout's benchmarks/results, and otherwise in holdfast-runs.
-The exit code is 1 if anything fails or does not finish, and 0 without a GPU.
+Each result is written to gpu.jsonl as it arrives: in a checkout's benchmarks/results for the default size, and else
+in holdfast-runs. The exit code is 1 if anything fails or does not finish, and 0 without a GPU.
 """
 
 import argparse
@@ -54,7 +54,7 @@ def parser() -> argparse.ArgumentParser:
     add("-k", default="", metavar="EXPRESSION", help="run only these tests, as pytest's -k selects them")
     add("--size", choices=SIZES, default="1b", help="the model (%(default)s)")
     add("--rows", type=at_least(1), help="sequences in a step (4, or 2 with less than 128 GiB of device memory)")
-    add("--rounds", type=at_least(2), default=5, help="turns of each side (%(default)s)")
+    add("--rounds", type=at_least(2), default=5, help="turns of each side, at least 2 (%(default)s)")
     add("--snapshots", type=at_least(1), default=3, help="how many to measure for each API (%(default)s)")
     add("--snapshot-every", type=at_least(WINDOW + 3), metavar="STEPS", help="instead of Holdfast's own choice")
     add("--writer", choices=["thread", "process"], default="thread", help="of DCP (%(default)s)")
@@ -69,6 +69,7 @@ class Results:
         self.failed: list[str] = []
         self.outcomes: Counter[str] = Counter()
         self._report = BenchmarkReport("GPU", results=path)
+        self._report.save()
 
     def measure(self, part: str, lines: Callable[[], Iterable[Line]]) -> None:
         """Record the lines of a part, or its error. The other parts still run."""
@@ -95,7 +96,11 @@ class Results:
 
 
 def main(argv: Sequence[str] = ()) -> int:
-    arguments = parser().parse_args(argv)
+    options = parser()
+    arguments = options.parse_args(argv)
+    checkout = find_checkout(Path.cwd())
+    if checkout is None and set(arguments.only) == {"tests"}:
+        options.exit(2, "holdfast: error: the GPU tests need a checkout of Holdfast\n")
     deadline_s = time.monotonic() + 60 * arguments.minutes
     if not torch.cuda.is_available():
         print("no GPU here that torch can use: nothing was run")
@@ -112,8 +117,11 @@ def main(argv: Sequence[str] = ()) -> int:
         writer=arguments.writer,
     )
     size = SIZES[setup.size]
-    path = arguments.results or destination("gpu", publish=True)[0]
-    results = Results(path)
+    path = arguments.results or destination("gpu", publish=setup.size == "1b")[0]
+    try:
+        results = Results(path)
+    except OSError as error:
+        options.exit(2, f"holdfast: error: cannot write the results to {path}: {error.strerror}\n")
     job = {"size": setup.size, "state_gb": round(size.state_bytes / 1e9, 2), "tokens": setup.rows * size.tokens}
     results.measure("machine", lambda: [{"machine": device.machine(), "job": job}])
     parts = {"dcp": partial(training.checkpoints, setup)}
@@ -122,7 +130,7 @@ def main(argv: Sequence[str] = ()) -> int:
     parts["device"] = partial(device.measure, min(DEVICE_BYTES, size.state_bytes))
     for part in filter(arguments.only.__contains__, parts):
         results.measure(part, parts[part])
-    if "tests" in arguments.only and (checkout := find_checkout(Path.cwd())):
+    if "tests" in arguments.only and checkout:
         left_s = deadline_s - time.monotonic()
         run_tests(checkout, selection=arguments.k, deadline_s=left_s, record=results.test_ended)
         print(", ".join(f"{count} {outcome}" for outcome, count in results.outcomes.items()))

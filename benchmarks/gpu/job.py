@@ -1,8 +1,9 @@
 """One launch of baselines/llama.py, whose steps the benchmark releases, times and interrupts."""
 
 import mmap
+import shlex
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Final
@@ -37,6 +38,14 @@ class GpuJob(Job):
         self._pages: dict[int, LeasePage | None] = {}
         super().__init__(job_command(SCRIPT, *arguments, ranks=1, launcher=launcher), 1, env=NO_DOWNLOADS | env)
         self.begin(1)  # The script reports only after a step.
+
+    def start(self, command: Sequence[object], env: Mapping[str, str] | None = None) -> psutil.Popen:
+        """A launcher that is killed leaves its temporary files, so those go into the job's folder."""
+        return super().start(command, {**(env or {}), "TMPDIR": str(self.folder)})
+
+    def output(self) -> str:
+        """The job's command, and the end of its output."""
+        return f"{shlex.join(self.launchers[0].args)}\n...{super().output()}"
 
     @property
     def peak_bytes(self) -> int:

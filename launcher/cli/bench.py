@@ -5,6 +5,7 @@ The benchmarks are installed as `holdfast.benchmarks`.
 
 import argparse
 import os
+import signal
 import subprocess
 import sys
 from collections.abc import Sequence
@@ -116,10 +117,12 @@ def main(argv: Sequence[str]) -> int:
     environment = os.environ | {"PYTHONSAFEPATH": "1"}
     name, *options = resolved(arguments.name, arguments.arguments)
     command = [sys.executable, "-m", "holdfast.benchmarks", name, *options]
-    if sys.stdout.isatty():
-        return subprocess.run(command, env=environment, check=False).returncode
-    # Other output is relayed, so that a closed pipe cannot crash the benchmark.
-    with subprocess.Popen(command, stdout=subprocess.PIPE, env={**environment, "PYTHONIOENCODING": "utf-8"}) as process:
+    # Output that goes to no terminal is relayed, so that a closed pipe cannot crash the benchmark.
+    output = None if sys.stdout.isatty() else subprocess.PIPE
+    environment |= {"PYTHONIOENCODING": "utf-8"} if output else {}
+    with subprocess.Popen(command, stdout=output, env=environment) as process:
+        for number in (signal.SIGINT, signal.SIGTERM):  # The benchmark must end its jobs before this process exits.
+            signal.signal(number, lambda *_: process.terminate())
         for line in process.stdout or ():
             print(line.decode(errors="replace"), end="", flush=True)
     return process.returncode

@@ -7,6 +7,8 @@ from pathlib import Path
 import pytest
 import torch
 
+from holdfast.runtime.base.compat.framework_tables import ACCELERATE
+
 from support import jobs, warm
 from support.gpus import require_gpus
 
@@ -53,6 +55,8 @@ def recovers_as_under_torchrun(folder, framework, version, *use, options=()):
 def test_a_recovery_broadcasts_no_weights_unless_a_callback_reads_them_and_other_uses_get_their_values(
     use, broadcasts, tmp_path
 ):
+    if not ACCELERATE.at_least("1.16"):  # Every process then loads the weights.
+        broadcasts = 1 + len(KILLS)
     counted = recovers_as_under_torchrun(tmp_path, "transformers", "2", use).folder / "broadcasts"
     assert (counted.read_text().count("once") if counted.exists() else 0) == broadcasts
 
