@@ -449,7 +449,7 @@ def test_a_script_in_a_fork_sees_what_a_fresh_process_sees(job: Job) -> None:
     seen = [json.loads(line) for line in job.out.splitlines()]
     assert [one.pop("incarnation") for one in seen] == [0, 1, 0, 1]
     assert [bool(one["environment"].pop("HOLDFAST_TRAINING_SINCE", "")) for one in seen] == [False, True] * 2
-    for name in ("TORCH_GLOO_LAZY_INIT", "HOLDFAST_REPLACES_ONE"):
+    for name in ("TORCH_GLOO_LAZY_INIT", "HOLDFAST_REPLACES_ONE", "HOLDFAST_SETUP_WAS_COMPLETED"):
         assert [one["environment"].pop(name, None) for one in seen] == [None, "1"] * 2
     for one in seen:
         # These values differ between runs, so only their presence is compared.
