@@ -13,6 +13,7 @@ from support import jobs
 from support.launches import Launches
 from support.loss_terms import Net, one_step, samples
 from support.snapshot_rank import Rank
+from support.waiting import wait_for
 
 MIB = 1 << 20
 
@@ -126,6 +127,17 @@ def test_a_frozen_weight_leaves_the_gpu_only_after_a_write(mock, host, layout, m
         for _ in range(2):
             rank.train()
             assert_stored(host, rank.step, weight)
+
+
+def test_a_frozen_weight_that_spans_several_page_locked_parts_is_snapshotted(host, monkeypatch):
+    monkeypatch.setattr(backend, "LOCK_BYTES", MIB // 4)
+    rank = on_gpu(host, weight := WEIGHTS["dense"]())
+    rank.train(2)
+    wait_for(lambda: all(buffer.is_prepared for buffer in rank.snapshots.arenas._buffers.values()), 60)
+    weight.data.neg_()
+    rank.train(2)
+    assert rank.snapshots.skipped == 0
+    assert_stored(host, rank.step, weight)
 
 
 def test_a_trainer_copies_frozen_weights_once_for_each_buffer_and_restores_a_later_change(mock, host):

@@ -176,19 +176,23 @@ def _queue_copies(
                 if len(ends) == QUEUED_PIECES:
                     for _ in range(1 if separates else QUEUED_PIECES):
                         ends.popleft().synchronize()
-            _queue_copy(target, piece)
+            queue_copy(target, piece)
             queued_bytes += piece.nbytes
 
 
-def _queue_copy(target: torch.Tensor, source: torch.Tensor) -> None:
-    """CUDA refuses a copy that begins in one page-locked part and ends outside it."""
-    count = (LOCK_BYTES - target.data_ptr() % LOCK_BYTES) // target.element_size()
-    if count >= target.numel() or not target.is_contiguous():
+def queue_copy(target: torch.Tensor, source: torch.Tensor) -> None:
+    """Queue a copy between a device and host memory that may be an arena's.
+
+    CUDA refuses a copy that begins in one page-locked part and ends outside it.
+    """
+    host = target if target.is_cpu else source
+    count = (LOCK_BYTES - host.data_ptr() % LOCK_BYTES) // host.element_size()
+    if count >= host.numel() or not (host.is_contiguous() and target.is_contiguous()):
         target.copy_(source, non_blocking=True)
         return
     target, source = target.view(-1), source.reshape(-1)
     target[:count].copy_(source[:count], non_blocking=True)
-    _queue_copy(target[count:], source[count:])
+    queue_copy(target[count:], source[count:])
 
 
 def lock_parts(memory: memoryview) -> list[memoryview]:

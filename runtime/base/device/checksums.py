@@ -14,7 +14,7 @@ import numpy as np
 import torch
 import xxhash
 
-from .backend import pieces_of
+from .backend import host_memory, pieces_of, queue_copy
 from .placement import upload
 
 ROW_WORDS: Final = 1 << 16
@@ -31,8 +31,16 @@ def checksums(tensors: Sequence[torch.Tensor], device: torch.device) -> list[int
     return [xxhash.xxh3_64_intdigest(rows.numpy().tobytes()) for rows in parts]
 
 
+def _moved(piece: torch.Tensor, device: torch.device) -> torch.Tensor:
+    if device.type == "cpu" or host_memory(piece) is None:
+        return piece.to(device, non_blocking=device.type != "cpu")
+    moved = torch.empty(piece.shape, dtype=piece.dtype, device=device)
+    queue_copy(moved, piece)
+    return moved
+
+
 def _row_sums(piece: torch.Tensor, keys: torch.Tensor) -> torch.Tensor:
-    data = piece.to(keys.device, non_blocking=keys.device.type != "cpu").resolve_conj().resolve_neg().contiguous()
+    data = _moved(piece, keys.device).resolve_conj().resolve_neg().contiguous()
     data = data.as_strided((data.numel(),), (1,)).view(torch.uint8)
     if (padding := -len(data) % (4 * ROW_WORDS)) or data.storage_offset() % 4:
         data = torch.cat([data, data.new_zeros(padding)])
