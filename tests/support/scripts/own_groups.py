@@ -18,8 +18,6 @@ device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
 ways = [{"backend": "nccl"}, {"backend": "cpu:gloo,cuda:nccl"}, {}]
 ways += [way | {"device_id": device} for way in ways]
 ways += [{"backend": "nccl", "pg_options": dist.ProcessGroupNCCL.Options()}]
-# torch 2.11 crashes if it splits a group with given options.
-options = dist.ProcessGroupNCCL.Options if hasattr(dist, "ProcessGroupNCCL2") else lambda: "nccl"
 seen = {"bound": []}
 for number, way in enumerate(ways):
     # The groups of successive calls have equal names, so each call needs its own keys.
@@ -30,7 +28,9 @@ for number, way in enumerate(ways):
     dist.new_group()
     dist.new_group([0])
     dist.new_group([1])
-    init_device_mesh("cuda", (1, ranks), backend_override={1: options()})
+    # A mesh splits a group that has a device. torch 2.11 crashes there, in plain torchrun too, after an earlier group.
+    if "device_id" not in way or hasattr(dist, "ProcessGroupNCCL2"):
+        init_device_mesh("cuda", (1, ranks), backend_override={1: dist.ProcessGroupNCCL.Options()})
     dist.barrier()
     dist.destroy_process_group()
 Path(f"groups-{rank}-{os.environ.get('HOLDFAST_INCARNATION', 0)}.json").write_text(json.dumps(seen))
